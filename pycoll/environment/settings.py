@@ -86,6 +86,7 @@ FROM_COMMAND = (
     "PYCOLL_RUN_LOGS",
     "PYCOLL_RUN_RANK",
     "PYCOLL_RUN_TAG",
+    "PYCOLL_RUN_HOST",
 )
 
 _LEVELS = ("debug", "info", "warning", "error", "critical", "notset")

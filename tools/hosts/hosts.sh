@@ -3,15 +3,15 @@
 #   hosts.sh up NAME COUNT RATE [DELAY [LOSS]]   hosts.sh up lab 4 1gbit; RATE may be "none"
 #                         "1gbit,1gbit" gives each host eth0 and eth1, of networks of their own
 #                         hosts.sh up lab 4 100mbit 25ms 0.1%: far from each other, DELAY one way; needs a C++ compiler
-#   hosts.sh in HOST COMMAND...           runs a command on lab0, lab1, ...: with that host name and a /dev/shm of its own
+#   hosts.sh in HOST COMMAND...           runs a command on lab0, lab1, ...: with that host name, and its own /dev/shm and $TMPDIR
 #   hosts.sh stop NAME                    ends what still runs on them
 #   hosts.sh down NAME                    stops and removes them
 # NAME ends in a letter.
 # Needs root and iproute2. The switch is a bridge in a namespace of its own, so that nothing of it can be seen, or meet
-# anything, outside: the namespaces NAME-switch, NAME0, NAME1, ... are all there is, and no file is left behind.
+# anything, outside. Beside the namespaces NAME-switch, NAME0, NAME1, ... there are only the hosts' temporary folders.
 set -euo pipefail
 
-subnet=10.231. most=64
+subnet=10.231. most=64 temporary=/var/tmp/pycoll-host
 
 shape() { # shape NAMESPACE DEVICE: what the device sends, at $rate
   [ "$rate" = none ] && return
@@ -86,6 +86,11 @@ enter() { # inside the host's namespaces
   mount -t tmpfs tmpfs /dev/shm
   { echo "127.0.0.1 localhost"; for ((i = 0; i < most; i++)); do echo "${subnet}0.$((i + 1)) $name$i"; done; } >/dev/shm/hosts
   mount --bind /dev/shm/hosts /etc/hosts
+  # As on real hosts, the same path leads to another folder on each. /tmp stays shared, and stands for a home folder.
+  export TMPDIR=/dev/shm/tmp
+  mkdir -p "$TMPDIR" "$temporary-$host"
+  chmod 1777 "$temporary-$host"
+  mount --bind "$temporary-$host" "$TMPDIR"
   exec "$@"
 }
 
@@ -102,7 +107,10 @@ stop() { # stop NAMESPACE...
 down() {
   local space
   stop $(spaces "$1")
-  for space in $(spaces "$1"); do ip netns del "$space"; done
+  for space in $(spaces "$1"); do
+    ip netns del "$space"
+    rm -rf "$temporary-$space"
+  done
 }
 
 case ${1:-} in

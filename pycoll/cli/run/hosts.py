@@ -1,4 +1,4 @@
-"""Ranks on several hosts, by ssh: each host runs a `pycoll run` of its own, which ends when the connection does."""
+"""Ranks on several hosts, by ssh or srun: each host runs its own `pycoll run`, which ends with the connection."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from .elastic import Elastic
 from .lines import say
 from .members import ENDING, FORWARDED, forwarded
 from .relay import Relay
+from .standard_input import Receiver, sender, terminal
 from .supervise import Job, exit_code
 
 _KEY_SECONDS = 60
@@ -53,6 +54,12 @@ class Part:
         return Part(int(first), int(total), host, int(port))
 
 
+def is_here(host: Host) -> bool:
+    """Whether the host is this machine, under a name that needs no lookup."""
+    name = os.uname().nodename
+    return is_local(host) or host.name in (name, name.partition(".")[0], os.environ.get("SLURMD_NODENAME"))
+
+
 def commands(
     hosts: Sequence[Host], ssh: Sequence[str], options: Sequence[str], program: Sequence[str], elastic: Elastic | None
 ) -> list[list[str]]:
@@ -68,6 +75,8 @@ def commands(
             run += [f"--name-of-first={hosts[0].address}"]
         if host.site:
             run += ["--env", f"PYCOLL_SITE={host.site}"]
+        if is_local(host) and "--keys-by-input" in options and (path := terminal()):
+            run += [f"--input-terminal={path}"]
         run += ["--part", str(Part(first, total, master, port)), *options, *program]
         shell = ["sh", "-c"] if is_local(host) else [*ssh, host.name]
         lines.append([*shell, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
@@ -82,9 +91,10 @@ def run_on_hosts(
 
     keys: variables for read_keys(). least: hosts may be lost while the others had so many ranks; 0: none may.
     """
-    output, processes = Relay({}), []
+    output, processes = Relay({}), list[subprocess.Popen]()
+    ask_for_input = sender(lambda line: tell(processes[0], line))
     for line in lines:
-        with output.pipes() as (out, errors):
+        with output.pipes(hear=lambda words: ask_for_input(int(words[-1]))) as (out, errors):
             try:
                 process = subprocess.Popen(
                     line, stdin=subprocess.PIPE, stdout=out, stderr=errors, start_new_session=True
@@ -95,7 +105,7 @@ def run_on_hosts(
                 ) from None
         processes.append(process)
     for process in processes:
-        _tell(process, json.dumps(keys) + "\n")
+        tell(process, json.dumps(keys) + "\n")
     ended_by, give_up, first_code = 0, float("inf"), 0
     alone: subprocess.Popen | None = None
     lost: set[int] = set()
@@ -106,7 +116,7 @@ def run_on_hosts(
             give_up = 0 if ended_by else min(give_up, time.monotonic() + grace + 5)  # the hosts wait for `grace`, too
             ended_by = ended_by or number
         for process in processes:
-            _tell(process, f"signal {number}\n")
+            tell(process, f"signal {number}\n")
 
     before = {number: signal.signal(number, pass_on) for number in forwarded()}
     output.begin()
@@ -123,7 +133,7 @@ def run_on_hosts(
             left = [process for process in processes if process.poll() is None]
             if len(left) == 1 < len(processes) and alone is not left[0]:
                 alone = left[0]
-                _tell(alone, "alone\n")  # which looks whether its ranks are stopped
+                tell(alone, "alone\n")  # which looks whether its ranks are stopped
             time.sleep(0.05)
     finally:
         _end(processes)
@@ -136,9 +146,10 @@ def run_on_hosts(
     return 0 if well >= least > 0 else next((code for code in map(exit_code, processes) if code), 0)
 
 
-def _tell(process: subprocess.Popen, line: str) -> None:
+def tell(process: subprocess.Popen, line: str) -> None:
+    """Writes a line to the standard input of a remote shell or an mpirun."""
     assert process.stdin
-    with suppress(OSError):
+    with suppress(OSError, ValueError):  # The host has ended, or we have closed its connection.
         process.stdin.write(line.encode())
         process.stdin.flush()
 
@@ -171,14 +182,16 @@ def read_keys() -> dict[str, str]:
     raise CommandError("the job's key did not arrive on standard input; wanted a remote shell that forwards stdin")
 
 
-def follow_connection(job: Job) -> None:
+def follow_connection(job: Job, receiver: Receiver | None) -> None:
     """On a host: tells the job what comes by the connection, and sends this process SIGTERM when that ends."""
 
     def follow() -> None:
         for line in sys.stdin:
-            word, _, number = line.strip().partition(" ")
-            if word == "signal" and int(number) in FORWARDED:
-                os.kill(os.getpid(), int(number))
+            word, _, rest = line.strip().partition(" ")
+            if word == "signal" and int(rest) in FORWARDED:
+                os.kill(os.getpid(), int(rest))
+            if word == "input" and receiver:
+                receiver.put(rest)
             job.others_ended |= word == "alone"
         os.kill(os.getpid(), signal.SIGTERM)
 

@@ -6,32 +6,33 @@ import argparse
 import os
 import shlex
 import shutil
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..._build_info import VERSION
 from ...control.sockets import master_port
 from ...deprecated import keep_abbreviations
 from ...environment.hostlist import Host, place
 from ...environment.job_key import is_secure
 from ...environment.mpi_library import built_for, find_mpirun
 from ...environment.mpi_network import fast_adapters
-from ...environment.settings import DDP_CODECS
 from ...errors import InvalidArgument
-from .. import host_options, machine, values
+from .. import host_options, machine
 from ..addresses import first_address, preferred
 from ..error import CommandError
-from .elastic import Elastic
+from . import slurm
 from .history import NAME, History
-from .hosts import Part, commands, follow_connection, read_keys, run_on_hosts
+from .hosts import Part, commands, follow_connection, is_here, read_keys, run_on_hosts
 from .lines import say, standard_sinks
-from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked, uses_ulfm
+from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked, remote_shell_of, uses_ulfm
+from .options import add_options
 from .outputs import job_folder
-from .processes import rank_environment, start_mpi, start_ranks
+from .processes import rank_environment, signal_by_remote_shell, start_mpi, start_ranks
 from .relay import Relay
+from .standard_input import IN_CHUNKS, NO_INPUT, Receiver, has_data, terminal_restored
 from .variables import adopt, makes_secure, sites_of, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
@@ -39,79 +40,17 @@ RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("run", help="launch a job", description=__doc__)
-    add = parser.add_argument
-    add("-n", "-np", "--ranks", type=int, help="number of ranks (default: 2, or one per host slot)")
-    host_options.add_to(parser, "where")
-    add(
-        "--launcher",
-        type=str.lower,
-        choices=("auto", "mpi", "env"),
-        default="auto",
-        help="start ranks with mpirun, or directly with environment variables (default: auto, MPI if available)",
-    )
-    add(
-        "--ulfm",
-        choices=("on", "off"),
-        help="Open MPI 5's fault tolerance; off allows UCX, OFI and PSM2, but a lost rank then aborts the job",
-    )
-    add(
-        "--bind",
-        choices=("auto", "core", "none"),
-        default="auto",
-        help="CPU binding (default: auto, which divides the cores among the ranks if there are enough)",
-    )
-    add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
-    add("--timeout", type=values.deadline, metavar="S", help="timeout of each operation: sets PYCOLL_TIMEOUT")
-    add("--replace-gloo", action="store_true", help="run Gloo's process groups over pycoll: sets PYCOLL_REPLACE_GLOO")
-    add("--replace-jax", action="store_true", help="run JAX's CPU collectives over pycoll: sets PYCOLL_REPLACE_JAX")
-    add(
-        "--ddp-codec",
-        type=str.lower,
-        choices=DDP_CODECS,
-        help="compress the gradients of an unchanged DistributedDataParallel: sets PYCOLL_DDP_CODEC",
-    )
-    add("--secure", action="store_true", help="encrypt all traffic between hosts with mTLS: sets PYCOLL_SECURE")
-    add("--audit", type=Path, metavar="FILE", help="write a secure job's audit log to FILE: sets PYCOLL_AUDIT")
-    add(
-        "--env",
-        action="append",
-        default=[],
-        metavar="NAME[=VALUE]",
-        help="set or forward an environment variable; may be repeated",
-    )
-    add(
-        "--grace",
-        type=values.deadline,
-        default=10,
-        metavar="S",
-        help="time that the other ranks get to exit after one fails (default: 10)",
-    )
-    add(
-        "--elastic",
-        type=Elastic.parse,
-        metavar="MIN[:MAX]",
-        help="continue while at least MIN ranks remain, and start new ranks up to MAX",
-    )
-    add("--history", type=Path, metavar="FILE", help="log rank starts and exits to FILE, as JSON lines")
-    add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to DIR/rankN.log")
-    add("--timeline", type=Path, metavar="FILE", help="write a Chrome trace of all ranks: sets PYCOLL_TIMELINE")
-    add("--flight-dir", type=Path, metavar="DIR", help="folder for flight records: sets PYCOLL_FLIGHT_DIR")
-    add("--quiet", "-q", action="store_true", help="do not print the time breakdown at exit")
-    add("--tag", action="store_true", help="prefix each line with the rank that wrote it")
-    add("--verbose", "-v", action="store_true", help="print the command before running it")
-    add("--dry-run", action="store_true", help="print the command without running it")
-    add("--version", action="version", version=f"pycoll {VERSION}")
-    add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
-    add("--name-of-first", default="", help=argparse.SUPPRESS)
-    add("--keys-by-input", action="store_true", help=argparse.SUPPRESS)
-    add("-m", dest="module", action="store_true", help="the program is a Python module")
-    add("program", help="a Python script, a module (with -m), or any program")
-    add("arguments", nargs=argparse.REMAINDER, help="arguments for the program")
+    add_options(parser)
     parser.set_defaults(main=main)
 
 
 def main(args: argparse.Namespace) -> int:
     standard_sinks()  # before a file is opened, which would take the place of a closed one
+    with terminal_restored():
+        return _run(args)
+
+
+def _run(args: argparse.Namespace) -> int:
     entries = host_options.entries_of(args)
     with suppress(InvalidArgument):  # The ranks say what is wrong with their settings.
         args.secure = args.secure or bool(args.audit) or makes_secure(args.env) or is_secure()
@@ -120,7 +59,14 @@ def main(args: argparse.Namespace) -> int:
         say("--replace-gloo: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so Gloo stays unless ranks import pycoll.torch")
     if args.ddp_codec and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         say("--ddp-codec: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
-    if entries and not wants_mpirun(args, entries):
+    allocation = None if entries else allocation_of(args)
+    if allocation:
+        entries = allocation.hosts_for(args.ranks)
+        if args.ssh == host_options.SSH and shutil.which("srun"):
+            args.ssh = slurm.REMOTE_SHELL
+        if not allocation_wants_mpirun(args):
+            return on_hosts(args, [replace(host, name="localhost") if is_here(host) else host for host in entries])
+    elif entries and not wants_mpirun(args, entries):
         return on_hosts(args, entries)
     if args.ranks is None:
         args.ranks = default_ranks(args, entries)
@@ -131,6 +77,9 @@ def main(args: argparse.Namespace) -> int:
         mpi = replace(mpi, ulfm=args.ulfm != "off")
     sent = adopt(read_keys()) if args.keys_by_input else {}
     program, at = program_of(args), placement_of(args, entries, mpi)
+    if allocation and (len(set(allocation.cpus)) > 1 or not any(map(is_here, entries))):
+        # This machine says nothing about the nodes' cores, and mpirun fails if it is to bind to more than there are.
+        at = replace(at, cores=min(allocation.cpus, default=at.cores), bind="core" if args.bind == "core" else "none")
     variables = variables_of(args, elsewhere=bool(entries))
     env, private = variables.public, variables.private
     if sites := sites_of(entries or ()):
@@ -152,7 +101,9 @@ def main(args: argparse.Namespace) -> int:
             # Where torch's rank 0 is to listen; rank.sh says the rest.
             master = {"MASTER_ADDR": part.host, "MASTER_PORT": str(master_port(part.host))}
             passed = {name: value for name, value in master.items() if name not in private} | env
-            rank = ["sh", RANK_SCRIPT, f"--python={sys.executable}", *marked(program)]
+            # mpirun keeps the input if rank.sh may not know its rank, or if the user is to run the command.
+            how_to_read = [] if mpi.vendor == "unknown" or args.dry_run else [IN_CHUNKS if has_data() else NO_INPUT]
+            rank = ["sh", RANK_SCRIPT, f"--python={sys.executable}", *how_to_read, *marked(program)]
             line = command(mpi, at, passed | {"PYCOLL_RUN_DIR": folder}, rank, inherited=private)
             shown = AS_ROOT if mpi.vendor == "Open MPI" and os.geteuid() == 0 else {}
         else:
@@ -165,18 +116,63 @@ def main(args: argparse.Namespace) -> int:
         with closing(History([Path(folder, NAME)], args.history)) as history:
             output = Relay(env, listens=bool(args.elastic or args.history))
             if mpi:
-                job = start_mpi(line, private, at, Path(folder), output)
+                hosts = hosts_of(args, entries)
+                job = start_mpi(line, private, hosts, Path(folder), output, named=bool(entries))
+                if others := [host for host in hosts if not is_here(host)]:
+                    ssh = remote_shell_of(args.ssh) if args.ssh == host_options.SSH else args.ssh
+                    job.forward = signal_by_remote_shell(job, others, host_options.remote_shell(ssh))
+                job.reporting = args.ranks if mpi.vendor != "unknown" else 0
             else:
-                job = start_ranks(program, env, at, Path(folder), part, output)
+                stdin, receiver = input_of(args)
+                job = start_ranks(program, env, at, Path(folder), part, output, stdin)
             job.history = history
             job.history.note("started", program=program, ranks=args.ranks, pid=os.getpid())
             job.grace, job.has_timeline = args.grace, bool((os.environ | env).get("PYCOLL_TIMELINE"))
             if args.elastic:
                 job.elastic = replace(args.elastic, start=job.elastic.start)
             if args.part:
-                follow_connection(job)
-            job.forward = job.processes[0].send_signal if entries else None
+                follow_connection(job, None if mpi else receiver)
             return job.wait()
+
+
+def input_of(args: argparse.Namespace) -> tuple[int, Receiver | None]:
+    """The standard input of ranks that we start, and what fills it from the connection of a part."""
+    if not args.part:
+        return 0, None
+    if args.input_terminal:
+        with suppress(OSError):
+            return os.open(args.input_terminal, os.O_RDONLY | os.O_NOCTTY), None
+    receiver = Receiver() if args.keys_by_input and args.part.first == 0 else None
+    return receiver.fd if receiver else subprocess.DEVNULL, receiver
+
+
+def allocation_of(args: argparse.Namespace) -> slurm.Allocation | None:
+    """The Slurm job, if ranks are to run on other nodes of it than this machine. Then sets the number of ranks."""
+    if args.part:
+        return None
+    if slurm.step_tasks() > 1 and os.environ.get("SLURM_PROCID") == "0" and "PYCOLL_RUN_DIR" not in os.environ:
+        say(
+            f"srun has started {slurm.step_tasks()} copies of pycoll run, and each runs a job of its own; "
+            "for one job on all nodes, leave out either srun or pycoll run"
+        )
+    if args.launcher == "env" or (args.elastic and args.launcher == "auto") or not (found := slurm.allocation()):
+        return None
+    if args.ranks is None and found.tasks > 2 and len(found.nodes) > 1:
+        say(f"starting 2 ranks; -n {found.tasks} fills Slurm's job")
+    args.ranks = args.ranks or 2
+    if len(hosts := found.hosts_for(args.ranks)) == 1 and is_here(hosts[0]):
+        return None
+    if not allocation_wants_mpirun(args) and (args.history or not shutil.which("srun")):
+        why = "--history works on one machine only" if args.history else "there is no srun in PATH"
+        say(f"all ranks run on this machine, and none on the other nodes of Slurm's job, because {why}")
+        args.launcher = "env"
+        return None
+    return found
+
+
+def allocation_wants_mpirun(args: argparse.Namespace) -> bool:
+    """Whether mpirun starts the ranks on Slurm's nodes, and not srun. It would pass a secure job's key in plaintext."""
+    return bool(choose(args.launcher)) and (args.launcher == "mpi" or not args.secure or bool(args.history))
 
 
 def warn_of_mpirun(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi, env: Mapping[str, str]) -> None:
@@ -197,7 +193,9 @@ def part_of(args: argparse.Namespace, entries: Sequence[Host]) -> Part:
     if entries:
         address = first_address(entries, host_options.remote_shell(args.ssh))
         return Part(0, args.ranks, preferred(entries[0].address, address), 0)
-    return Part(0, args.ranks, "127.0.0.1", 0)
+    # In a job of PBS, LSF or Grid Engine, mpirun starts rank 0 here, and others on the job's other hosts.
+    may_spread = args.launcher != "env" and os.environ.keys() & {"PBS_NODEFILE", "LSB_MCPU_HOSTS", "PE_HOSTFILE"}
+    return Part(0, args.ranks, os.uname().nodename if may_spread else "127.0.0.1", 0)
 
 
 def run_command(ranks: int, words: Sequence[str]) -> int:
@@ -314,12 +312,16 @@ def placement_of(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi | N
     """All hosts are taken to have this machine's cores, and as many ranks as the fullest."""
     if not (entries and mpi):
         return Placement(args.ranks, args.ranks, len(machine.cores()), "", args.bind)
-    try:
-        hosts = place(entries, args.ranks)
-    except ValueError:  # whether there may be more ranks than slots is for mpirun to say
-        hosts = place([Host(entry.name) for entry in entries], args.ranks)
-    here = max(host.ranks for host in hosts)
+    here = max(host.ranks for host in hosts_of(args, entries))
     return Placement(args.ranks, here, len(machine.cores()), host_list(mpi, entries, args.ranks), args.bind)
+
+
+def hosts_of(args: argparse.Namespace, entries: Sequence[Host]) -> list[Host]:
+    """Where mpirun puts the ranks."""
+    try:
+        return place(entries or [Host("localhost")], args.ranks)
+    except ValueError:  # whether there may be more ranks than slots is for mpirun to say
+        return place([Host(entry.name) for entry in entries], args.ranks)
 
 
 def choose(launcher: str) -> Mpi | None:

@@ -22,9 +22,10 @@ def forwarded() -> set[signal.Signals]:
 def members(folder: Path) -> dict[int, int | None]:
     """Processes that the job started on this machine and that still run, with their ranks; rank.sh has none.
 
-    They carry the job's folder in their environment.
+    They carry the job's folder in their environment. Hosts that are containers may see each other's processes.
     """
     found: dict[int, int | None] = {}
+    own_host = os.fsencode(f"PYCOLL_RUN_HOST={os.uname().nodename}")
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
@@ -32,6 +33,8 @@ def members(folder: Path) -> dict[int, int | None]:
             except OSError:  # gone, or somebody else's
                 continue
             if os.fsencode(f"PYCOLL_RUN_DIR={folder}") in words:
+                if any(word.startswith(b"PYCOLL_RUN_HOST=") and word != own_host for word in words):
+                    continue
                 mark = b"PYCOLL_RUN_RANK="
                 found[int(entry.name)] = next((int(w.removeprefix(mark)) for w in words if w.startswith(mark)), None)
     return found
@@ -71,6 +74,12 @@ def recipients(folder: Path, number: int) -> set[int]:
             wrappers.add(above)
             above = parents[above]
     return ranks | {pid for pid in wrappers if number in ENDING or _catches(pid, number)}
+
+
+def signal_ranks(folder: str, number: int, but_on: str) -> None:
+    """Runs on each host of an mpirun. but_on: the name of the machine whose ranks `pycoll run` has signalled itself."""
+    for pid in recipients(Path(folder), number) if os.uname().nodename != but_on else ():
+        kill(pid, number)
 
 
 def kill(pid: int, number: int) -> None:

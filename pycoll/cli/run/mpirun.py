@@ -7,13 +7,14 @@ import re
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
 from ...environment.hostlist import Host, place
 from ...environment.mpi_library import INTEL_MPI
 from ..error import CommandError
+from . import slurm
 
 # Open MPI's mpirun refuses root unless told twice; in a container root is all there is.
 AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{suffix}": "1" for prefix in ("OMPI", "PRTE") for suffix in ("", "_CONFIRM")}
@@ -96,6 +97,19 @@ def command(
     inherited: variables of mpirun's own environment that ranks of other hosts need. MPICH passes all on by itself.
     Survivors of a rank's death go on, so that they can raise.
     """
+    is_local = not at.hosts or bool(re.fullmatch(r"localhost(:\d+)?", at.hosts))
+    changes = slurm.changes_for_mpirun(at.ranks, is_local=is_local)
+    if not changes or mpi.vendor == "unknown":
+        return _command(mpi, at, env, program, inherited)
+    words = [word for name, value in changes.items() for word in ([f"{name}={value}"] if value else ["-u", name])]
+    at = replace(at, hosts=at.hosts or f"localhost:{at.ranks}")
+    originals = {name: os.environ[name] for name in changes}  # The ranks get these.
+    return ["env", *words, *_command(mpi, at, {**originals, **env}, program, inherited)]
+
+
+def _command(
+    mpi: Mpi, at: Placement, env: Mapping[str, str], program: Sequence[str], inherited: Iterable[str]
+) -> list[str]:
     ranks = ["-n", str(at.ranks)]
     if mpi.name == INTEL_MPI:
         return [mpi.mpirun, *_intel_mpi(at, env, program)]
@@ -119,6 +133,12 @@ def marked(program: Sequence[str]) -> list[str]:
     """
     taken = re.compile(rf":$|--?\w*mca$|{_MARK}")
     return [_MARK + word if taken.match(word) else word for word in program]
+
+
+def remote_shell_of(ssh: str) -> str:
+    """The remote shell that an mpirun has been told to use, else `ssh`."""
+    names = ("PRTE_MCA_plm_ssh_agent", "OMPI_MCA_plm_rsh_agent", "HYDRA_LAUNCHER_EXEC", "I_MPI_HYDRA_BOOTSTRAP_EXEC")
+    return next((os.environ[name].partition(" : ")[0] for name in names if os.environ.get(name)), ssh)
 
 
 def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:

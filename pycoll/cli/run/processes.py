@@ -3,45 +3,110 @@
 from __future__ import annotations
 
 import os
+import shlex
+import signal
 import subprocess
-from collections.abc import Mapping, Sequence
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from ...control.sockets import master_port
+from ...environment.hostlist import Host
 from .. import machine
 from .elastic import Elastic
-from .hosts import Part
+from .hosts import Part, is_here, tell
+from .lines import say
 from .mpirun import AS_ROOT, Placement
 from .relay import Relay
+from .standard_input import CHUNK, IN_CHUNKS, SMALL_CHUNK, has_data, sender, terminal
 from .supervise import Job, die_with_parent, exit_code, reports
 
 # By these, init() would take ranks for those of a launcher that has started `pycoll run` itself.
-_OF_OTHER_LAUNCHERS = ("OMPI_COMM_WORLD_", "PMI_RANK", "PMI_SIZE", "PMIX_RANK", "TORCHELASTIC_USE_AGENT_STORE")
+_OF_OTHER_LAUNCHERS: tuple[str, ...] = ("OMPI_COMM_WORLD_", "PMI_RANK", "PMI_SIZE", "PMI_FD", "PMIX_RANK")
+_OF_OTHER_LAUNCHERS += ("PMIX_NAMESPACE", "PMIX_SERVER_", "TORCHELASTIC_USE_AGENT_STORE")
+_SIGNAL_SECONDS = 20  # that a remote shell gets to deliver a signal
 
 
-def start_mpi(line: Sequence[str], private: Mapping[str, str], at: Placement, folder: Path, output: Relay) -> Job:
-    # The command line says what becomes of the ranks' lines, and not a `pycoll run` that has started us. MPICH would
-    # give this machine's address to all hosts.
-    dropped = ("PYCOLL_RUN_TAG", "PYCOLL_RUN_LOGS", "PYCOLL_RUN_RANK", *(["PYCOLL_ADDRESS"] if at.hosts else []))
-    env = {name: value for name, value in os.environ.items() if name not in dropped} | AS_ROOT | dict(private)
-    for rank in range(0 if at.hosts else at.ranks):
-        output.named_pipes(folder, rank)
-    with output.pipes() as (out, errors):
-        # Its own session: a Ctrl-C comes to us alone, who pass it to the ranks.
+def start_mpi(
+    line: Sequence[str], private: Mapping[str, str], hosts: Sequence[Host], folder: Path, output: Relay, *, named: bool
+) -> Job:
+    """private: variables that the command line lacks. hosts: with their ranks. named: mpirun is told these hosts."""
+    # The command line says what becomes of the ranks' lines, and not a `pycoll run` that has started us.
+    dropped: tuple[str, ...] = ("PYCOLL_RUN_TAG", "PYCOLL_RUN_LOGS", "PYCOLL_RUN_RANK", *_OF_OTHER_LAUNCHERS)
+    if named:  # MPICH would give this machine's address to all hosts.
+        dropped += ("PYCOLL_ADDRESS",)
+    env = {name: value for name, value in os.environ.items() if not name.startswith(dropped)} | AS_ROOT | dict(private)
+    for rank, host in enumerate(each for each in hosts for _ in range(each.ranks)):
+        if is_here(host):
+            output.named_pipes(folder, rank)
+    if path := terminal():  # mpirun would read it for rank 0 alone, and only in the foreground.
+        with suppress(OSError):
+            (folder / "terminal").symlink_to(path)
+    told: dict[int, int] = {}
+    ask_for_input = sender(lambda chunk: tell(process, chunk), CHUNK if is_here(hosts[0]) else SMALL_CHUNK)
+
+    def hear(words: list[str]) -> None:
+        if len(words) == 3 and words[0] == "exit":
+            told[int(words[1])] = int(words[2])
+        elif words[0] == "input":
+            ask_for_input(int(words[1]))
+
+    with output.pipes(hear=hear) as (out, errors):
         process = subprocess.Popen(
-            line, env=env, stdout=out, stderr=errors, start_new_session=True, preexec_fn=die_with_parent
+            line,
+            env=env,
+            stdin=subprocess.PIPE if IN_CHUNKS in line else None if has_data() else subprocess.DEVNULL,
+            stdout=out,
+            stderr=errors,
+            start_new_session=True,  # A Ctrl-C comes to us alone, who pass it to the ranks.
+            preexec_fn=die_with_parent,
         )
-    return Job([process], folder, lambda: reports(folder), output)
+    job = Job([process], folder, lambda: told | reports(folder), output)
+    job.is_remote = lambda rank: rank not in reports(folder)
+    return job
+
+
+def signal_by_remote_shell(job: Job, hosts: Sequence[Host], shell: Sequence[str]) -> Callable[[int], None]:
+    """For Job.forward. mpirun would end the ranks within a second, and signal their children too."""
+
+    def send(number: int) -> None:
+        call = f"signal_ranks({str(job.folder)!r}, {number:d}, {os.uname().nodename!r})"
+        line = shlex.join([sys.executable, "-c", f"from pycoll.cli.run.members import signal_ranks; {call}"])
+
+        deadline, null, failed = time.monotonic() + _SIGNAL_SECONDS, subprocess.DEVNULL, []
+        try:
+            start = partial(subprocess.Popen, stdin=null, stdout=null, stderr=null, start_new_session=True)
+            shells = [start([*shell, host.name, line]) for host in hosts]
+        except OSError:
+            shells, failed = [], list(hosts)
+        for host, process in zip(hosts, shells, strict=False):
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(max(0.0, deadline - time.monotonic()))
+            process.kill()
+            if process.wait():
+                failed.append(host)
+        if failed and job.children():
+            say(f"the remote shell does not reach {failed[0].name}, so mpirun gets {signal.Signals(number).name}")
+            job.processes[0].send_signal(number)
+
+    return lambda number: threading.Thread(target=send, args=(number,), daemon=True).start()
 
 
 def start_ranks(
-    program: Sequence[str], env: Mapping[str, str], at: Placement, folder: Path, part: Part, output: Relay
+    program: Sequence[str], env: Mapping[str, str], at: Placement, folder: Path, part: Part, output: Relay, stdin: int
 ) -> Job:
-    """Starts this machine's ranks, as torchrun does: RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT."""
+    """Starts this machine's ranks, as torchrun does: RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT.
+
+    stdin: the descriptor that rank 0 reads, and all ranks if it is a terminal.
+    """
     part = part if part.port else replace(part, port=master_port(part.host))
     cores = machine.cores()
-    dropped = _OF_OTHER_LAUNCHERS if part.total > 1 else ()
+    dropped = ("PYCOLL_RUN_HOST", *(_OF_OTHER_LAUNCHERS if part.total > 1 else ()))
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
 
     def start(rank: int, more: Mapping[str, str]) -> subprocess.Popen:
@@ -61,7 +126,7 @@ def start_ranks(
                 env={**inherited, **env, **more, **marks},
                 start_new_session=True,
                 preexec_fn=prepare,
-                stdin=None if number == 0 and part.total == at.ranks else subprocess.DEVNULL,
+                stdin=stdin if number == 0 or os.isatty(stdin) else subprocess.DEVNULL,
                 stdout=out,
                 stderr=errors,
             )

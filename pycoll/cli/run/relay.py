@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import subprocess
 import termios
 import threading
@@ -12,9 +13,39 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from .lines import File, Sink, Source, log_of, standard_sinks, tag_of
+from .lines import Sink, Source, log_of, standard_sinks, tag_of
 
 _LINES, _CHARACTERS = 5, 500  # that are kept of a rank's last words; of a line, so many
+_MESSAGE = re.compile(rb"\x1epycoll-run ([a-z]+(?: \d+)+);\r?\n")
+_MESSAGE_BEGUN = re.compile(rb"\x1e[a-z\d ;\r-]{0,40}\Z")
+
+
+def message(text: str) -> bytes:
+    """What another host writes into its output to tell `pycoll run` something, as rank.sh does too.
+
+    Output is the only way back that ssh, srun and every mpirun have.
+    """
+    return f"\x1epycoll-run {text};\n".encode()
+
+
+class _SourceOfMessages(Source):
+    """The output of an mpirun or a remote shell. The words of each message go to `hear`, and are not shown."""
+
+    def __init__(self, fd: int, sink: Sink, hear: Callable[[list[str]], None]) -> None:
+        super().__init__(fd, sink)
+        self._hear, self._begun = hear, b""
+
+    def _read(self, due: float) -> bytes | None:
+        if (chunk := super()._read(due)) is None:
+            rest, self._begun = self._begun, b""
+            return rest or None
+        text = self._begun + chunk
+        for words in _MESSAGE.findall(text):
+            self._hear(words.decode().split())
+        text = _MESSAGE.sub(b"", text)
+        begun = _MESSAGE_BEGUN.search(text[-64:])
+        self._begun = begun[0] if begun else b""
+        return text.removesuffix(self._begun)
 
 
 class Relay:
@@ -31,8 +62,13 @@ class Relay:
         self._kept: list[int] = []  # descriptors that are closed at the end
 
     @contextmanager
-    def pipes(self, rank: int | None = None) -> Iterator[tuple[int, int]]:
-        """Standard output and error for a process that is started meanwhile: a rank, or an mpirun or ssh."""
+    def pipes(
+        self, rank: int | None = None, hear: Callable[[list[str]], None] | None = None
+    ) -> Iterator[tuple[int, int]]:
+        """Standard output and error for a process that is started meanwhile: a rank, or an mpirun or ssh.
+
+        hear: is called with the words of each message in that output.
+        """
         ends: list[int] = []
 
         def make(sink: Sink, _name: str) -> int:
@@ -41,7 +77,7 @@ class Relay:
             return ours
 
         try:
-            self._connect(rank, make)
+            self._connect(rank, make, hear)
             yield ends[0], ends[-1]
         finally:
             for end in ends:
@@ -93,18 +129,25 @@ class Relay:
             for fd in (self._stop, *self._kept):
                 os.close(fd)
 
-    def _connect(self, rank: int | None, make: Callable[[Sink, str], int]) -> None:
+    def _connect(
+        self, rank: int | None, make: Callable[[Sink, str], int], hear: Callable[[list[str]], None] | None = None
+    ) -> None:
         tag = tag_of(rank) if rank is not None and self._tags else b""
         log = None if rank is None else log_of(self._logs, rank)
         self._kept += [log.fd] if log else []
         errors = self._out if rank is not None and (self._tags or self._logs) else self._errors
-        self._follow(make(self._out, "out"), self._out, tag, log)
+
+        def follow(sink: Sink, name: str) -> tuple[Source, threading.Thread]:
+            fd = make(sink, name)
+            return self._follow(fd, sink, _SourceOfMessages(fd, sink, hear) if hear else Source(fd, sink, tag, log))
+
+        follow(self._out, "out")
         if errors is not self._out or self._listens:  # Else one pipe serves both, which keeps their order.
-            following = self._follow(make(errors, "errors"), errors, tag, log)
+            following = follow(errors, "errors")
             if rank is not None and self._listens:
                 self._words[rank] = following
 
-    def _follow(self, fd: int, sink: Sink, tag: bytes, log: File | None) -> tuple[Source, threading.Thread]:
+    def _follow(self, fd: int, sink: Sink, source: Source) -> tuple[Source, threading.Thread]:
         # If we are killed, `cat` takes our place: a rank that prints while it saves its work must not fail for it.
         standby = subprocess.Popen(
             ["/bin/sh", "-c", "read -r _; exec cat <&2 2>/dev/null"],
@@ -113,7 +156,6 @@ class Relay:
             stderr=fd,
             start_new_session=True,
         )
-        source = Source(fd, sink, tag, log)
 
         def copy() -> None:
             self._begun.wait()

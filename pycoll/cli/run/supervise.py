@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...environment.rank_state import ended_early, error_of, only_joining
-from ...logger import counted
+from ...logger import counted, named_ranks
 from .elastic import Elastic
 from .history import History
 from .lines import say
@@ -39,6 +39,8 @@ class Job:
     folder: what every process of the job on this machine has as PYCOLL_RUN_DIR in its environment
     ended: the ranks that have ended so far, with their exit codes
     output: passes on what they write
+    reporting: how many ranks report their exit codes past an mpirun, whose own code then says nothing more
+    is_remote: whether a rank that has ended ran on a host that does not see the folder
     forward: sends a signal to ranks on other machines
     grace: seconds that the other ranks get to end once one failed
     elastic: how many may be lost, and who is started again
@@ -49,6 +51,8 @@ class Job:
     folder: Path
     ended: Callable[[], dict[int, int]]
     output: Relay
+    reporting: int = 0
+    is_remote: Callable[[int], bool] = field(default=lambda _rank: False)
     forward: Callable[[int], None] | None = None
     grace: float = 10.0
     elastic: Elastic = field(default_factory=Elastic)
@@ -144,7 +148,7 @@ class Job:
         if now - self.looked.setdefault(rank, now) < _MOMENT:
             return ""
         self.looked[rank] = now
-        return ended_early(self.folder, rank, ended)
+        return "" if self.is_remote(rank) else ended_early(self.folder, rank, ended)
 
     def signalled(self, number: int, _frame: object) -> None:
         if number in ENDING:
@@ -157,7 +161,7 @@ class Job:
         if number in ENDING:
             self.ending = found
         # Where /proc is hidden nobody is found: then our own children, a launcher hands it on.
-        for pid in found or self.children():
+        for pid in found or (set() if self.forward else self.children()):
             kill(pid, number)
         if self.forward:
             self.forward(number)
@@ -188,6 +192,12 @@ class Job:
             for number, handler in before.items():
                 signal.signal(number, handler)
         self.output.finish(hurried=bool(self.interrupted))
+        self.look()  # Other hosts' exit codes come with their output.
+        if not self.cut_short:
+            failed = dict(self.deaths)
+            failed_silently = self.unreported() and not any(map(exit_code, self.processes))
+            if failed_silently and not self.interrupted:
+                say(f"no exit code has come from {named_ranks(self.unreported())}, as when a host is lost")
         for line in last_lines(self.folder, bool(self.code())):
             say(line)
         if self.code() and not self.interrupted:
@@ -223,16 +233,21 @@ class Job:
             sent |= left
             time.sleep(0.02)
 
+    def unreported(self) -> list[int]:
+        return sorted(set(range(self.reporting)) - self.ended().keys())
+
     def code(self) -> int:
         """128 + the signal we were ended by, else that of the first rank that failed, else the launcher's.
 
-        0 only if no rank had to be ended. Where ranks may be lost, it is enough that as many ended well as have to.
+        0 only if every rank ended with 0. Where ranks may be lost, it is enough that as many ended well as have to.
         """
         if self.interrupted:
             return 128 + self.interrupted
         if self.elastic.least and not self.cut_short and list(self.ended().values()).count(0) >= self.elastic.least:
             return 0
-        codes = [*self.deaths.values(), *(exit_code(process) for process in self.processes)]
+        codes = list(self.deaths.values())
+        if self.unreported() or not self.reporting:
+            codes += [*map(exit_code, self.processes), int(bool(self.reporting))]
         return next((code for code in codes if code), int(self.cut_short))
 
 

@@ -1,0 +1,84 @@
+"""The command line of `pycoll run`."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from ..._build_info import VERSION
+from ...environment.settings import DDP_CODECS
+from .. import host_options, values
+from .elastic import Elastic
+from .hosts import Part
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("-n", "-np", "--ranks", type=int, help="number of ranks (default: 2, or one per host slot)")
+    host_options.add_to(parser, "where")
+    add(
+        "--launcher",
+        type=str.lower,
+        choices=("auto", "mpi", "env"),
+        default="auto",
+        help="start ranks with mpirun, or directly with environment variables (default: auto, MPI if available)",
+    )
+    add(
+        "--ulfm",
+        choices=("on", "off"),
+        help="Open MPI 5's fault tolerance; off allows UCX, OFI and PSM2, but a lost rank then aborts the job",
+    )
+    add(
+        "--bind",
+        choices=("auto", "core", "none"),
+        default="auto",
+        help="CPU binding (default: auto, which divides the cores among the ranks if there are enough)",
+    )
+    add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
+    add("--timeout", type=values.deadline, metavar="S", help="timeout of each operation: sets PYCOLL_TIMEOUT")
+    add("--replace-gloo", action="store_true", help="run Gloo's process groups over pycoll: sets PYCOLL_REPLACE_GLOO")
+    add("--replace-jax", action="store_true", help="run JAX's CPU collectives over pycoll: sets PYCOLL_REPLACE_JAX")
+    add(
+        "--ddp-codec",
+        type=str.lower,
+        choices=DDP_CODECS,
+        help="compress the gradients of an unchanged DistributedDataParallel: sets PYCOLL_DDP_CODEC",
+    )
+    add("--secure", action="store_true", help="encrypt all traffic between hosts with mTLS: sets PYCOLL_SECURE")
+    add("--audit", type=Path, metavar="FILE", help="write a secure job's audit log to FILE: sets PYCOLL_AUDIT")
+    add(
+        "--env",
+        action="append",
+        default=[],
+        metavar="NAME[=VALUE]",
+        help="set or forward an environment variable; may be repeated",
+    )
+    add(
+        "--grace",
+        type=values.deadline,
+        default=10,
+        metavar="S",
+        help="time that the other ranks get to exit after one fails (default: 10)",
+    )
+    add(
+        "--elastic",
+        type=Elastic.parse,
+        metavar="MIN[:MAX]",
+        help="continue while at least MIN ranks remain, and start new ranks up to MAX",
+    )
+    add("--history", type=Path, metavar="FILE", help="log rank starts and exits to FILE, as JSON lines")
+    add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to DIR/rankN.log")
+    add("--timeline", type=Path, metavar="FILE", help="write a Chrome trace of all ranks: sets PYCOLL_TIMELINE")
+    add("--flight-dir", type=Path, metavar="DIR", help="folder for flight records: sets PYCOLL_FLIGHT_DIR")
+    add("--quiet", "-q", action="store_true", help="do not print the time breakdown at exit")
+    add("--tag", action="store_true", help="prefix each line with the rank that wrote it")
+    add("--verbose", "-v", action="store_true", help="print the command before running it")
+    add("--dry-run", action="store_true", help="print the command without running it")
+    add("--version", action="version", version=f"pycoll {VERSION}")
+    add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
+    add("--name-of-first", default="", help=argparse.SUPPRESS)
+    add("--keys-by-input", action="store_true", help=argparse.SUPPRESS)
+    add("--input-terminal", help=argparse.SUPPRESS)  # of the launcher, for a part on its own machine
+    add("-m", dest="module", action="store_true", help="the program is a Python module")
+    add("program", help="a Python script, a module (with -m), or any program")
+    add("arguments", nargs=argparse.REMAINDER, help="arguments for the program")
