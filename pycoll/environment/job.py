@@ -13,6 +13,7 @@ from .hostlist import parse_hosts
 
 PORT = 29500  # where nothing names one: torchrun's
 BY_RANK = "RANK and WORLD_SIZE"  # the launcher of a Job with torchrun's variables
+BY_SLURM = "SLURM_PROCID"
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,7 @@ def _by_slurm(env: Mapping[str, str]) -> Job | None:
     job, step = number_in(env, "SLURM_JOB_ID", 0), number_in(env, "SLURM_STEP_ID", 0)
     port = 12000 + (job * 64 + step) % 20000  # below those that systems give away
     first = first_host(env["SLURM_STEP_NODELIST"])
-    return Job(number_in(env, "SLURM_PROCID"), number_in(env, "SLURM_STEP_NUM_TASKS"), first, port, "SLURM_PROCID")
+    return Job(number_in(env, "SLURM_PROCID"), number_in(env, "SLURM_STEP_NUM_TASKS"), first, port, BY_SLURM)
 
 
 def first_host(hosts: str) -> str:

@@ -131,6 +131,12 @@ def refuse_to_be_alone() -> None:
     )
 
 
+def refuse_mpi_alone() -> None:
+    """For a world of one rank that MPI has made, as it does when it cannot reach its launcher."""
+    if (mpi_size() or 1) > 1 or later_rank(("PMIX_RANK", "PMI_RANK")):
+        refuse_to_be_alone()
+
+
 def mpi4py_initialized() -> bool:
     """True if this program has imported mpi4py's MPI, so that MPI is up already."""
     return "mpi4py.MPI" in sys.modules
@@ -140,6 +146,19 @@ def mpi4py_size() -> int:
     """Of its world, which may come from a launcher that pycoll does not know; 1 unless mpi4py's MPI is running."""
     mpi = sys.modules.get("mpi4py.MPI")
     return mpi.COMM_WORLD.size if mpi and mpi.Is_initialized() and not mpi.Is_finalized() else 1
+
+
+@cache  # It warns once.
+def warn_if_mpi4py_is_alone() -> None:
+    """For a communicator that the program takes from mpi4py, whose ranks torchrun or plain srun has started."""
+    from .job import find_job
+
+    if mpi4py_initialized() and mpi4py_size() == 1 and (job := find_job()) and job.size > 1:
+        log.warning(
+            "from_mpi: the launcher has started %d ranks, but MPI's world has only this one; start them with mpirun or "
+            "srun --mpi=pmix, or use pycoll.init()",
+            job.size,
+        )
 
 
 def load_mpi() -> ModuleType:

@@ -13,7 +13,7 @@ from pathlib import Path
 from ..errors import TransportError
 from ..logger import log
 from . import launcher
-from .job import BY_RANK, PORT, Job, find_job, number_in
+from .job import BY_RANK, BY_SLURM, PORT, Job, find_job, number_in
 from .mpi_library import MPICH, OPEN_MPI, built_for
 from .mpi_network import describe_mpi, fast_adapters, lacks_rdma, open_adapters
 from .settings import Settings, named_mpi_library
@@ -73,19 +73,24 @@ def fallback_job(why: str) -> Job:
 def warn_of_slow_network(settings: Settings, transport: str) -> None:
     """For rank 0 of a group on several hosts, between which `transport`, "mpi" or "tcp", carries the data.
 
-    Stays silent on a machine without a fast adapter, unless an mpirun shows that the user counts on MPI.
+    Stays silent on a machine without a fast adapter, unless mpirun or srun's PMI shows that the user counts on MPI.
     """
     if _has_warned or settings.transport == "tcp":
         return
     adapters = ", ".join(fast_adapters())
     if transport == "tcp":
         is_chosen = settings.key.guard or _has_address(settings)
-        if (adapters or (not is_chosen and launcher.starting_mpi())) and (why := _why_tcp(settings)):
+        by_mpi = launcher.starting_mpi() or (launcher.mpi_launcher() and _by_srun())
+        if (adapters or (by_mpi and not is_chosen)) and (why := _why_tcp(settings)):
             _warn_once(f"using TCP between hosts{f' and not {adapters}' if adapters else ''}, because {why}")
     elif adapters and not open_adapters() and lacks_rdma(used := describe_mpi()):
         has_ulfm = used.startswith(OPEN_MPI) and os.environ.get("OMPI_MCA_mpi_ft_enable") in ("1", "true")  # noqa: SIM112
         remedy = "ULFM excludes UCX, OFI and PSM2, so pass --ulfm off" if has_ulfm else "check MPI's settings"
         _warn_once(f"MPI ({used}) does not use {adapters}; {remedy}")
+
+
+def _by_srun() -> bool:
+    return (job := find_job()) is not None and job.launcher == BY_SLURM
 
 
 def _has_address(settings: Settings) -> bool:
@@ -103,6 +108,8 @@ def _why_tcp(settings: Settings) -> str:
         reason, remedy = "torchrun started the ranks", "start them with mpirun or srun --mpi=pmix"
     elif launcher.mpi_launcher():
         reason, _, remedy = why_no_mpi(settings).rpartition("; ")
+        if _by_srun() and launcher.mpi_launcher() == MPICH and OPEN_MPI in built_for():
+            remedy = f"pass --mpi=pmix for Open MPI, or for MPICH {remedy}"
     elif "PYCOLL_RUN_DIR" in env:
         reason, remedy = "pycoll run started the ranks by ssh", "pass --launcher mpi --ulfm off, and no --elastic"
     elif "SLURM_STEP_NUM_TASKS" in env:

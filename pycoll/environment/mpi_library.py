@@ -108,6 +108,16 @@ def load(started: str | None) -> tuple[ModuleType, Library]:
             f"init: the MPI library {library.file} is of {library.vendor or 'an MPI that pycoll does not know'}, "
             f"wanted that of {' or '.join(wanted)}; see pycoll doctor"
         )
+    by_pmix = started is not None and started not in PACKAGES
+    if (
+        by_pmix
+        and library.name == MPICH
+        and not (hasattr(ctypes.CDLL(library.file), "PMIx_Init") or is_running(library))
+    ):
+        raise TransportError(  # Its MPI_Init would abort the process.
+            f"init: the launcher speaks PMIx, and {library} at {library.file} was built without it; use Open MPI, or "
+            "start the ranks with MPICH's mpirun"
+        )
     log.debug("MPI is %s, from %s", library, library.file)
     try:
         ctypes.CDLL(library.file, os.RTLD_GLOBAL)

@@ -16,22 +16,29 @@ from ..bootstrap.arrivals import meet
 from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment import launcher
-from ..environment.job import launchers_id
+from ..environment.job import BY_RANK, find_job, launchers_id
 from ..environment.mpi_fallback import fallback_job, why_no_mpi
 from ..environment.settings import Settings
 from ..errors import TransportError
 
 
 def meet_by_mpi(url: str, timeout: timedelta = timedelta(minutes=5), **settings: Any) -> Iterator[tuple[Any, int, int]]:
-    """Collective over all that mpirun started."""
+    """Collective over all that the launcher started, be it an MPI's or not."""
     if urlparse(url).netloc:
         raise TransportError(f"init_process_group: init_method is {url}, wanted mpi:// and nothing more")
     seconds = timeout.total_seconds()
     own = Settings.from_environment(seconds)
-    if not (why := why_no_mpi(own)):
+    found = None if launcher.starting_mpi() else find_job()
+    by_another = found is not None and found.size > 1  # In MPI, each of these ranks would be alone.
+    if found and by_another and found.launcher == BY_RANK:  # torchrun's own store may have the port.
+        yield from dist.rendezvous("env://", timeout=timeout)
+    why = "" if by_another else why_no_mpi(own)
+    if not (why or by_another):
         mpi = launcher.load_mpi()
         meet(lambda: launcher.initialize(mpi), seconds)
         rendezvous: Rendezvous = MpiRendezvous(mpi, mpi.world(), seconds)
+        if rendezvous.size == 1:
+            launcher.refuse_mpi_alone()
         hosts = [name.decode() for name in rendezvous.allgather(socket.gethostname().encode())]
         store = _store(rendezvous, hosts[0] if len(set(hosts)) > 1 else "localhost", timeout)
     elif (job := fallback_job(why)).size > 1:
