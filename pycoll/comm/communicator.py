@@ -100,6 +100,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         mpi = launcher.load_mpi()
         launcher.initialize(mpi)
         handle = _handle_of(comm)
+        launcher.warn_if_mpi4py_is_alone()
         rendezvous = MpiRendezvous(mpi, handle, settings.timeout)
         return Communicator(make_group(rendezvous, settings, launcher.link_of(mpi, handle, settings)), handle)
 
@@ -208,6 +209,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         return library.frombuffer(memory, dtype=kind, count=count).reshape(dims)
 
     # ---- Beginning and end
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        from .rank_workers import reduce_for_worker  # Other programs start without it.
+
+        return reduce_for_worker(self)
 
     def close(self) -> None:
         """Waits for pending operations, then leaves the group. Later calls by peers raise PeerFailed. Idempotent.

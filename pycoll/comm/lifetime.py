@@ -18,6 +18,7 @@ from ..environment.rank_state import note_error
 from ..errors import Error
 from ..messages.agreement import headline
 from ..messages.requests import announce
+from ..trace.child_error import call_at_childs_end, childs_error
 from ..trace.journal import journal
 from ..trace.observer import observer
 from .closing import await_closed, close_soon, closing, has_collectives, unclosed
@@ -39,8 +40,7 @@ def register(comm: Any) -> None:
     if _pid != os.getpid():
         _pid = os.getpid()
         live.clear()  # Those of the parent are not this process's to close.
-        if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
-            sys.modules["multiprocessing.util"].Finalize(None, _close_in_child, exitpriority=1)
+        call_at_childs_end(_close_in_child, priority=1)
     live.add(comm)
     if guard := comm._settings.key.guard:
         guard.leave = _abort_all
@@ -111,9 +111,8 @@ def _await_idle(comm: Any) -> bool:
 
 
 def _close_in_child() -> None:
-    """Finalizers run before the child's threads are joined, and those may still communicate."""
-    raised = sys.exc_info()[1]
-    error = raised if isinstance(raised, Exception) else None
+    """Older Pythons run finalizers before the child's threads are joined, and those may still communicate."""
+    error = childs_error()
     is_spawned = sys.modules["multiprocessing"].get_start_method(True) == "spawn"
     if _pid_with_groups == os.getpid() and is_spawned and not _joins_children():
         _Exit.childs_error = error  # Such a child goes on to run its exit handlers.
@@ -137,7 +136,7 @@ def _leave_before_children() -> None:
 def _leave() -> None:
     if forked():
         return
-    error = getattr(sys, "last_value", _Exit.childs_error)
+    error = getattr(sys, "last_value", _Exit.childs_error or childs_error())
     watching = observer()
     try:
         if error is not None:

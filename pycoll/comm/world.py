@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 import threading
 import time
 import weakref
@@ -111,12 +112,20 @@ def init(
     reductions. on_members: called after each membership change with the survivors' member numbers. Both apply to this
     call only.
 
+    In a worker that a rank starts by multiprocessing's spawn or forkserver, a call at the top of the script returns an
+    object with the rank's `rank` and `size`, which cannot communicate.
+
     With PYCOLL_JOIN="host:port" this process joins a running job: it waits for the members' next grow(). So does a
     lost rank that is started again with its old rank, size and address. With wait=False the call does not wait, and
     the process runs alone until its :class:`pycoll.Handover` joins the job.
     """
     global _going
     check_name("init", "on_failure", on_failure, ("raise", "continue"))
+    if _world is None and address is None and "multiprocessing" in sys.modules:
+        from .rank_workers import worker_view  # Other programs start without it.
+
+        if view := worker_view():
+            return view
     world = _init(timeout, transport, rank, size, address, wait)
     if on_failure == "raise":
         return world
@@ -357,9 +366,8 @@ def _make_mpi_world(settings: Settings) -> Communicator:
 
     def start() -> Group:
         link = launcher.world_link(mpi, settings)
-        several = (launcher.mpi_size() or 1) > 1 or launcher.later_rank(("PMIX_RANK", "PMI_RANK"))
-        if link.size == 1 and several:  # an MPI that cannot reach its launcher starts alone
-            launcher.refuse_to_be_alone()
+        if link.size == 1:
+            launcher.refuse_mpi_alone()
         if link.rank == 0:
             warn_of_unknown()
         return make_group(MpiRendezvous(mpi, link.handle, settings.timeout), settings, link)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
+from ..errors import Error
 from ..key import Key
 from ..logger import log
 from ..threads import PerProcess, start_thread
@@ -161,6 +162,11 @@ def is_replying() -> bool:
 
 class _Server:
     def __init__(self) -> None:
+        if not hasattr(selectors, "EpollSelector"):
+            raise Error(
+                "init: pycoll needs real threads and epoll, which gevent's or eventlet's monkey patching has replaced; "
+                "run the ranks in processes that are not patched"
+            )
         self._selector = selectors.EpollSelector()  # It takes a socket while another thread waits.
         # A listener may be closed by the garbage collector, on any thread. Handlers run without the lock.
         self._lock = threading.RLock()

@@ -31,6 +31,7 @@ from ..logger import log, named_ranks
 from ..messages.agreement import headline
 from ..threads import PerProcess, start_thread
 from . import clock, flight, relay
+from .child_error import call_at_childs_end, childs_error
 from .client import Client
 from .ending import Ending
 from .journal import is_thread, journal
@@ -86,8 +87,7 @@ class Observer:
         start_thread("pycoll flight recorder", self._watch)
         start_thread("pycoll alarm", self._listen)
         _core.set_alarm(self._ringer.fileno())
-        if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
-            sys.modules["multiprocessing.util"].Finalize(None, self._end_child, exitpriority=0)
+        call_at_childs_end(self._end_child, priority=0)
 
     # ---- Who is in the job
 
@@ -366,7 +366,7 @@ class Observer:
         """multiprocessing keeps a child's exception to itself, and lets a forked one run nothing at exit."""
         if self.ends_at_exit:
             return
-        if isinstance(error := sys.exc_info()[1], Exception):
+        if (error := childs_error()) is not None:
             self._journal.error = headline(error)
         self.end(not self._journal.error)
         self.finish_records()

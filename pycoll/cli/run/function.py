@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import io
 import os
 import subprocess
 import sys
@@ -10,7 +11,9 @@ import tempfile
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
+from types import FunctionType
 from typing import Any, TypeVar
 
 import cloudpickle
@@ -27,6 +30,7 @@ from .supervise import die_with_parent
 
 T = TypeVar("T")
 _GRACE = 3  # seconds that ranks get to end once one has failed
+_PARTS_OF_FUNCTIONS = cloudpickle.Pickler.dispatch_table  # how to pickle code, cells, modules and the like
 
 
 def launch(function: Callable[..., T], n: int, *arguments: Any, timeout: float | None = None) -> list[T]:
@@ -116,17 +120,39 @@ def _cause(folder: Path) -> BaseException:
     return first
 
 
+def _send_main_by_value() -> None:
+    """Lets multiprocessing send the caller's classes and functions to a rank's workers, and their instances back.
+
+    It would send their names, but the main module of a rank, and so of a spawned worker, is this one.
+    """
+
+    def reducer_override(pickler: Any, value: Any) -> Any:
+        if type(value) in _PARTS_OF_FUNCTIONS and type(value) not in pickler.dispatch_table:
+            return _PARTS_OF_FUNCTIONS[type(value)](value)
+        if not isinstance(value, (type, FunctionType)):
+            return NotImplemented
+        if not hasattr(pickler, "by_value"):  # One for the whole message, so that its functions share their globals.
+            pickler.by_value = cloudpickle.Pickler(io.BytesIO())
+        return pickler.by_value.reducer_override(value)
+
+    ForkingPickler.reducer_override = reducer_override  # type: ignore[assignment, method-assign]
+
+
 def _be_rank(folder: Path) -> None:
     rank = os.environ["RANK"]
     try:
         function, arguments = read_pickle(folder / "task")
         write_pickle(folder / f"draft.{rank}", cloudpickle.dumps(function(init(), *arguments)))
         (folder / f"draft.{rank}").rename(folder / f"result.{rank}")
-    except Exception as error:
+    except (SystemExit, KeyboardInterrupt):
+        raise
+    except BaseException as error:  # pytest.skip() raises no Exception.
         with suppress(Exception):
             write_pickle(folder / f"raised.{rank}", cloudpickle.dumps(error))
         raise
 
 
+if __name__ in ("__main__", "__mp_main__"):
+    _send_main_by_value()
 if __name__ == "__main__":
     _be_rank(Path(sys.argv[1]))

@@ -1,0 +1,94 @@
+"""Workers that a rank starts by multiprocessing's spawn or forkserver.
+
+They inherit the launcher's variables and import the script again, so a call of init() at its top would make them wait
+for the other ranks. Like a fork of a rank, such a worker knows the rank's place in the job, but cannot communicate.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ..environment import launcher
+from ..environment.job import find_job
+from ..errors import Error
+
+_RANKS = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
+_LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
+_LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
+
+
+class WorkerView:
+    """A communicator as a worker has it: `rank` and `size`, and `node_rank` and `node_size` where they are known."""
+
+    def __init__(self, rank: int, size: int, node_rank: int | None, node_size: int | None) -> None:
+        known = {"node_rank": node_rank, "node_size": node_size}
+        vars(self).update({name: number for name, number in known.items() if number is not None})
+        self.rank, self.size = rank, size
+
+    def close(self) -> None:
+        """The communicator is the rank's to close."""
+
+    def __enter__(self) -> WorkerView:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        raise Error(
+            f"{name.lstrip('_')}: this process is a worker of rank {self.rank} and cannot communicate; workers "
+            "import the script, so its work belongs under `if __name__ == '__main__':`"
+        )
+
+
+_view: WorkerView | None = None
+
+
+def worker_view() -> Any | None:
+    """None unless this process is such a worker, in a job of several ranks."""
+    global _view
+    if _view is None and (_is_loader_worker() or (_imports_script() and _parent_has_same_rank())):
+        if launcher.starting_mpi():
+            rank, size = _first_number(_RANKS), launcher.mpi_size()
+        else:
+            rank, size = (job.rank, job.size) if (job := find_job()) else (None, None)
+        if rank is not None and size is not None and size > 1:
+            _view = WorkerView(rank, size, _first_number(_LOCAL_RANKS), _first_number(_LOCAL_SIZES))
+    return _view
+
+
+def reduce_for_worker(comm: Any) -> tuple[Any, ...]:
+    """For pickle. A communicator may be among a new worker's arguments, as in a Dataset, but goes nowhere else."""
+    context = sys.modules.get("multiprocessing.context")
+    if context is None or context.get_spawning_popen() is None:
+        raise TypeError(f"cannot pickle {type(comm).__name__!r} object")
+    return WorkerView, (comm.rank, comm.size, comm.node_rank, comm.node_size)
+
+
+def _first_number(names: tuple[str, ...]) -> int | None:
+    return next((int(os.environ[name]) for name in names if os.environ.get(name, "").isdecimal()), None)
+
+
+def _is_loader_worker() -> bool:
+    data = sys.modules.get("torch.utils.data")
+    return data is not None and data.get_worker_info() is not None
+
+
+def _imports_script() -> bool:
+    """multiprocessing imports it under this name, and then makes it the main module."""
+    script = sys.modules.get("__mp_main__")
+    return script is not None and script.__name__ == "__mp_main__" and script is not sys.modules["__main__"]
+
+
+def _parent_has_same_rank() -> bool:
+    """Otherwise the parent has set RANK for this process, which is meant to be a rank."""
+    if "RANK" in os.environ and not launcher.mpi_launcher() and os.environ["RANK"] != os.environ.get("SLURM_PROCID"):
+        with suppress(OSError):
+            return b"RANK=" + os.environb[b"RANK"] in Path(f"/proc/{os.getppid()}/environ").read_bytes().split(b"\0")
+    return True

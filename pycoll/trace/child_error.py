@@ -1,0 +1,46 @@
+"""The exception that ends a child of multiprocessing, which keeps it from sys.excepthook and sys.last_value."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from types import CodeType
+
+_TOOLS = (4, 3)  # Python reserves the other ids of sys.monitoring for debuggers, coverage, profilers and optimizers.
+_seen: Exception | None = None
+
+
+def call_at_childs_end(function: Callable[[], None], priority: int) -> None:
+    """Does nothing in another process. A forked child runs none of the parent's exit handlers, but its finalizers."""
+    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
+        sys.modules["multiprocessing.util"].Finalize(None, function, exitpriority=priority)
+        _watch()
+
+
+def childs_error() -> Exception | None:
+    """For those functions. Older Pythons call them while the exception is being handled, and newer ones after that."""
+    raised = sys.exc_info()[1]
+    return raised if isinstance(raised, Exception) else _seen
+
+
+def _watch() -> None:
+    """Follows only the lines of the function that handles the exception, so the program runs at its usual speed."""
+    monitoring = getattr(sys, "monitoring", None)
+    handler = getattr(sys.modules["multiprocessing.process"].BaseProcess, "_bootstrap", None)
+    if monitoring is None or handler is None or "pycoll" in map(monitoring.get_tool, _TOOLS):
+        return
+    for tool in _TOOLS:
+        with suppress(ValueError):  # Another tool has this id.
+            monitoring.use_tool_id(tool, "pycoll")
+            monitoring.register_callback(tool, monitoring.events.LINE, _note)
+            monitoring.set_local_events(tool, handler.__code__, monitoring.events.LINE)
+            return
+
+
+def _note(code: CodeType, _line: int) -> None:
+    """A traceback begins at the frame that handles it. Others are of a parent that forked while it handled one."""
+    global _seen
+    _, raised, traceback = sys.exc_info()
+    if isinstance(raised, Exception) and traceback and traceback.tb_frame.f_code is code:
+        _seen = raised
