@@ -58,7 +58,17 @@ ABBREVIATED: dict[str, dict[str, tuple[str, ...]]] = {
         "--verbose": ("--v", "--ve", "--ver"),
     },
     "advise": {"--parameters": ("--p",), "--ranks": ("--r", "--ra", "--ran", "--rank")},
-    "bench": {"--dtype": ("--d",), "--plot": ("--pl",), "--rounds": ("--ro",), "--warmup": ("--w",)},
+    "bench": {
+        "--algo": ("--a",),
+        "--codec": ("--c",),
+        "--dtype": ("--d",),
+        "--iterations": ("--i", "--it", "--ite", "--iter"),
+        "--no-check": ("--n",),
+        "--plot": ("--pl",),
+        "--rounds": ("--ro",),
+        "--stepfactor": ("--st", "--ste", "--step"),
+        "--warmup": ("--w", "--wa", "--war", "--warm", "--warmu"),
+    },
     "doctor": {"--help": ("--h",), "--hosts": ("--ho", "--hos", "--host")},
 }
 

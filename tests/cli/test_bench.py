@@ -125,6 +125,10 @@ def test_sizes(words, sizes, monkeypatch):
         ("allreduce --codec int8 --dtype int32", "got --dtype int32"),
         ("allreduce --codec int8 --op max", "got --op max"),
         ("allreduce --codec powersgd:4", "needs matrices"),
+        ("all_reduce_perf -d f8e4m3", "f8e4m3"),
+        ("all_reduce_perf -N 0", "--run_cycles 0"),
+        ("all_reduce_perf -b 8 -e 1G -i 1", "wanted 1 to 100,000"),
+        ("hypercube_perf", "hypercube"),
     ],
 )
 def test_refuses_before_it_measures(words, sentence, capsys):
@@ -293,3 +297,39 @@ memory.fill = fill"""
     assert done.ok, str(done)
     assert all(each["wrong"] == 0 and each["checked"] and not each["peer"] for each in results_of(tmp_path, commands))
     assert cuda_stand_in.has_gpu() or re.search(r"Rank  1 .* device  1 .* stand-in", done.stdout)
+
+
+# ---- The command lines of nccl-tests
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks", "wanted"),
+    [
+        ("all_reduce_perf -b 8 -e 32 -f 2 -g 8", 8, {"sizes": [8, 16, 32], "iterations": "20", "format": "nccl-tests"}),
+        ("allreduce -t 2 -g 2 -n 100 -m 3 -w 1 -c 0", 4, {"iterations": "300", "warmup": 1, "no_check": True}),
+        ("all_gather_perf --ranks 3 --iters 7", 3, {"collective": "allgather", "iterations": "7", "sizes": [32 << 20]}),
+        ("allreduce -b 1M -e 3M -d half -o max -r 0", 2, {"sizes": [1 << 20, 2 << 20, 3 << 20], "dtype": "float16"}),
+        ("reduce_scatter_perf -b 8 -e 24 -i 8 -R 1 -z 1 -p 0", 2, {"sizes": [8, 16, 24], "symmetric": True}),
+        ("allreduce -n 3 -b 8 -e 16 --format nccl-tests", 3, {"sizes": [8, 16], "iterations": "auto"}),
+        ("allreduce --iter 4 --warm 2 --step 4 -e 32 --n", 2, {"iterations": "4", "warmup": 2, "sizes": [8, 32]}),
+    ],
+)
+def test_options_of_nccl_tests(words, ranks, wanted, monkeypatch):
+    seen, check = {}, options.check
+    monkeypatch.setattr(
+        options, "check", lambda args, *more, **named: seen.update(vars(args)) or check(args, *more, **named)
+    )
+    monkeypatch.setattr("pycoll.cli.bench.bench.run_command", lambda count, _words: count)
+    assert main(["bench", *words.split()]) == ranks
+    assert {name: seen[name] for name in wanted} == wanted
+
+
+def test_all_operators_and_roots(bench):
+    output, _ = bench("reduce_perf -b 64 -e 64 -d int32 -o all -r all -G 5 -a 3")
+    rows = [(row[2], row[3], row[4], row[8]) for row in rows_of(output) if row[0] == "64"]
+    assert rows == [("int32", op, root, "0") for op in ("sum", "prod", "max", "min", "avg") for root in "01"]
+    assert "-G 5 is ignored" in output and "-a 3" not in output
+
+
+def test_a_process_under_a_launcher_is_one_rank(bench):
+    assert "let the launcher start 8, and pass -g 1" in bench("all_reduce_perf -g 4", code=2)[0]

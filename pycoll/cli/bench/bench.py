@@ -1,7 +1,7 @@
 """`pycoll bench allreduce -n 4 --sizes 8:256M`: benchmarks a collective and verifies its results.
 
 `latency` and `bandwidth` measure messages between two ranks, as the OSU benchmarks do. `--format nccl-tests` prints the
-table of nccl-tests. Under a launcher it uses the launcher's ranks; otherwise it starts `-n` ranks.
+table of nccl-tests, whose options work too. Under a launcher it uses the launcher's ranks; otherwise it starts `-n`.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from collections.abc import Sequence
 
 from ...comm import init
 from ...comm.internal import disable_default_compression
@@ -18,7 +19,7 @@ from ...errors import InvalidArgument
 from ...logger import counted
 from ...messages.agreement import agreement
 from ..run.launch import run_command
-from . import options
+from . import nccl_tests, options
 from .harness import Bench
 from .memory import Memory
 from .peer import find_peer
@@ -38,53 +39,70 @@ def main(args: argparse.Namespace) -> int:
     first = True
     try:
         if not is_launched():
-            ranks = args.ranks or 2
-            options.complete(args)
-            options.check(args, ranks, writes=True)
-            return run_command(ranks, args.words)
-        comm = init()
+            nccl_tests.translate(args)
+            ranks = args.ranks or max(2, nccl_tests.ranks_per_process(args))
+            _checked_variants(args, ranks, writes=True)
+            return run_command(ranks, [*args.words, *["-g", "1", "-t", "1"] * args.is_nccl_tests])
+        comm = init(args.timeout or None)
         disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         first = comm.rank == 0
-        if first and args.ranks not in (None, comm.size):
-            _note(
+        with agreement(comm, "bench"):
+            notes = nccl_tests.translate(args)
+            if (wanted := nccl_tests.ranks_per_process(args)) > 1:
+                raise InvalidArgument(
+                    f"-g and -t ask for {wanted} ranks in each process, but a process is one rank: let the launcher "
+                    f"start {wanted * comm.size}, and pass -g 1"
+                )
+            variants = _checked_variants(args, comm.size, writes=first)
+            memory = Memory(comm, variants[0])
+        if args.ranks not in (None, comm.size):
+            notes.append(
                 f"-n {args.ranks} is ignored, since the launcher started {counted(comm.size, 'rank')}; "
                 "the number of calls is --iterations"
             )
-        with agreement(comm, "bench"):
-            options.complete(args)
-            options.check(args, comm.size, writes=first)
-            memory = Memory(comm, args)
-        peer, why_none = find_peer(comm, args)
-        if first and why_none:
-            _note(f"no comparison with mpi4py: {why_none}")
-        return measure(Bench(comm, options.BENCHMARKS[args.collective], args, memory, peer))
+        peer, why_none = find_peer(comm, args) if len(variants) == 1 else (None, "")
+        for note in [*notes, *[f"no comparison with mpi4py: {why_none}"] * bool(why_none)] if first else ():
+            _note(note)
+        return measure(Bench(comm, options.BENCHMARKS[args.collective], variants[0], memory, peer), variants[1:])
     except InvalidArgument as wrong:
         if first:
             _note(str(wrong))
         return 2
 
 
+def _checked_variants(args: argparse.Namespace, ranks: int, *, writes: bool) -> list[argparse.Namespace]:
+    options.complete(args)
+    variants = nccl_tests.variants(args, ranks, reduces=options.BENCHMARKS[args.collective].reduces)
+    for variant in variants:
+        options.check(variant, ranks, writes=writes)
+    return variants
+
+
 def _note(sentence: str) -> None:
     print(f"pycoll bench: {sentence}", file=sys.stderr)
 
 
-def measure(bench: Bench) -> int:
+def measure(bench: Bench, more: Sequence[argparse.Namespace] = ()) -> int:
+    """more: the options of further passes over the sizes, in the same table."""
     args, first = bench.arguments, bench.comm.rank == 0
     environment = environment_of(bench) | {"hosts": bench.comm.hosts, "mpi_network": describe_mpi()}
     table, results = TABLES[args.format](bench), []
     if first:
         header(bench, environment)
         print(*table.head(), sep="\n", flush=True)
-    for size in args.sizes if bench.collective.has_data else [0]:
-        measured = [bench.measure(size, placement) for placement in bench.placements]
-        results += measured
-        if first:
-            print(*table.rows(measured), sep="\n", flush=True)
+    for variant in (args, *more):
+        if variant is not args:
+            bench.arguments, bench.memory = variant, Memory(bench.comm, variant)
+        for size in args.sizes if bench.collective.has_data else [0]:
+            measured = [bench.measure(size, placement) for placement in bench.placements]
+            results += measured
+            if first:
+                print(*table.rows(measured), sep="\n", flush=True)
     # Scripts may read the last line of the default table, so the summary needs one of the options of nccl-tests.
     if first and (args.format == "nccl-tests" or (args.format == "pycoll" and options.has_nccl_tests_sizes(args))):
         print(*summary(results), sep="\n", flush=True)
     if first and args.json:
-        others = ("json", "plot", "ranks", "main", "command", "words")
+        others = ("json", "plot", "ranks", "main", "command", "words", "short_n")
         settings = {key: value for key, value in vars(args).items() if key not in others}
         document = {"schema": "pycoll-bench/1", "environment": environment, "settings": settings, "results": results}
         args.json.write_text(json.dumps(document, indent=1) + "\n")

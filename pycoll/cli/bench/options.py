@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import importlib.util
 import os
-import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from ...errors import InvalidArgument
 from ...quantities import parse_byte_list, parse_bytes, parse_count
 from .. import values
 from ..machine import ranks_from
+from . import nccl_tests
 from .case import DTYPES, IN_PLACE, OPS, OUT_OF_PLACE, UNIT
 from .collectives import COLLECTIVES
 from .point_to_point import POINT_TO_POINT
@@ -42,12 +42,6 @@ def _geometric(size: int, end: int, factor: int) -> list[int]:
     return sizes
 
 
-@values.option_type
-def _nccl_tests_size(text: str) -> int:
-    """nccl-tests reads only the first letter of a unit, so its 1KB is 1024 bytes."""
-    return parse_bytes(re.sub(r"(?i)(?<=[KMGT])B\s*$", "", text))
-
-
 def _iterations(text: str) -> str:
     if text != "auto" and not (text.isdigit() and int(text) > 0):
         raise argparse.ArgumentTypeError(f'iterations must be "auto" or a positive number, got {text}')
@@ -56,11 +50,18 @@ def _iterations(text: str) -> str:
 
 def add_to(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("collective", choices=BENCHMARKS, help="a collective, or latency or bandwidth between two ranks")
+    add(
+        "collective",
+        type=nccl_tests.collective,
+        action=nccl_tests.Collective,
+        choices=BENCHMARKS,
+        help="a collective, also by its program in nccl-tests, or latency or bandwidth between two ranks",
+    )
     add(
         "-n",
         "--ranks",
         type=ranks_from(1),
+        action=nccl_tests.Ranks,
         help="number of ranks to start when not run under a launcher (default: 2)",
     )
     add(
@@ -69,10 +70,10 @@ def add_to(parser: argparse.ArgumentParser) -> None:
         help="message sizes in bytes: MIN:MAX (doubling), MIN:MAX:FACTOR, or a list such as 8,1K,1M "
         "(default: 8:64M, and 8:4M for latency and bandwidth)",
     )
-    add("-b", "--minbytes", type=_nccl_tests_size, metavar="SIZE", help="first size, instead of --sizes")
-    add("-e", "--maxbytes", type=_nccl_tests_size, metavar="SIZE", help="largest size, instead of --sizes")
+    add("-b", "--minbytes", type=nccl_tests.size, metavar="SIZE", help="first size, instead of --sizes")
+    add("-e", "--maxbytes", type=nccl_tests.size, metavar="SIZE", help="largest size, instead of --sizes")
     add("-f", "--stepfactor", type=values.count, metavar="FACTOR", help="factor between those sizes (default: 2)")
-    add("-r", "--root", type=int, help="root of broadcast, reduce, gather and scatter (default: 0)")
+    add("-r", "--root", type=nccl_tests.root, help="root of broadcast, reduce, gather and scatter, or all (default: 0)")
     add(
         "--placement",
         choices=(IN_PLACE, OUT_OF_PLACE, "both"),
@@ -84,7 +85,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     )
     add("--codec", help="compress allreduce, reduce_scatter or allgather, for example with int8 or topk:0.01")
     add("--dtype", choices=DTYPES, default="float32", help="element type (default: %(default)s)")
-    add("--op", choices=OPS, default="sum", help="reduction operator (default: sum)")
+    add("--op", choices=(*OPS, nccl_tests.ALL), default="sum", help="reduction operator (default: sum)")
     add("--algo", type=str.lower, help="force an algorithm, for example ring")
     add("--symmetric", action="store_true", help="allocate with comm.empty(), so that peers read without a copy")
     add("--iterations", type=_iterations, default="auto", help="calls per size, or auto to fill --seconds (default)")
@@ -105,6 +106,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add("--format", choices=TABLES, help="layout of the table (default: pycoll, and osu for latency and bandwidth)")
     add("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     add("--plot", type=Path, metavar="FILE", help="plot the results to a .png, .svg or .pdf file; needs matplotlib")
+    nccl_tests.add_to(parser)
 
 
 def complete(args: argparse.Namespace) -> None:
@@ -122,6 +124,8 @@ def complete(args: argparse.Namespace) -> None:
         args.placement = "both"
     if args.placement not in (None, "both", *benchmark.placements):
         raise InvalidArgument(f"--placement {args.placement}: {name} runs only {benchmark.placements[0]}")
+    if args.is_nccl_tests and not benchmark.has_root:  # nccl-tests ignores it there.
+        args.root = None
     if args.root is not None and not benchmark.has_root:
         raise InvalidArgument(f"--root {args.root} is for broadcast, reduce, gather and scatter, got {name}")
     if benchmark.has_root:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from .harness import Bench
+from .nccl_tests import TYPE_NAMES
 
 Result = dict[str, Any]
 
@@ -91,7 +92,7 @@ class NcclTestsTable:
         bench, first = self._bench, results[0]
         # nccl-tests prints the count that NCCL is called with, which is that of one rank's chunk.
         count = first["count"] // bench.comm.size if bench.collective.per_rank else first["count"]
-        dtype = {"float16": "half", "float32": "float", "float64": "double"}.get(first["dtype"], first["dtype"])
+        dtype = TYPE_NAMES.get(first["dtype"], first["dtype"])
         root = -1 if bench.arguments.root is None else bench.arguments.root
         line = f"{first['bytes']:12}  {count:12}  {dtype:>8}  {first['op'] or 'none':>6}  {root:6}"
         # Where there is no call in place, nccl-tests still prints figures, and marks them as unchecked.
@@ -106,7 +107,7 @@ class NcclTestsTable:
         a, sizes = self._bench.arguments, self._bench.arguments.sizes
         factor = sizes[1] // max(sizes[0], 1) if len(sizes) > 1 else a.stepfactor or 2
         is_geometric = all(size * factor == following for size, following in itertools.pairwise(sizes))
-        step = f" step: {factor}(factor)" if is_geometric else ""
+        step = f" step: {a.stepbytes}(bytes)" if a.stepbytes else f" step: {factor}(factor)" if is_geometric else ""
         return (
             f"# nThread 1 nGpus {int(a.device == 'cuda')} minBytes {min(sizes)} maxBytes {max(sizes)}{step} "
             f"warmup iters: {a.warmup} iters: {a.iterations} agg iters: 1 validation: {int(not a.no_check)} graph: 0"
