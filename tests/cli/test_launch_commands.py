@@ -1,7 +1,8 @@
 """The launch commands of the docs, typed on two test hosts, and `pycoll run` over a real sshd.
 
-Slurm, Kubernetes and Docker are not here. In place of `srun`, `kubectl apply` and `docker compose up`, a process is
-started on a host for each task, pod or container, with the variables that it would have.
+Slurm, Kubernetes and Docker are not here; tests/slurm has a real Slurm.
+In place of `srun`, `kubectl apply` and `docker compose up`, a process is started on a host for each task, pod or
+container, with the variables that it would have.
 """
 
 import os
