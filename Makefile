@@ -34,24 +34,33 @@ MAKEFLAGS += --no-print-directory
 # pip keeps one processor busy at most, so it runs beside the compiler: $(call side_by_side,STAMPS OF PIP,OTHER TARGETS).
 # A pipe keeps both within reach of Ctrl-C.
 side_by_side = $(MAKE) -s $(1) >&2 | $(MAKE) -s $(2)
+# $(call step,NAME,TITLE,COMMAND) shows a long command's progress. Its output goes to build/NAME.log, and is shown if it fails.
+step = mkdir -p build; echo "$(2) ..."; { $(3); } 2>&1 | tee build/$(1).log | { SECONDS=0 next=20 count=; \
+  while read -rt 5 line || (($$? > 128)); do \
+    if [[ $$line =~ ^\[([0-9]+)/([0-9]+)\] ]]; then count="$${BASH_REMATCH[1]} of $${BASH_REMATCH[2]} done, "; fi; \
+    if ((SECONDS >= next)); then echo "  $(2): $$count$$SECONDS s"; next=$$((SECONDS + 20)); fi; \
+  done; } || { cat build/$(1).log; exit 1; }
 
-.PHONY: help demo demo-build check test test-build extended-test slow-test release-checks message-programs campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo demo-build check test test-build extended-test slow-test release-checks message-programs campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test slurm-test pythons-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-demo: demo-build ## time pycoll beside Gloo; train on real digits over 2 ranks, compare with one process, then codecs; out/*.png
+# The first result comes before torch is installed, which may take longer than all the rest.
+demo: demo-build ## ring, tree and codecs beside mpi4py; torch's calls beside Gloo; training on real digits; out/*.png
+	@echo
+	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py
+	@$(MAKE) -s $(OPENMPI)/demo
 	@GLOO_SOCKET_IFNAME=lo .venv/bin/pycoll run -q --bind none -n 2 examples/compare_gloo.py
 	@echo
-	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --plot out/demo.png
-	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --codec none,bf16,int8,int4,topk:0.01 --plot out/codecs.png
+	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --epochs 10 --plot out/demo.png
+	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --epochs 10 --plot out/codecs.png \
+	  --codec auto,int8,elias:2,topk:0.05 --error-reset
 
 # nvcc takes most of a build's time, and the demo runs no kernel. So it builds them only beside a GPU, on request, or
 # where another target has built them or is about to.
-WANTS_KERNELS := $(wildcard /dev/nvidiactl /dev/dxg $(OPENMPI)/build)$(filter-out AUTO,$(PYCOLL_CUDA))$(filter-out demo,$(MAKECMDGOALS))
-demo-build: $(OPENMPI)/setup
-	+@$(call side_by_side,$(OPENMPI)/demo $(MPICH)/setup,build/core)
-	@$(MAKE) -s $(OPENMPI)/$(if $(WANTS_KERNELS),build,build-without-cuda)
+WANTS_KERNELS := $(wildcard /dev/nvidiactl /dev/dxg $(OPENMPI)/build)$(filter-out AUTO,$(PYCOLL_CUDA))$(filter-out demo demo-build,$(MAKECMDGOALS))
+demo-build: $(OPENMPI)/$(if $(WANTS_KERNELS),build,build-without-cuda)
 
 # For every day. A commit is compared with the last one of BASE, or with itself where there is no such branch.
 BASE ?= main
@@ -69,7 +78,9 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	.venv/bin/python tools/check_python_layers.py
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
-TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test frameworks viewers proxy cupy) $(MPICH)/setup
+# Tests that need one of these are skipped without it.
+OPTIONAL_PACKAGES ?= frameworks viewers proxy cupy
+TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test $(OPTIONAL_PACKAGES)) $(MPICH)/setup
 PY_TEST_NEEDS := $(TEST_PACKAGES) stand-in
 # MORE_PACKAGES names further stamps that pip is to make meanwhile.
 test-build: $(OPENMPI)/setup
@@ -108,6 +119,7 @@ release-checks: ## the whole of each stage that .ci/run shortens, and the random
 	$(MAKE) released-test
 	$(MAKE) asan tsan
 	$(MAKE) message-programs
+	$(MAKE) slurm-test
 
 message-programs: $(OPENMPI)/build $(OPENMPI)/test ## 2,000 random programs of messages, none of which may stall; root
 	cd tests && ../.venv/bin/python -m message_programs
@@ -118,7 +130,7 @@ campaigns: ## every test, with more seeds, ranks and sizes, and the long experim
 
 # The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
 $(OPENMPI)/proxy: | $(OPENMPI)/setup
-	if command -v tinyproxy || timeout 120 tools/fetch_tinyproxy.sh .venv/bin; then touch $@; \
+	if command -v tinyproxy || { timeout 120 tools/fetch_packages.sh .venv/tinyproxy tinyproxy-bin && install .venv/tinyproxy/usr/bin/tinyproxy .venv/bin; }; then touch $@; \
 	  else echo "no tinyproxy: its tests are skipped"; fi
 
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
@@ -163,6 +175,17 @@ INTEL_MPI := impi-rt==2021.19.0
 mpi-test: $(MPIS) $(OPENMPI)/build $(OPENMPI)/test ## Open MPI 4 and 5, MPICH 4 and 5, MVAPICH, Intel MPI, and beside PETSc; needs micromamba
 	.venv/bin/pytest tests/other_mpis.py $(PYTEST_ARGS)
 
+slurm-test: $(addprefix $(OPENMPI)/,build demo test slurm) ## sbatch, salloc and srun on a real Slurm of two nodes; root, Debian or Ubuntu
+	.venv/bin/pytest tests/slurm/check_slurm.py $(PYTEST_ARGS)
+
+$(OPENMPI)/slurm: | $(OPENMPI)/setup
+	tools/fetch_packages.sh .venv/slurm slurmctld slurmd slurm-client slurm-wlm-basic-plugins libpmix2
+	touch $@
+
+PARTS ?=
+pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
+	PYTEST_ARGS="$(PYTEST_ARGS)" tools/test_pythons.sh $(PARTS)
+
 # Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
 ENCRYPTED = $(if $(SECURE),PYCOLL_SECURE=1 PYCOLL_SECRET=of-the-tests-alone)
 tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
@@ -176,7 +199,7 @@ define configure
 	  -DPYCOLL_PYTHON=OFF -DPYCOLL_MPI=OFF -DPYCOLL_CUDA=OFF -DPYCOLL_WERROR=$(if $(2),ON,$(WERROR)) -DPYCOLL_SANITIZE="$(2)" \
 	  $(if $(filter arm,$(1)),--toolchain cmake/aarch64-linux-gnu.cmake --no-warn-unused-cli) \
 	  $(if $(filter thread,$(2)),-DCMAKE_CXX_FLAGS="-Wno-tsan -Wno-unknown-warning-option") >build/$(1).log \
-	  || { cat build/$(1).log; exit 1; }
+	  || { cat build/$(1).log; rm -f build/$(1)/CMakeCache.txt; exit 1; }
 endef
 run_ctest = cd build/$(1) && $(2) $(CTEST) --output-on-failure --no-tests=error $(3)
 define cpp_tests
@@ -187,9 +210,9 @@ endef
 
 # libpycoll is compiled once: the Python modules are linked to the one that the C++ tests test.
 build/core: $(OPENMPI)/setup $(filter csrc/% cmake/% CMakeLists.txt,$(SOURCES)) | build
-	$(call configure,cpp)
-	$(CMAKE) --build build/cpp -j $(JOBS) --target pycoll
-	touch $@
+	@$(call configure,cpp)
+	@$(call step,core,Compiling the C++ core,$(CMAKE) --build build/cpp -j $(JOBS) --target pycoll)
+	@touch $@
 
 cpp-test: build/core ## the C++ tests
 	$(call cpp_tests,cpp,,,-j $(JOBS))
@@ -318,7 +341,7 @@ bench-pool: $(OPENMPI)/build ## tiny tasks a second by TaskPool, beside mpi4py.f
 	mkdir -p out
 	.venv/bin/pycoll run --launcher mpi -n 3 bench/task_pool.py --json out/task-pool.json
 
-bench-trace: $(OPENMPI)/build ## what events and pycoll top cost, clocks, 500 culprits; root, 20 minutes
+bench-trace: $(OPENMPI)/build $(OPENMPI)/torch ## what events and pycoll top cost, clocks, 500 culprits; root, 20 minutes
 	.venv/bin/pycoll run -q -n 2 bench/trace_cost.py --json out/trace-cost.json
 	.venv/bin/pycoll run -q -n 16 bench/top_cost.py --json out/top-cost.json
 	.venv/bin/python bench/clocks.py --json out/clocks.json
@@ -350,7 +373,7 @@ model-check: ## how ranks agree on who goes on, by Spin
 	tools/model_check.sh
 
 SIMGRID_PYTHON ?= /usr/bin/python3
-simgrid: $(OPENMPI)/build ## the predictions of pycoll advise beside SimGrid at 1,024 ranks; needs Debian's python3-simgrid
+simgrid: $(OPENMPI)/build $(OPENMPI)/torch ## the predictions of pycoll advise beside SimGrid at 1,024 ranks; needs Debian's python3-simgrid
 	.venv/bin/python bench/predictions_simgrid.py --python "$(SIMGRID_PYTHON)" --json out/predictions-simgrid.json
 
 FAULTS ?= --transport shm network 2x4-tcp 2x4-mpi
@@ -396,7 +419,7 @@ distclean: clean ## and the environments
 	rm -rf .venv .venv-mpich .venv-mpis .venv-spark .venv-flower .venv-gpu .venv-apps .venv-oldest-torch .venv-optimizers .venv-keras
 
 build:
-	mkdir -p build
+	@mkdir -p build
 
 build/modules: always | build
 	@find pycoll _pycoll_torch _pycoll_jax -name '*.py' | sort >$@.$$PPID
@@ -408,16 +431,42 @@ build/modules: always | build
 CUDA_WISH = $(if $(CI),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=75-real)
 
 # ---- Set-up, remembered by stamps
-$(OPENMPI)/setup: requirements/setup.txt requirements/openmpi.txt
-	@test -n "$(PYTHON)" || { echo "pycoll needs Python 3.10 or newer: none of python3, python3.10 ... is" >&2; exit 1; }
-	@command -v c++ >/dev/null || { echo "pycoll needs a C++20 compiler: no c++ in PATH (Debian: apt-get install g++)" >&2; exit 1; }
-	test -x .venv/bin/pip || "$(PYTHON)" -m venv .venv
-	$(call INSTALL,.venv) -r requirements/setup.txt -r requirements/openmpi.txt $(if $(CMAKE_IS_THERE),,'cmake>=3.22')
-	mkdir -p $(OPENMPI) && touch $@
+# Each argument is a test, what is missing if that fails, and the package of Debian and Ubuntu that has it.
+need = $(1) >/dev/null 2>&1 || { echo "pycoll needs $(strip $(2)) (Debian, Ubuntu: apt-get install $(strip $(3)))." >&2; is_missing=1; }
+define check_prerequisites
+	@is_missing=; \
+	$(call need,echo 'template <class T> concept c = true; int main() {}' | $${CXX:-c++} -std=c++20 -include bit -include span -include barrier -fsyntax-only -xc++ -, \
+	  a C++20 compiler such as GCC 11 or newer,g++); \
+	$(call need,"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3$(comma) 10))',Python 3.10 or newer,python3 python3-venv python3-dev); \
+	if test -n "$(PYTHON)"; then \
+	  $(call need,"$(PYTHON)" -c 'import ensurepip$(comma) venv',the venv module of $(PYTHON),$(DEBIANS_PYTHON)-venv); \
+	  $(call need,"$(PYTHON)" -c 'import sysconfig; open(sysconfig.get_path("include") + "/Python.h")',the headers of $(PYTHON),$(DEBIANS_PYTHON)-dev); \
+	fi; \
+	test -z "$$is_missing"
+endef
+DEBIANS_PYTHON = $$("$(PYTHON)" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
 
+# A failed attempt may have left an environment without pip, or with links to a Python that is gone.
+$(OPENMPI)/setup: requirements/setup.txt requirements/openmpi.txt
+	$(check_prerequisites)
+	@.venv/bin/python -c '' 2>/dev/null || rm -f .venv/bin/python*
+	@test -x .venv/bin/pip && .venv/bin/python -c 'import pip' 2>/dev/null || "$(PYTHON)" -m venv .venv
+	@$(call step,setup,Installing NumPy$(comma) Open MPI and the build tools, \
+	  $(call INSTALL,.venv) -r requirements/setup.txt -r requirements/openmpi.txt $(if $(CMAKE_IS_THERE),,'cmake>=3.22'))
+	@mkdir -p $(OPENMPI) && touch $@
+
+$(OPENMPI)/torch: requirements/torch.txt | $(OPENMPI)/setup
+	@"$(PYTHON)" tools/reuse_torch.py .venv || { \
+	  test -d "$(call site_packages,.venv)/torch" || printf '%s\n' \
+	    "The rest needs torch, which $(PYTHON) lacks. PyPI's build for Linux brings CUDA, and is a download of about 2.9 GB." \
+	    "For a CPU build, press Ctrl-C, install one into that Python as pytorch.org/get-started shows, and run make again."; \
+	  $(call step,torch,Installing torch,$(call INSTALL,.venv) -r $<); }
+	@touch $@
+
+$(addprefix $(OPENMPI)/,demo test frameworks): | $(OPENMPI)/torch
 $(addprefix $(OPENMPI)/,demo test lint site wheels): $(OPENMPI)/%: requirements/%.txt | $(OPENMPI)/setup
-	$(call INSTALL,.venv) -r $<
-	touch $@
+	@$(call step,$*,Installing $<,$(call INSTALL,.venv) -r $<)
+	@touch $@
 
 # What two examples run in; where it cannot be had, they are skipped.
 $(OPENMPI)/frameworks: requirements/frameworks.txt | $(OPENMPI)/setup
@@ -430,14 +479,15 @@ $(OPENMPI)/viewers: requirements/viewers.txt | $(OPENMPI)/setup
 	timeout 60 npm install --silent --ignore-scripts --prefix .venv speedscope@1 || echo "no speedscope: its test is skipped"
 
 # Editable: the checkout's own pycoll/ is found first by anything started in it, and must be whole there.
-# The build folder is kept, so that a change compiles only what it touches. It has the modules of both MPIs.
-$(OPENMPI)/build $(OPENMPI)/build-without-cuda: $(OPENMPI)/setup $(MPICH)/setup build/core $(SOURCES)
-	@echo "Building the Python modules. The first time takes a few minutes."
-	$(call INSTALL,.venv) --no-deps --no-build-isolation -C build-dir=build/openmpi -C cmake.define.PYCOLL_WERROR=$(WERROR) $(CUDA_WISH) \
+# The build folder is kept, so that a change compiles only what it touches. For the tests it has the modules of both MPIs.
+$(OPENMPI)/build: $(MPICH)/setup
+$(OPENMPI)/build $(OPENMPI)/build-without-cuda: $(OPENMPI)/setup build/core $(SOURCES)
+	@$(call step,modules,Compiling the Python modules, \
+	  $(call INSTALL,.venv) -vv --no-deps --no-build-isolation -C build-dir=build/openmpi -C cmake.define.PYCOLL_WERROR=$(WERROR) $(CUDA_WISH) \
 	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" \
-	  -C cmake.define.PYCOLL_MPI_HEADERS="$(CURDIR)/.venv/include;$(CURDIR)/.venv-mpich/include" \
-	  -C cmake.define.PYCOLL_CUDA=$(if $(filter %-without-cuda,$@),OFF,$(PYCOLL_CUDA)) -e .
-	touch $@
+	  -C cmake.define.PYCOLL_MPI_HEADERS="$(CURDIR)/.venv/include$(if $(filter %/build,$@),;$(CURDIR)/.venv-mpich/include)" \
+	  -C cmake.define.PYCOLL_CUDA=$(if $(filter %/build,$@),$(PYCOLL_CUDA),OFF) -e .)
+	@touch $@
 
 # ---- Layered environments find .venv's packages behind their own, so nothing is installed or compiled twice.
 site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')

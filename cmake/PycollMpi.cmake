@@ -2,6 +2,7 @@
 # No library is linked: pycoll/environment/mpi_library.py loads one at run time, and then the module that fits it.
 # Sets PYCOLL_MPIS to some of "openmpi" and "mpich", and for each PYCOLL_MPI_HEADER_<it> and PYCOLL_MPI_VERSION_<it>.
 set(PYCOLL_MPI_HEADERS "" CACHE STRING "Folders with an mpi.h each: of Open MPI, of MPICH, or both")
+option(PYCOLL_MPI_IN_BUILD_ENVIRONMENT "The build's Python is a temporary one, whose MPI is only the last resort" OFF)
 set(PYCOLL_MPIS "")
 if(NOT PYCOLL_MPI)
   return()
@@ -10,6 +11,12 @@ endif()
 set(mpi_headers ${PYCOLL_MPI_HEADERS})
 if(NOT mpi_headers)
   get_filename_component(python_bin "${Python_EXECUTABLE}" DIRECTORY)
+  if(PYCOLL_MPI_IN_BUILD_ENVIRONMENT)
+    # uv installs into the active environment, which is in PATH, or else into the .venv of the folder where it is called.
+    string(REPLACE ":" ";" elsewhere "$ENV{PWD}/.venv/bin:$ENV{PATH}")
+    list(REMOVE_ITEM elsewhere "${python_bin}")
+    find_program(PYCOLL_MPICC mpicc PATHS ${elsewhere} NO_DEFAULT_PATH)
+  endif()
   find_program(PYCOLL_MPICC mpicc PATHS ${python_bin} ENV VIRTUAL_ENV ENV CONDA_PREFIX PATH_SUFFIXES bin NO_DEFAULT_PATH)
   find_program(PYCOLL_MPICC mpicc)
   if(NOT PYCOLL_MPICC)

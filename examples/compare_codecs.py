@@ -14,10 +14,11 @@ COLORS = ["#8a97a3", "#1f6fb4", "#2a9d8f", "#f28e2b", "#c8553d", "#7b5ea7", "#b5
 def run(arguments, data, comm):
     """Trains with each of `arguments.codec`, a list of names divided by commas; rank 0 prints and draws."""
     names = arguments.codec.split(",")
-    codecs = [pycoll.codec.parse(name) for name in names]
+    codecs = [name if name == "auto" else pycoll.codec.parse(name) for name in names]
     histories = []
     for name, codec in zip(names, codecs, strict=True):
-        history = train(arguments, data, comm, codec, label=name, brief=arguments.brief)
+        error_reset = arguments.error_reset and getattr(codec, "is_sparse", False)
+        history = train(arguments, data, comm, codec, label=name, brief=arguments.brief, error_reset=error_reset)
         # A step is done when the slowest rank is; bytes are of the rank that sends most.
         history.seconds = comm.allreduce(np.array(history.seconds), op="max").tolist()
         history.wire_bytes = float(comm.allreduce(np.array([history.wire_bytes]), op="max")[0])
@@ -41,6 +42,8 @@ def table(names, histories):
             f"{sum(history.seconds):10.2f}{1e3 * max(history.seconds[1:]):12.2f}"
         )
     print("wire bytes, seconds: of all steps; loss: mean of the last tenth; slowest: step, the first left out")
+    if "auto" in names:
+        print("auto, the recommended setting, measures the link: it compresses on slow ones, not in shared memory")
 
 
 def tail(losses):

@@ -56,7 +56,7 @@ def load(seed, dtype):
     return x_train, y_train, x_test, y_test
 
 
-def train(arguments, data, comm=None, codec=None, label=None, brief=False):
+def train(arguments, data, comm=None, codec=None, label=None, brief=False, error_reset=False):
     """Over the ranks of `comm`, gradients encoded by `codec`, or in this process alone.
 
     Every random choice depends on the seed only. brief: epochs are not printed, and the progress bar is erased.
@@ -66,7 +66,8 @@ def train(arguments, data, comm=None, codec=None, label=None, brief=False):
     optimizer = torch.optim.SGD(model.parameters(), lr=arguments.lr, momentum=0.9)
     rank, ranks = 0, 1
     if comm is not None:
-        optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), comm, codec=codec)
+        parameters = model.named_parameters()
+        optimizer = pycoll.DistributedOptimizer(optimizer, parameters, comm, codec=codec, error_reset=error_reset)
         rank, ranks = comm.rank, comm.size
         sent = optimizer.stats()["wire_bytes"]
     order = torch.Generator().manual_seed(arguments.seed)

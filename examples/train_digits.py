@@ -1,7 +1,7 @@
 """Trains a convolutional network on scikit-learn's handwritten digits over ranks.
 
     mpirun -n 2 python examples/train_digits.py --plot
-    mpirun -n 2 python examples/train_digits.py --codec none,int8,topk:0.01 --plot
+    mpirun -n 2 python examples/train_digits.py --codec auto,int8,elias:2,topk:0.05 --error-reset --plot
 
 Without --codec it shows that one process on the joined batch ends with the same. With --codec it trains once with each,
 from the same seed, and shows what compression saves and what it costs.
@@ -103,7 +103,8 @@ def parse():
     parser.add_argument("--lr", type=float, default=0.05)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--dtype", choices=("float32", "float64"), default="float32")
-    parser.add_argument("--codec", metavar="NAMES", help="none, bf16, int8, int4, sign, topk:0.01, powersgd:4, ...")
+    parser.add_argument("--codec", metavar="NAMES", help="auto, none, bf16, int8, elias:2, topk:0.01, powersgd:4, ...")
+    parser.add_argument("--error-reset", action="store_true", help="train sparse codecs with error reset, as advised")
     parser.add_argument(
         "--plot", nargs="?", const="", metavar="FILE", help="save a plot (out/demo.png, out/codecs.png)"
     )

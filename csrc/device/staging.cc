@@ -71,7 +71,7 @@ void Staging::advance(std::deque<Ticket>& line) {
   bool all_begun = true, all_posted = true;
   for (const Ticket ticket : line) {
     Transfer& transfer = transfers_.at(ticket);
-    while (all_begun && transfer.begun < transfer.bytes && has_room(transfer, ticket == line.front())) begin(transfer);
+    while (all_begun && transfer.begun < transfer.bytes && may_begin(transfer, ticket == line.front())) begin(transfer);
     all_begun &= transfer.begun == transfer.bytes;
     if (all_posted) post_copied(transfer);
     all_posted &= all_begun && (transfer.segments.empty() || transfer.segments.back().posted);
@@ -82,7 +82,7 @@ void Staging::advance(std::deque<Ticket>& line) {
 
 // The first of a line always has one segment, so that ranks cannot wait for each other's pinned memory. It may
 // wait for this rank's device, which needs nobody for that.
-bool Staging::has_room(const Transfer& transfer, bool first) const {
+bool Staging::may_begin(const Transfer& transfer, bool first) const {
   if (transfer.segments.empty() && first) return !is_device_behind();
   return transfer.segments.size() < kDepth && pinned_.taken() + on_device_.taken() < kStagedBytes;
 }

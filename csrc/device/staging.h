@@ -80,7 +80,7 @@ class Staging final : public Transport {
   Ticket post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool sending);
   void progress();
   void advance(std::deque<Ticket>& line);
-  bool has_room(const Transfer& transfer, bool first) const;
+  bool may_begin(const Transfer& transfer, bool first) const;
   bool is_device_behind() const;
   Segment take_segment(size_t bytes);
   void begin(Transfer& transfer);

@@ -200,7 +200,9 @@ def _gloo_backend() -> None:
 
     seen: list[Any] = []
     view, timeout = BackendView(SimpleNamespace(set_timeout=seen.append)), timedelta(seconds=1)
-    with _mock_world(_device_types=[torch.device("cpu")], _get_backend=lambda *_: view) as group:
+    methods = {"_device_types": [torch.device("cpu")], "_get_backend": lambda *_: view}
+    # From 2.14 on, torch calls the group itself.
+    with _mock_world(**methods, set_timeout=lambda _, given: seen.append(given)) as group:
         c10d._set_pg_timeout(timeout, group)
     _require(seen == [timeout], "a new timeout does not reach the backend")
 

@@ -78,13 +78,17 @@ def test_shortened_measurement(block, tmp_path):
 @pytest.mark.slow
 @pytest.mark.extended
 def test_make_demo(tmp_path):
-    """Its recipe, without the build before it."""
+    """Its recipe, without the build and the installations."""
     recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]
+    assert recipe.index("compare_mpi.py") < recipe.index("$(MAKE)") < recipe.index("compare_gloo.py")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    commands = recipe.replace("\t@", "").replace(".venv/bin/", "").replace("--plot", "--epochs 1 --plot")
+    commands = re.sub(r".*\$\(MAKE\).*\n|\t@|\.venv/bin/", "", recipe).replace("--epochs 10", "--epochs 1")
     done = subprocess.run(shell(commands), cwd=tmp_path, env=ENV, capture_output=True, text=True)
-    assert done.returncode == 0 and "speed-up over Gloo" in done.stdout, done
-    assert "%|" not in done.stderr, "a progress bar was written into a pipe"
+    assert done.returncode == 0 and not done.stderr, done  # It would have warnings, or a progress bar.
+    assert re.search(r"ring +tree +default +mpi4py(?s:.*)\nint8 +[\d,]+ +3\.9× +\d\.\d%\n", done.stdout), done.stdout
+    assert len(re.findall(r"s +\d+\.\d×", done.stdout)) == 3 * 3 + 4 * 4 and "\ntopk:0.05 " in done.stdout
+    assert max(map(len, done.stdout.splitlines())) <= 110
+    assert float(re.search(r"largest parameter difference: (\S+)", done.stdout)[1]) < 1e-4
     assert {file.name for file in tmp_path.glob("out/*.png")} == {"demo.png", "codecs.png"}
 
 

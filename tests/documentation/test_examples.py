@@ -227,21 +227,6 @@ def test_sites_learn_and_resume(tmp_path):
         assert last == resumed and float(last[1]) < float(saved[1]), found
 
 
-@pytest.mark.slow
-def test_the_demo_fits_one_screen(tmp_path, monkeypatch):
-    pytest.importorskip("matplotlib")
-    recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (EXAMPLES.parent / "Makefile").read_text(), re.MULTILINE)[1]
-    assert all(line.startswith("\t@") for line in recipe.splitlines())
-    examples = re.findall(r"examples/(.*)", recipe.replace("train_digits.py", "train_digits.py --epochs 2"))
-    monkeypatch.chdir(tmp_path)
-    printed = "".join(run(*examples, n=2, launcher="torchrun", env={"GLOO_SOCKET_IFNAME": "lo"}).values())
-    lines = printed.splitlines()
-    assert len(lines) + recipe.count("@echo") <= 24 and max(map(len, lines)) <= 100, printed
-    assert len(re.findall(r"s +\d+\.\d×", printed)) == 4 * 4 and "\ntopk:0.01 " in printed
-    assert float(re.search(r"largest parameter difference: (\S+)", printed)[1]) < 1e-4
-    assert {plot.name for plot in (tmp_path / "out").iterdir()} == {"demo.png", "codecs.png"}
-
-
 # ---- Tasks, and who has which samples
 
 

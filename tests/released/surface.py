@@ -226,7 +226,8 @@ def _options_of(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple
         elif action.help != argparse.SUPPRESS:
             default = None if action.default is None else str(action.default).replace(str(Path.home()), "~")
             choices = action.choices and sorted(map(str, action.choices))
-            about = {"default": default, "nargs": action.nargs, "required": action.required, "choices": choices}
+            required = action.required or action.nargs == argparse.REMAINDER  # Only older Pythons say so of these.
+            about = {"default": default, "nargs": action.nargs, "required": required, "choices": choices}
             yield from ((f"{command} {name}", about) for name in action.option_strings or [action.dest.upper()])
 
 

@@ -56,17 +56,26 @@ def fork_program(proxy):
     program = marshal.loads(message)
     if program["circumstances"] != circumstances():
         os._exit(0)
+    # Not every Python has os.pidfd_open, so SIGCHLD tells of the program's end, through this pipe.
+    ended, wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     pid = os.fork()
     if pid == 0:
         proxy.close()
+        os.close(ended)
+        os.close(wakeup)
         take_over(program, fds)
         return sys.orig_argv[1:]
     for fd in fds:
         os.close(fd)
     with contextlib.suppress(OSError):
         proxy.send(b"%d" % pid)
-    if proxy in select.select([proxy, os.pidfd_open(pid)], [], [])[0]:
-        os.kill(pid, signal.SIGKILL)
+    signal.set_wakeup_fd(wakeup)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    while not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        if proxy in select.select([proxy, ended], [], [])[0]:
+            os.kill(pid, signal.SIGKILL)
+            break
+        os.read(ended, 64)
     with contextlib.suppress(OSError):
         proxy.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
     os._exit(0)

@@ -124,9 +124,11 @@ def _kill(notes: Path, what: str, after: dict[int, float]) -> None:
         if time.monotonic() > deadline:
             return
         time.sleep(0.001)
-    with contextlib.suppress(ProcessLookupError):  # one that heard of the others' end may be gone
-        # A number may be another process's by then, what stands for a process may not.
-        processes = [os.pidfd_open(int((notes / f"pid{rank}").read_text())) for rank in after]
-        for process, seconds in zip(processes, after.values(), strict=True):
+    with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # one that heard of the others' end may be gone
+        pids = [int((notes / f"pid{rank}").read_text()) for rank in after]
+        # An id may be another process's by then, but an open folder of /proc stays that of the first.
+        folders = [os.open(f"/proc/{pid}", os.O_RDONLY) for pid in pids]
+        for pid, folder, seconds in zip(pids, folders, after.values(), strict=True):
             time.sleep(seconds)
-            signal.pidfd_send_signal(process, signal.SIGKILL)
+            os.stat("stat", dir_fd=folder)
+            os.kill(pid, signal.SIGKILL)

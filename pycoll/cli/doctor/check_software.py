@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import importlib.metadata
+import importlib.util
 import json
 import os
 import shlex
+import shutil
 import sys
+import sysconfig
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,7 +23,11 @@ from .check import Check, fail, ok, warn
 # The processor's flags (as Linux names them) that each body of the kernels needs, best first.
 SIMD = {"avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq"}, "avx2": {"avx2", "f16c"}, "neon": {"asimd"}}
 DISTRIBUTION = "pycoll-collectives"
-PIP = f"{shlex.quote(sys.executable)} -m pip install"  # a bare pip may be another environment's
+# A bare pip may be another environment's, and those that uv makes have none.
+_BY_UV = not importlib.util.find_spec("pip") and bool(
+    shutil.which("uv") or "\nuv = " in machine.read_if_there(f"{sys.prefix}/pyvenv.cfg")
+)
+PIP = ("uv pip install --python {}" if _BY_UV else "{} -m pip install").format(shlex.quote(sys.executable))
 
 
 def reinstall(*options: str) -> str:
@@ -50,7 +57,11 @@ def installed(package: str) -> str:
 
 
 def python() -> Check:
-    return ok("Python", f"{sys.version.split()[0]} at {sys.executable}")
+    found = f"{sys.version.split()[0]} at {sys.executable}"
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        fix = "python -W 'ignore:The global interpreter lock' SCRIPT  # or use a Python with the GIL"
+        return warn("Python", f"{found} is free-threaded, but importing pycoll enables the GIL", fix)
+    return ok("Python", found)
 
 
 def core() -> list[Check]:
