@@ -203,7 +203,7 @@ def _gloo_backend() -> None:
     methods = {"_device_types": [torch.device("cpu")], "_get_backend": lambda *_: view}
     # From 2.14 on, torch calls the group itself.
     with _mock_world(**methods, set_timeout=lambda _, given: seen.append(given)) as group:
-        c10d._set_pg_timeout(timeout, group)
+        (getattr(dist, "set_timeout", None) or c10d._set_pg_timeout)(timeout, group)
     _require(seen == [timeout], "a new timeout does not reach the backend")
 
 

@@ -23,6 +23,7 @@ def hidden(*command):
     if os.geteuid() or subprocess.run([*HIDDEN, "true"], capture_output=True, timeout=30).returncode:
         pytest.skip("only root can hide /proc")
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
+    env["LD_ORIGIN_PATH"] = str(Path(sys.executable).resolve().parent)  # conda's Python finds its libraries by $ORIGIN.
     return subprocess.run([*HIDDEN, *command], env=env, capture_output=True, text=True, timeout=100)
 
 

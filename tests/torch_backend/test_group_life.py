@@ -26,6 +26,8 @@ from pycoll.torch_internals import held_by_cpp  # noqa: E402
 ours = pytest.mark.parametrize("backend", ["pycoll", "switch"])
 every = pytest.mark.parametrize("backend", ["pycoll", "switch", "gloo"])
 
+counted = pytest.mark.skipif(not held_by_cpp.can_count(), reason="pycoll reads no reference counts of this torch")
+
 
 @pytest.fixture
 def run(backend, tmp_path):
@@ -54,6 +56,7 @@ def summed(group):
 
 
 @every
+@counted
 def test_what_holds_a_destroyed_group_can_use_it(run):
     def body(comm):
         group, boxed = dist.new_group(), dist.new_group().boxed()
@@ -121,6 +124,7 @@ def test_destroying_waits_for_a_collective_only_with_the_last_reference(run):
 
 
 @ours
+@counted
 def test_open_messages_hold_up_nobody_and_dropped_groups_free_everything(run):
     def resources():
         maps = Path("/proc/self/maps").read_text().splitlines()

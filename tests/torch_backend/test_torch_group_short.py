@@ -36,8 +36,8 @@ def test_ranks_may_differ_in_how_their_tensors_lie():
                 (dist.all_reduce, [of(rank, 2)], {"op": dist.ReduceOp.MAX}, [1, 2]),
                 (dist.reduce, [of(rank, 2)], {"dst": 0}, [1, 2 if rank else 4]),
                 (dist.broadcast, [of(rank, 2)], {"src": 1}, [1, 2]),
-                (dist.all_gather_single, [of(9, 9, 9, 9), of(rank, 2)], {}, [0, 2, 1, 2]),
-                (dist.reduce_scatter_single, [of(9, 9), of(rank, 1, 2, 3)], {}, [4, 6] if rank else [1, 2]),
+                (dist.all_gather_into_tensor, [of(9, 9, 9, 9), of(rank, 2)], {}, [0, 2, 1, 2]),
+                (dist.reduce_scatter_tensor, [of(9, 9), of(rank, 1, 2, 3)], {}, [4, 6] if rank else [1, 2]),
                 (dist.all_to_all_single, [of(9, 9), of(rank, 2 + rank)], {}, [2 * rank, 2 * rank + 1]),
             ):
                 work = call(*given, **named, async_op=async_op)

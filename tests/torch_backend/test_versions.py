@@ -56,6 +56,9 @@ options = dist.ReduceScatterOptions()
 
 @pytest.mark.parametrize("backend", ["pycoll", "gloo", "switch"])
 def test_versions_change_only_under_the_name_of_gloo(backend):
+    if backend == "gloo":  # Older ones lack some of the calls.
+        pytest.importorskip("torch", "2.13")
+
     def body(group):
         if backend == "switch":
             os.environ["PYCOLL_REPLACE_GLOO"] = "1"

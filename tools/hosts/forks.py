@@ -8,6 +8,7 @@ import itertools
 import os
 import signal
 import sys
+import tempfile
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -17,6 +18,12 @@ from hosts import Hosts, Result
 
 PR_SET_PDEATHSIG = 1
 _ports = itertools.cycle(range(20000, 30000))  # below those that the system draws
+
+
+def _unnamed_file() -> int:
+    """conda-forge's Python has no os.memfd_create."""
+    with tempfile.TemporaryFile("ab+") as file:
+        return os.dup(file.fileno())
 
 
 class Forks:
@@ -38,7 +45,7 @@ class Forks:
         self._codes: dict[int, int] = {}
 
     def __enter__(self) -> Forks:
-        self._files = [(os.memfd_create("stdout"), os.memfd_create("stderr")) for _ in self._places]
+        self._files = [(_unnamed_file(), _unnamed_file()) for _ in self._places]
         sys.stdout.flush()
         for rank in range(len(self._places)):
             self.pids.append(os.fork() or self._run(rank))
