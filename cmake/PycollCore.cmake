@@ -13,13 +13,18 @@ file(GLOB core_sources RELATIVE "${CMAKE_CURRENT_SOURCE_DIR}" CONFIGURE_DEPENDS
      csrc/liveness/*.cc csrc/predict/*.cc)
 list(FILTER core_sources EXCLUDE REGEX "_cuda\\.cc$")
 
+# Ninja starts them in this order. The slowest come first, so that no processor is idle at the end.
+foreach(part IN ITEMS calls elements transports avx2 seldom membership avx512)
+  add_library(pycoll_${part} OBJECT)
+endforeach()
+
 # Takes the files that match `pattern` out of core_sources, and compiles them as one, with the options that follow.
 function(pycoll_part name pattern)
   set(sources ${core_sources})
   list(FILTER sources INCLUDE REGEX "^csrc/(${pattern})")
   list(REMOVE_ITEM core_sources ${sources})
   set(core_sources ${core_sources} PARENT_SCOPE)
-  add_library(${name} OBJECT ${sources})
+  target_sources(${name} PRIVATE ${sources})
   target_include_directories(${name} PRIVATE csrc)
   # Nobody replaces its functions, so that they may be inlined where they are.
   target_compile_options(${name} PRIVATE -fvisibility=default -fno-semantic-interposition ${ARGN})
