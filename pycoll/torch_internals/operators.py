@@ -169,7 +169,8 @@ def _is_recording_graph() -> bool:
 def _unbox(boxed: Any) -> dist.ReduceOp:
     with suppress(KeyError):
         return _unboxed_ops[hash(boxed)]
-    kind = dist.ReduceOp.RedOpType(boxed.op())
-    if kind == dist.ReduceOp.PREMUL_SUM:
-        raise Error("torch.ops.c10d: the factor of this PREMUL_SUM is unknown; call torch.distributed's function")
+    kind = dist.ReduceOp.RedOpType(boxed.op()) if hasattr(boxed, "op") else None  # torch 2.8 does not tell.
+    if kind is None or kind == dist.ReduceOp.PREMUL_SUM:
+        what = "the operator or factor of this ReduceOp" if kind is None else "the factor of this PREMUL_SUM"
+        raise Error(f"torch.ops.c10d: {what} is unknown; call torch.distributed's function")
     return dist.ReduceOp(kind)

@@ -14,7 +14,7 @@ import pytest
 from support import torch_ranks
 from support.launch import run_forked
 
-torch = pytest.importorskip("torch")
+torch = pytest.importorskip("torch", "2.9")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
 import torch.distributed as dist  # noqa: E402
 import torch.distributed.checkpoint as dcp  # noqa: E402

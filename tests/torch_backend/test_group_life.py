@@ -193,7 +193,7 @@ def test_a_signal_handler_uses_and_destroys_the_group(run, call):
             assert call != "plain" or (x == 2).all()
 
         def interrupt(own):
-            main, waits = threading.main_thread().ident, ("all_reduce", "wait", "_end")
+            main, waits = threading.main_thread().ident, ("all_reduce", "wait", "_end", "_general")
             until(lambda: has_pending(own) and sys._current_frames()[main].f_code.co_name in waits)
             signal.pthread_kill(main, signal.SIGTERM)
 
@@ -282,6 +282,8 @@ def test_a_minimal_store_is_needed_only_to_make_groups(run):
         comm.barrier()
         stores[0].inner = None
         group.monitored_barrier(60.0)
+        if not hasattr(group, "set_timeout"):  # Gloo's groups of torch 2.8 lack the rest.
+            return
         group.set_timeout(60.0)
         assert group._get_backend(torch.device("cpu")).options._timeout == timedelta(seconds=60)
         assert dist.all_reduce(x := torch.ones(1), group=group, async_op=True).wait(60.0) and x == 2

@@ -97,7 +97,7 @@ def test_other_backends_keep_their_groups_and_devices(tmp_path):
         mixed = dist.new_group(backend="cuda:fake,cpu:gloo")
         dist.all_reduce(torch.ones(1), group=mixed)
         is_ours(mixed)
-        assert mixed._get_backend(torch.device("cuda")).name() == "fake"
+        assert type(mixed._get_backend(torch.device("cuda"))).__name__ == "FakeProcessGroup"
         dist.ProcessGroupGloo(dist.FileStore(str(tmp_path / "direct")), group.rank(), 2).barrier().wait()
 
     on, direct = said(tmp_path, body)

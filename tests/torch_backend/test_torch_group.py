@@ -105,8 +105,8 @@ def test_functional_operators():
             for text in schemas
             if text.startswith("_c10d_functional::")
         }
-        if "batch_p2p_ops" not in known:  # Older versions of torch lack it.
-            del calls["batch_p2p_ops"]
+        for newer in {"batch_p2p_ops", "reduce_scatter_tensor_out"} - known:
+            del calls[newer]
         assert known - {"_wrap_tensor_autograd", "wait_tensor", "isend", "irecv"} == set(calls)
         for operator, (given, wanted) in calls.items():
             named = {"out": out[operator]} if operator in out else {}

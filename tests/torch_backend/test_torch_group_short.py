@@ -187,6 +187,8 @@ def test_a_send_that_finds_no_room_holds_up_no_other_thread():
 
 
 def test_all_reduce_skips_torchs_checks_only_where_nobody_would_notice():
+    pytest.importorskip("torch", "2.10")  # The fast path needs torch's C interface of DLPack.
+
     def body(group):
         x = torch.ones(1)
         with mock.patch.object(dist.distributed_c10d, "_check_single_tensor") as check:

@@ -62,7 +62,8 @@ def _reduced_pattern(size: int, dtype: np.dtype, op: str) -> np.ndarray:
     inputs = [_pattern(rank, dtype, op) for rank in range(size)]
     if dtype == BOOL:
         fold = {"prod": np.logical_and, "min": np.logical_and, "and": np.logical_and, "xor": np.logical_xor}
-        return functools.reduce(fold.get(op, np.logical_or), inputs)
+        # NumPy 1.24.0 writes 255 for true in some results, which are compared by their bytes.
+        return functools.reduce(fold.get(op, np.logical_or), inputs).view(np.uint8).clip(0, 1).view(BOOL)
     if op in ("min", "max", "prod", "and", "or", "xor"):
         names = {"min": "minimum", "max": "maximum", "prod": "multiply"}
         return functools.reduce(getattr(np, names.get(op, f"bitwise_{op}")), inputs)

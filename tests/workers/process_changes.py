@@ -62,7 +62,8 @@ def patches():
             elif issubclass(type(value), type) and value.__module__ == title:
                 yield from (f"{value.__name__}.{key}" for key, member in vars(value).items() if is_ours(member))
     for finder in filter(is_ours, sys.meta_path):
-        yield finder.__module__
+        if "editable" not in finder.__module__:  # That one is the installer's.
+            yield finder.__module__
 
 
 def listeners():

@@ -120,7 +120,7 @@ def _cause(folder: Path) -> BaseException:
     return first
 
 
-def _send_main_by_value() -> None:
+def _pickle_main_in_full() -> None:
     """Lets multiprocessing send the caller's classes and functions to a rank's workers, and their instances back.
 
     It would send their names, but the main module of a rank, and so of a spawned worker, is this one.
@@ -131,9 +131,9 @@ def _send_main_by_value() -> None:
             return _PARTS_OF_FUNCTIONS[type(value)](value)
         if not isinstance(value, (type, FunctionType)):
             return NotImplemented
-        if not hasattr(pickler, "by_value"):  # One for the whole message, so that its functions share their globals.
-            pickler.by_value = cloudpickle.Pickler(io.BytesIO())
-        return pickler.by_value.reducer_override(value)
+        if not hasattr(pickler, "copier"):  # One for the whole message, so that its functions share their globals.
+            pickler.copier = cloudpickle.Pickler(io.BytesIO())
+        return pickler.copier.reducer_override(value)
 
     ForkingPickler.reducer_override = reducer_override  # type: ignore[assignment, method-assign]
 
@@ -153,6 +153,6 @@ def _be_rank(folder: Path) -> None:
 
 
 if __name__ in ("__main__", "__mp_main__"):
-    _send_main_by_value()
+    _pickle_main_in_full()
 if __name__ == "__main__":
     _be_rank(Path(sys.argv[1]))
