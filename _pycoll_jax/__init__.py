@@ -28,6 +28,17 @@ def initialize() -> None:
             sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX is set, but JAX keeps its own collectives: {error}\n")
 
 
+def unbind() -> None:
+    """Undoes the default binding of `pycoll run`, since Gloo's threads are much slower on a share of the cores."""
+    if mask := int(os.environ.get("PYCOLL_RUN_CPUS", "0"), 16):
+        from contextlib import suppress
+
+        with suppress(OSError):  # /proc is hidden.
+            for thread in os.listdir("/proc/self/task"):  # noqa: PTH208 (pathlib would delay the start)
+                with suppress(OSError):  # The thread has ended.
+                    os.sched_setaffinity(int(thread), [cpu for cpu in range(mask.bit_length()) if mask >> cpu & 1])
+
+
 def _is_on() -> bool:
     return os.environ.get("PYCOLL_REPLACE_JAX", "").strip().lower() not in ("", "0", "false", "off", "no")
 
@@ -66,12 +77,14 @@ class _Finder:
 
     @classmethod
     def wrap_initialize(cls, distributed: "Any") -> None:
+        import atexit
         import functools
         import inspect
 
         if os.environ.get("MPITRAMPOLINE_LIB") == cls.library:  # Child processes may use a real MPI.
             del os.environ["MPITRAMPOLINE_LIB"]
         original = distributed.initialize
+        atexit.register(lambda: [each() for each in at_exit])
 
         @functools.wraps(original)
         def with_places(*arguments: "Any", **keywords: "Any") -> None:
@@ -80,6 +93,8 @@ class _Finder:
                 from pycoll.jax.places import completed
 
                 given = completed(given)
+            if not _is_on():
+                unbind()
             original(**given)
             started.update(given)
 
@@ -89,3 +104,5 @@ class _Finder:
 PLACES = ("coordinator_address", "num_processes", "process_id")
 #: The arguments that jax.distributed.initialize() has had.
 started: "dict[str, Any]" = {}
+#: What runs at exit just before JAX's own handler, and so after those of the program.
+at_exit: "list[Any]" = []

@@ -87,6 +87,8 @@ FROM_COMMAND = (
     "PYCOLL_RUN_RANK",
     "PYCOLL_RUN_TAG",
     "PYCOLL_RUN_HOST",
+    "PYCOLL_RUN_CPUS",
+    "PYCOLL_RUN_JAX_PORT",
 )
 
 _LEVELS = ("debug", "info", "warning", "error", "critical", "notset")

@@ -42,10 +42,20 @@ class Groups:
         self._all.append(part)
         return part
 
-    def announce_error(self) -> None:
-        """For the exit. JAX's own handler waits for all processes, which may in turn wait here for this one."""
+    def leave(self) -> None:
+        """For the exit. JAX's own handler waits for all processes, which may in turn wait here for this one.
+
+        JAX dispatches asynchronously, so peers may need collectives that this process has yet to make.
+        """
         if error := getattr(sys, "last_value", None):
-            self._abort(error)
+            return self._abort(error)
+        with suppress(Exception):  # The program has not asked for these results, and so not for their errors.
+            # It is long enough to be queued behind all earlier work, including that whose results were dropped.
+            jax.block_until_ready([*jax.live_arrays("cpu"), jax.jit(abs)(np.zeros(1 << 16, np.float32))])
+        for comm in reversed(self._all):
+            with suppress(Error):
+                comm.close()
+        return None
 
     def _abort(self, error: BaseException) -> None:
         for comm in self._all:

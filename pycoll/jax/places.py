@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from ..comm.world import init
-from ..control.sockets import free_port, is_loopback
+from ..control.sockets import is_loopback
 from ..environment import variables
 from ..environment.job import find_job
 
 
 def completed(arguments: dict[str, Any]) -> dict[str, Any]:
-    """The program's arguments, and the launcher's for those that are missing. Collective if the address is."""
+    """The program's arguments, and the launcher's for those that are missing."""
     given = {name: value for name, value in arguments.items() if value is not None}
     job = find_job()
     # JAX finds the ranks of Open MPI 4 by itself, and a program may have asked for a method or for other processes.
@@ -25,7 +24,7 @@ def completed(arguments: dict[str, Any]) -> dict[str, Any]:
         ours["local_device_ids"] = [int(os.environ["LOCAL_RANK"])]  # One GPU each, as under JAX's own launchers.
     if "coordinator_address" not in given and not variables.text("JAX_COORDINATOR_ADDRESS"):
         # MASTER_PORT is taken by pycoll's rendezvous or by torch's store.
-        port = variables.text("JAX_COORDINATOR_PORT") or init().broadcast_object(None if job.rank else free_port())
+        port = variables.text("JAX_COORDINATOR_PORT") or os.environ["PYCOLL_RUN_JAX_PORT"]
         ours["coordinator_address"] = f"[{job.host}]:{port}" if ":" in job.host else f"{job.host}:{port}"
         if is_loopback(job.host) and not variables.text("JAX_COORDINATOR_BIND_ADDRESS"):
             ours["coordinator_bind_address"] = ours["coordinator_address"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import importlib
 import os
 import re
@@ -10,7 +9,7 @@ import sys
 
 import jax
 
-from _pycoll_jax import started
+from _pycoll_jax import at_exit, started, unbind
 
 from ..comm.world import init
 from ..environment.job import find_job
@@ -34,10 +33,12 @@ def replace_gloo() -> None:
     if world.size == 1 and processes != 1:
         return _leave_gloo("pycoll finds no other ranks; start them with pycoll run, torchrun, mpirun or srun")
     reasons = [f"rank {rank} {why}" for rank, why in enumerate(world.allgather_object(_obstacle())) if why]
-    if not reasons:
+    if reasons:
+        unbind()
+    else:
         groups = Groups(world.dup())
         importlib.import_module("pycoll._jax").attach(groups.world, groups.split)
-        atexit.register(groups.announce_error)
+        at_exit.append(groups.leave)
         jax.config.update(_IMPLEMENTATION, "mpi")
     if world.rank == 0 and reasons:
         _leave_gloo(reasons[0])

@@ -1,5 +1,8 @@
 """PYCOLL_REPLACE_JAX, and what `pycoll run` tells JAX."""
 
+import os
+import sys
+
 import pytest
 
 from jax_tests import differential
@@ -63,3 +66,47 @@ print("passed")
 def test_drawn_programs():
     outcomes = differential.compare(ranks=2, count=32, seed=0)
     assert outcomes["same"] > 24 and set(outcomes) <= differential.ACCEPTED, outcomes
+
+
+BEGIN = """
+import os, sys, jax, numpy as np
+from jax.experimental.multihost_utils import process_allgather
+jax.distributed.initialize(cluster_detection_method="deactivate")
+"""
+
+
+def test_over_gloo_only_the_addresses_are_given():
+    program = f"""{BEGIN}
+import pycoll
+assert len(os.sched_getaffinity(0)) == {len(os.sched_getaffinity(0))}
+assert pycoll.init(timeout=600).timeout == 600 and process_allgather(1).tolist() == [1, 1]
+print("passed")
+"""
+    check(run("-n", 2, sys.executable, "-c", program), 2)
+
+
+def test_a_process_finishes_its_collectives_although_it_drops_their_results():
+    program = f"""{BEGIN}
+rows = jax.sharding.NamedSharding(jax.sharding.Mesh(np.array(jax.devices()), "i"), jax.sharding.PartitionSpec("i"))
+def main():
+    data = np.ones((4096, 2048), "float32")
+    x = jax.make_array_from_callback(data.shape, rows, data.__getitem__)
+    result = jax.jit(lambda x: abs(x @ jax.numpy.eye(2048)).sum(0))(x)
+    assert jax.process_index() == 0 or np.allclose(result, len(data), rtol=1e-3)
+main()
+print("passed")
+"""
+    check(run("--replace-jax", "-n", 2, sys.executable, "-c", program), 2)
+
+
+def test_peers_do_not_wait_for_a_process_that_exits():
+    program = f"""{BEGIN}
+process_allgather(1)
+if jax.process_index() == 1:
+    sys.exit("no data on this host")
+try:
+    process_allgather(1)
+except Exception as error:
+    print("passed" if "left" in str(error) else error)
+"""
+    check(run("--replace-jax", "-n", 2, sys.executable, "-c", program), 1, code=1)

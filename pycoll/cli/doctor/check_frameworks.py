@@ -35,7 +35,7 @@ def everything() -> list[Check]:
         fix = f"{PIP} 'jax==0.10.*'  # a tested version"
         checks.append(probe("JAX", version, JAX, fix, PYCOLL_REPLACE_JAX="1"))
     if version := installed("keras"):
-        fix = f"{PIP} 'keras>=3'  # and set KERAS_BACKEND to an installed one of tensorflow, jax and torch"
+        fix = f"{PIP} 'keras>=3.10'  # and set KERAS_BACKEND to an installed one of tensorflow, jax and torch"
         checks.append(probe("Keras", version, KERAS, fix))
     return checks
 

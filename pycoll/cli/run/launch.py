@@ -91,6 +91,8 @@ def _run(args: argparse.Namespace) -> int:
         del private["PYCOLL_RUN_KEY"]
     if "OMP_NUM_THREADS" not in os.environ:  # else every rank would start a thread for every core
         env = {"OMP_NUM_THREADS": str(max(1, at.cores // at.here))} | env
+    if args.bind == "auto" and at.bound:  # A rank that keeps JAX's Gloo takes these back.
+        env["PYCOLL_RUN_CPUS"] = f"{sum(1 << cpu for cpu in os.sched_getaffinity(0)):x}"
     if args.secure and entries and not os.environ.get("PYCOLL_IDENTITY"):
         say(
             "mpirun may pass the job's key to other hosts in plaintext; `--launcher env` or PYCOLL_IDENTITY avoids that"

@@ -37,7 +37,13 @@ def start_mpi(
 ) -> Job:
     """private: variables that the command line lacks. hosts: with their ranks. named: mpirun is told these hosts."""
     # The command line says what becomes of the ranks' lines, and not a `pycoll run` that has started us.
-    dropped: tuple[str, ...] = ("PYCOLL_RUN_TAG", "PYCOLL_RUN_LOGS", "PYCOLL_RUN_RANK", *_OF_OTHER_LAUNCHERS)
+    dropped: tuple[str, ...] = (
+        "PYCOLL_RUN_TAG",
+        "PYCOLL_RUN_LOGS",
+        "PYCOLL_RUN_RANK",
+        "PYCOLL_RUN_CPUS",
+        *_OF_OTHER_LAUNCHERS,
+    )
     if named:  # MPICH would give this machine's address to all hosts.
         dropped += ("PYCOLL_ADDRESS",)
     env = {name: value for name, value in os.environ.items() if not name.startswith(dropped)} | AS_ROOT | dict(private)
@@ -47,12 +53,12 @@ def start_mpi(
     if path := terminal():  # mpirun would read it for rank 0 alone, and only in the foreground.
         with suppress(OSError):
             (folder / "terminal").symlink_to(path)
-    told: dict[int, int] = {}
+    codes: dict[int, int] = {}
     ask_for_input = sender(lambda chunk: tell(process, chunk), CHUNK if is_here(hosts[0]) else SMALL_CHUNK)
 
     def hear(words: list[str]) -> None:
         if len(words) == 3 and words[0] == "exit":
-            told[int(words[1])] = int(words[2])
+            codes[int(words[1])] = int(words[2])
         elif words[0] == "input":
             ask_for_input(int(words[1]))
 
@@ -66,7 +72,7 @@ def start_mpi(
             start_new_session=True,  # A Ctrl-C comes to us alone, who pass it to the ranks.
             preexec_fn=die_with_parent,
         )
-    job = Job([process], folder, lambda: told | reports(folder), output)
+    job = Job([process], folder, lambda: codes | reports(folder), output)
     job.is_remote = lambda rank: rank not in reports(folder)
     return job
 
@@ -106,7 +112,7 @@ def start_ranks(
     """
     part = part if part.port else replace(part, port=master_port(part.host))
     cores = machine.cores()
-    dropped = ("PYCOLL_RUN_HOST", *(_OF_OTHER_LAUNCHERS if part.total > 1 else ()))
+    dropped = ("PYCOLL_RUN_HOST", "PYCOLL_RUN_CPUS", *(_OF_OTHER_LAUNCHERS if part.total > 1 else ()))
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
 
     def start(rank: int, more: Mapping[str, str]) -> subprocess.Popen:

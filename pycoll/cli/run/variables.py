@@ -5,10 +5,12 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import secrets
 import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from ...control.sockets import free_port
 from ...environment.hostlist import Host, is_local
 from ...environment.sites import warn_of_case
 from ...key import draw
@@ -48,6 +50,8 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
     """Options win over what is inherited. elsewhere: ranks are on other hosts, which inherit nothing."""
     named, given = _settings(args.env)
     chosen = {"PYTHONUNBUFFERED": "1"} | outputs_of(args)  # Python would write late into a pipe.
+    # For JAX's coordinator. Another host's ports cannot be tried, so that gets one below those that systems assign.
+    chosen["PYCOLL_RUN_JAX_PORT"] = str(20000 + secrets.randbelow(12000) if elsewhere else free_port())
     if "PYTHONFAULTHANDLER" not in os.environ:  # A rank that crashes then shows its Python stack.
         chosen["PYTHONFAULTHANDLER"] = "1"
     if args.transport:
