@@ -277,12 +277,16 @@ optimizers-test: $(OPENMPI)/build .venv-optimizers/.stamps/setup ## every optimi
 	.venv/bin/pycoll run -q -n 2 .venv-optimizers/bin/python tests/other_optimizers.py
 
 # PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
-keras-test: $(OPENMPI)/build .venv-keras/.stamps/setup ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
+keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
 	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(PYTEST_ARGS)
 ifneq ($(PYCOLL_TEST_QUICK),1)
 	.venv-keras/bin/python bench/keras_steps.py --json out/keras-steps.json
 	.venv-keras/bin/python bench/jax_collectives.py --json out/jax-collectives.json
 endif
+
+.venv-keras/.stamps/oldest: .venv-keras/.stamps/setup
+	$(call INSTALL,.venv-keras) --no-deps --upgrade --target .venv-keras/oldest keras==3.10.0
+	touch $@
 
 # conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
 OLDEST_TORCH := 2.8.0
@@ -450,8 +454,8 @@ DEBIANS_PYTHON = $$("$(PYTHON)" -c 'import sys; print("python%d.%d" % sys.versio
 $(OPENMPI)/setup: requirements/setup.txt requirements/openmpi.txt
 	$(check_prerequisites)
 	@.venv/bin/python -c '' 2>/dev/null || rm -f .venv/bin/python*
-	@test -x .venv/bin/pip && .venv/bin/python -c 'import pip' 2>/dev/null || "$(PYTHON)" -m venv .venv
-	@$(call step,setup,Installing NumPy$(comma) Open MPI and the build tools, \
+	@$(call step,setup,Installing NumPy$(comma) Open MPI and the build tools into .venv, \
+	  { test -x .venv/bin/pip && .venv/bin/python -c 'import pip' 2>/dev/null || "$(PYTHON)" -m venv .venv; } && \
 	  $(call INSTALL,.venv) -r requirements/setup.txt -r requirements/openmpi.txt $(if $(CMAKE_IS_THERE),,'cmake>=3.22'))
 	@mkdir -p $(OPENMPI) && touch $@
 

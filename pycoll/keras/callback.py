@@ -2,82 +2,216 @@
 
 from __future__ import annotations
 
-import numbers
+import functools
+import time
 import warnings
 from typing import Any
 
 import keras
-import numpy as np
 
 from ..deprecated import level_of_program
 from ..errors import InvalidArgument, MismatchError
+from . import metrics
+from .files import leave_one_writer
+from .held import held_by, report_layers, warn
 from .host_call import BACKEND
+from .join import note_batch_sizes
 from .optimizer import Wrapper, wrapper_of
 
 
 class SyncCallback(keras.callbacks.Callback):
-    """Keeps the ranks of a model with a DistributedOptimizer alike. Pass it to fit() on all ranks, before the others.
+    """Makes fit() on the ranks' shares end as in one process. Pass it on all ranks, before the other callbacks.
 
-    Before the first epoch, all ranks take rank 0's weights and optimizer state. After each, they average BatchNorm's
-    statistics, residuals and metrics, so that early stopping, schedules and checkpoints see the same on all ranks.
+    Before the first epoch, all ranks take rank 0's weights and optimizer state. Gradients count by their batch sizes,
+    and ranks with fewer batches finish each epoch with the others. Metrics are those of all ranks' data, also in
+    evaluate(). Any rank can stop training, and only one writes a file that Keras's callbacks name on several.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._has_started = self._is_due = self._lacks_weights = False
+        _watch_callback_lists()
+        self._listed: list[Any] = []  # all callbacks of the call
+        self._has_started = self._is_due = self._is_validating = False
+        self._results: metrics.Results = {}
+        self._logs: dict[str, Any] = {}
 
     def set_model(self, model: Any) -> None:
         super().set_model(model)
-        if not self._wrappers():
+        self._held = dict(held_by(model, "model", set()))
+        # The optimizer of compile() may be a LossScaleOptimizer around another that the model holds.
+        found = filter(None, map(wrapper_of, [*self._held.values(), getattr(model, "optimizer", None)]))
+        self._wrappers: list[Wrapper] = list({wrapper.replicas: wrapper for wrapper in found}.values())
+        if not self._wrappers:
             raise InvalidArgument("SyncCallback: got a model with a plain optimizer, wanted a DistributedOptimizer")
-        if BACKEND == "tensorflow" and model.jit_compile and self._wrappers()[0].replicas.comm.size > 1:
+        self._replicas, self._comm = self._wrappers[0].replicas, self._wrappers[0].replicas.comm
+        self._has_started = self._is_due = self._is_validating = False
+        if BACKEND == "tensorflow" and model.jit_compile and self._comm.size > 1:
             sentence = "SyncCallback: TensorFlow's XLA cannot call pycoll, so the model runs with jit_compile=False"
             warnings.warn(sentence, UserWarning, level_of_program())
             model.jit_compile, model.train_function = False, None
-        if not all(wrapper.has_stepped for wrapper in self._wrappers()):
+        if not all(wrapper.has_stepped for wrapper in self._wrappers):
             model.train_function = None  # It may have been compiled before the optimizer was wrapped.
+        if self._comm.size > 1:
+            note_batch_sizes(model, [wrapper.replicas.join for wrapper in self._wrappers])
+
+    def _build_optimizer(self) -> None:
+        """TensorFlow, unlike the other backends, would wait for the first step. A rank may have built it already."""
+        model = self.model
+        own, is_standard = wrapper_of(model.optimizer), type(model).train_step is keras.Model.train_step
+        if own and model.built and not model.optimizer.built and (is_standard or own.is_built_elsewhere):
+            model.optimizer.build(model.trainable_variables)
 
     def on_train_begin(self, logs: Any = None) -> None:
         self._has_started = False
+        self._build_optimizer()
+        with self._replicas.explaining("starting to train"):
+            leave_one_writer(self._comm, self._listed)
+        if not any(isinstance(each, _AfterOthers) for each in self._listed):
+            self._listed.append(_AfterOthers(self))
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        model = self.model
         if not self._has_started:  # By now, other callbacks have restored their checkpoints.
-            for wrapper in self._wrappers():
-                wrapper.start(self.model.weights, epoch)
-            self._lacks_weights = not self.model.built
+            self._start(model, epoch)
+        for wrapper in self._wrappers if self._comm.size > 1 else ():
+            wrapper.replicas.join.on_stop = functools.partial(setattr, model, "stop_training", True)
         self._has_started = self._is_due = True
 
-    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
-        if self._lacks_weights and self.model.built:  # TensorFlow makes them in the first step, frozen ones too.
-            self._lacks_weights = False
-            for wrapper in self._wrappers():
-                wrapper.start(self.model.weights)
+    def _start(self, model: Any, epoch: int) -> None:
+        with self._replicas.explaining("starting to train"):
+            every = self._comm.allgather_object((epoch, _steps_of(self._wrappers[0].optimizer)))
+        if odd := next((rank for rank, each in enumerate(every) if each[0] != every[0][0]), 0):
+            raise MismatchError(
+                f"SyncCallback: the first epoch is {every[odd][0]} on rank {odd}, but {every[0][0]} on rank 0; pass "
+                "fit(initial_epoch=comm.broadcast_object(epoch)), or give BackupAndRestore to all ranks"
+            )
+        layers = [each for each in self._held.values() if isinstance(each, keras.Layer)]
+        if self._comm.size > 1:
+            report_layers(self._comm, layers, is_resumed=every[0][1] > 0)
+        self._plain = {path: x for path, x in self._held.items() if not (isinstance(x, keras.Layer) or wrapper_of(x))}
+        self._plain_steps = {path: _steps_of(x) for path, x in self._plain.items()}
+        self._report_plain([path for path in self._plain if not path.endswith(".optimizer")])  # Those may be unused.
+        normalizations = [each for each in layers if isinstance(each, keras.layers.Normalization)]
+        before = [x.tobytes() for each in normalizations for x in each.get_weights()]
+        for wrapper in self._wrappers:
+            wrapper.model = model  # TensorFlow may make further weights in the first step.
+            wrapper.start(model.weights)
+        has_changed = before != [x.tobytes() for each in normalizations for x in each.get_weights()]
+        if any(self._comm.allgather_object(has_changed)):
+            for each in normalizations:  # They compute with copies, which compiled steps have as constants.
+                each.finalize_state()
+            model.test_function = model.predict_function = None
+            model.make_train_function(force=True)
+
+    def _report_plain(self, paths: list[str]) -> None:
+        for path in paths if self._comm.size > 1 else ():
+            del self._plain[path]
+            warn(f"{path} is a plain optimizer, so the ranks' weights will differ; wrap it in DistributedOptimizer")
+
+    def _end_training_loop(self) -> None:
+        self._is_due, model = False, self.model
+        idle_steps = self._finish_with_others(model) if self._comm.size > 1 else 0
+        for wrapper in self._wrappers:
+            wrapper.synchronize(model.trainable_weights, model.non_trainable_weights, idle_steps)
+        self._report_plain([path for path, x in self._plain.items() if _steps_of(x) != self._plain_steps[path]])
+        with self._replicas.explaining("at the end of an epoch"):
+            self._results = metrics.combine(model, self._comm, may_be_same=False)
+
+    def _finish_with_others(self, model: Any) -> int:
+        """Takes the steps that other ranks still have, and counts them. Several optimizers may come in any order."""
+        for wrapper in self._wrappers:  # JAX may still be running the last step.
+            _steps_of(wrapper.optimizer)
+        asked, steps = dict.fromkeys(self._wrappers), 0
+        while asked:
+            for wrapper, work in list(asked.items()):
+                join = wrapper.replicas.join
+                with wrapper.replicas.explaining("at the end of an epoch"):
+                    work = asked[wrapper] = work or join.announce(0, stops=model.stop_training)
+                    if len(asked) > 1 and not work.done():
+                        time.sleep(1e-4)
+                        continue
+                    answer = work.result()
+                if answer[0]:
+                    wrapper.take_idle_step(answer, model.trainable_variables)
+                    asked[wrapper], steps = None, steps + 1
+                else:
+                    join.on_stop = None
+                    del asked[wrapper]
+        return steps
 
     def on_test_begin(self, logs: Any = None) -> None:
-        if not self._is_due:
-            return
-        self._is_due, model = False, self.model
-        for wrapper in self._wrappers():
-            wrapper.replicas.synchronize(wrapper.trained or model.trainable_weights, model.non_trainable_weights)
+        self._is_validating = self._has_started
+        if self._is_due:
+            self._end_training_loop()
+        elif not self._is_validating and self._comm.size > 1:
+            self._build_optimizer()
+            metrics.before_result(self.model, self._combine_evaluation)
+
+    def _combine_evaluation(self) -> metrics.Results:
+        with self._replicas.explaining("at the end of an evaluation"):
+            return metrics.combine(self.model, self._comm, may_be_same=True)
+
+    def on_test_end(self, logs: Any = None) -> None:
+        if self._is_validating:
+            results = self._combine_evaluation()
+            self._results |= {f"val_{name}": both for name, both in results.items()}
+            metrics.merge_logs(self._comm, {} if logs is None else logs, results)
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        self.on_test_begin()
-        model, replicas = self.model, self._wrappers()[0].replicas
-        metrics = {name: x for name, x in (logs or {}).items() if isinstance(x, (numbers.Real, np.ndarray))}
+        if self._is_due:
+            self._end_training_loop()
+        model, self._logs = self.model, {} if logs is None else logs
         rate = float(keras.ops.convert_to_numpy(getattr(model.optimizer, "learning_rate", 0.0)))
-        with replicas.explaining("at the end of an epoch"):
-            every = replicas.comm.allgather_object((metrics, f"{rate:.6g}", model.stop_training))
-        if (odd := next((rank for rank, each in enumerate(every) if each[1] != every[0][1]), None)) is not None:
+        with self._replicas.explaining("at the end of an epoch"):
+            every = self._comm.allgather_object((f"{rate:.6g}", getattr(model, "stop_training", False)))
+            metrics.merge_logs(self._comm, self._logs, self._results)
+        if odd := next((rank for rank, each in enumerate(every) if each[0] != every[0][0]), 0):
             raise MismatchError(
-                f"SyncCallback: the learning rate is {every[odd][1]} on rank {odd}, but {every[0][1]} on rank 0; "
+                f"SyncCallback: the learning rate is {every[odd][0]} on rank {odd}, but {every[0][0]} on rank 0; "
                 "wanted SyncCallback before the callbacks that read metrics"
             )
-        model.stop_training = any(each[2] for each in every)
-        for name in dict.fromkeys(name for each in every for name in each[0] if logs is not None):
-            mean = np.mean([each[0][name] for each in every if name in each[0]], axis=0)
-            logs[name] = mean if mean.ndim else float(mean)
+        model.stop_training = any(each[1] for each in every)
 
-    def _wrappers(self) -> list[Wrapper]:
-        """A GAN has several optimizers as its attributes."""
-        found = (wrapper_of(x) for x in vars(self.model).values() if isinstance(x, keras.optimizers.Optimizer))
-        return list(dict.fromkeys(filter(None, found)))
+    def on_train_end(self, logs: Any = None) -> None:
+        self._has_started = False
+        if logs:
+            logs.update({name: self._logs[name] for name in logs.keys() & self._logs.keys()})
+
+
+class _AfterOthers(keras.callbacks.Callback):
+    """Comes last in the list. Its exchanges also keep ranks from reading a file that another is still writing."""
+
+    def __init__(self, first: SyncCallback) -> None:
+        super().__init__()
+        self._first = first
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        first = self._first
+        with first._replicas.explaining("at the end of an epoch"):
+            first.model.stop_training = any(first._comm.allgather_object(first.model.stop_training))
+
+    def on_train_end(self, logs: Any = None) -> None:
+        first = self._first
+        restores = any(getattr(each, "restore_best_weights", False) for each in first._listed)
+        with first._replicas.explaining("at the end of training"):
+            if any(every := first._comm.allgather_object(restores)) and not all(every):
+                first._replicas.equalize(first.model.weights, root=every.index(True))
+
+
+def _steps_of(optimizer: Any) -> int:
+    return int(keras.ops.convert_to_numpy(optimizer.iterations))
+
+
+@functools.cache
+def _watch_callback_lists() -> None:
+    """Keras tells a callback nothing of the others."""
+    set_model = keras.callbacks.CallbackList.set_model
+
+    @functools.wraps(set_model)
+    def telling(self: Any, model: Any) -> None:
+        for each in self.callbacks:
+            if isinstance(each, SyncCallback):
+                each._listed = self.callbacks
+        set_model(self, model)
+
+    keras.callbacks.CallbackList.set_model = telling

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,6 +22,12 @@ _SHORT = 1 << 16  # Shorter arrays are cheaper to copy than to hand over.
 
 def spec_of(x: Any) -> Spec:
     return tuple(x.shape), keras.backend.standardize_dtype(x.dtype)
+
+
+def bits_of(x: Any) -> Any:
+    """The bits of float32 as int32. Older releases of Keras lack ops.view."""
+    x, framework = keras.ops.cast(keras.ops.convert_to_tensor(x), "float32"), sys.modules[BACKEND]
+    return framework.bitcast(x, "int32") if BACKEND == "tensorflow" else x.view(getattr(framework, "int32", "int32"))
 
 
 def is_traced(tensors: Sequence[Any]) -> bool:

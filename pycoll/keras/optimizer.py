@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import sys
 import warnings
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import keras
@@ -16,15 +16,17 @@ from keras import ops
 from ..arguments import check_flag
 from ..comm import Communicator, init
 from ..deprecated import level_of_program
-from ..errors import InvalidArgument
+from ..errors import Error, InvalidArgument, MismatchError
 from ..messages.agreement import agreement, all_equal, extremes_of
 from ..optim.checks.divergence import INTERVAL, Checksums
 from ..optim.compression.sparse_warning import warn_if_sparse
+from ..torch_versions import release_of
 from .checkpoint import Saved
 from .gradients import WHO, GradientMean
-from .host_call import BACKEND, HostCall, is_traced, spec_of
+from .host_call import BACKEND, HostCall, bits_of, is_traced, spec_of
 from .replicas import Replicas, name_of
 
+_OLDEST = "3.10"
 _METHODS = ("build", "apply", "stateless_apply", "finalize_variable_values")
 _LossScale = keras.optimizers.LossScaleOptimizer
 
@@ -41,6 +43,8 @@ def distribute(
     """DistributedOptimizer() for Keras. Returns the same optimizer. Collective."""
     comm = init() if comm is None else comm
     with agreement(comm, WHO) as facts:
+        if comm.size > 1:
+            check_release()
         if named_parameters is not None or unsupported:
             got = next(iter(unsupported), "named_parameters")
             raise InvalidArgument(f"{WHO}: got {got} with a Keras optimizer, wanted only comm, codec and error_reset")
@@ -55,8 +59,14 @@ def distribute(
         facts["gradient_accumulation_steps"] = str(inner.gradient_accumulation_steps)
         facts.update({name: str(getattr(optimizer, name, None)) for name in ("initial_scale", "dynamic_growth_steps")})
     _watch_loss_scaling()
-    Wrapper(Replicas(comm, mean)).attach(optimizer)
+    is_built_elsewhere = len(set(comm.allgather_object(optimizer.built))) > 1
+    Wrapper(Replicas(comm, mean), optimizer, is_built_elsewhere=is_built_elsewhere)
     return optimizer
+
+
+def check_release() -> None:
+    if release_of(keras.__version__) < release_of(_OLDEST):
+        raise Error(f"{WHO} needs Keras {_OLDEST} or newer, got {keras.__version__}: pip install 'keras>={_OLDEST}'")
 
 
 def wrapper_of(optimizer: Any) -> Wrapper | None:
@@ -72,19 +82,17 @@ def _watch_loss_scaling() -> None:
 
     @functools.wraps(construct)
     def checked(self: Any, inner_optimizer: Any, *args: Any, **kwargs: Any) -> None:
-        wrapper = wrapper_of(inner_optimizer) or getattr(inner_optimizer, "pycoll_wrapper", None)
+        wrapper = wrapper_of(inner_optimizer)
         if wrapper and kwargs.get("name") != "loss_scale_optimizer":  # compile() adds one by that name.
             raise InvalidArgument(
                 f"{WHO}: rank {wrapper.replicas.comm.rank} got LossScaleOptimizer({WHO}(...)), wanted "
                 f"{WHO}(LossScaleOptimizer(...)), so that all ranks skip the same steps"
             )
         construct(self, inner_optimizer, *args, **kwargs)
-        if wrapper_of(inner_optimizer):
-            for name in (*_METHODS, "pycoll"):
-                delattr(inner_optimizer, name)
-            inner_optimizer.pycoll_wrapper = wrapper  # The model may be compiled with it again.
-        if wrapper:
-            wrapper.attach(self)
+        if wrapper:  # Both average, since the program may go on with either. A checkpoint has the outer one's entry.
+            Wrapper(wrapper.replicas, self, is_built_elsewhere=wrapper.is_built_elsewhere)
+            if hasattr(inner_optimizer, "pycoll"):
+                del inner_optimizer.pycoll
 
     _LossScale.__init__ = checked
 
@@ -94,18 +102,23 @@ def _tf() -> Any:
 
 
 class Wrapper:
-    """Its four public methods replace those of the optimizer, which they call."""
+    """Its methods of _METHODS replace those of the optimizer, which they call.
 
-    def __init__(self, replicas: Replicas) -> None:
+    is_built_elsewhere: only some ranks' optimizers were built when they were wrapped, as when rank 0 has loaded one.
+    Building the others cannot be collective then.
+    """
+
+    def __init__(self, replicas: Replicas, optimizer: Any, *, is_built_elsewhere: bool) -> None:
         self.replicas, self._mean, self._comm = replicas, replicas.mean, replicas.comm
         self.trained: list[Any] = []  # the optimizer's variables, if it was not built before
-        self._has_started = self._is_inside = self.has_stepped = False
+        self.model: Any = None  # SyncCallback names it.
+        self._has_started = self.has_stepped = False
+        self.is_built_elsewhere = is_built_elsewhere
+        self._last: tuple[dict[int, str], bool] = {}, True  # step's kinds of gradients, and whether it was eager
         self._handled: BaseException | None = None  # The program may train within an `except` block.
-        self._checksums = Checksums(WHO)
+        self._checksums, self._weight = Checksums(WHO), 1.0
         self._before_update, self._after_update = HostCall(), HostCall()
-
-    def attach(self, optimizer: Any) -> None:
-        self._optimizer, self._plain = optimizer, {name: getattr(optimizer, name) for name in _METHODS}
+        self.optimizer, self._plain = optimizer, {name: getattr(optimizer, name) for name in _METHODS}
         for name in _METHODS:
             setattr(
                 optimizer, name, getattr(self, name) if self._comm.size > 1 or name == "build" else self._plain[name]
@@ -116,27 +129,59 @@ class Wrapper:
             optimizer.apply = _tf().autograph.experimental.do_not_convert(self.apply)
         optimizer.pycoll = Saved(self.replicas.save, self.replicas.load)
 
-    def start(self, weights: Sequence[Any], epoch: int | None = None) -> None:
+    def start(self, weights: Sequence[Any]) -> None:
         """Gives all ranks rank 0's weights and optimizer state, also from within the first trace of a step."""
         with _tf().init_scope() if BACKEND == "tensorflow" else nullcontext():
-            self.replicas.start([*weights, *self._optimizer.variables], epoch)
+            variables = [*weights, *(self.model.non_trainable_weights if self.model else ()), *self.optimizer.variables]
+            self.replicas.start(list({id(variable): variable for variable in variables}.values()))
         self._has_started = True
 
+    def synchronize(self, trainable: Sequence[Any], others: Sequence[Any], idle_steps: int = 0) -> None:
+        self.replicas.synchronize(self.trained or trainable, others, self.optimizer.variables, idle_steps)
+
+    def take_idle_step(self, answer: np.ndarray, trainable: Sequence[Any]) -> None:
+        """A step of zero gradients, with the collectives of this rank's last one. answer: of Join.announce()."""
+        (kinds, is_eager), variables = self._last, self.trained or trainable
+        makers = {"none": lambda _: None, "dense": lambda x: None if is_eager else ops.zeros(*spec_of(x))}
+        makers["sparse"] = lambda x: _tf().IndexedSlices(x[:0], ops.zeros(0, "int64"), x.shape)
+        self.trained, self.replicas.join.answer = list(variables), answer
+        gradients = [makers[kind](variables[key]) for key, kind in kinds.items()]
+        try:
+            if BACKEND != "jax":
+                return self.apply(gradients, [variables[key] for key in kinds])
+            state = self.optimizer.variables  # JAX cannot assign to them within a condition.
+            weights, values = self.stateless_apply([x.value for x in state], gradients, [x.value for x in variables])
+            for variable, value in zip([*variables, *state], [*weights, *values], strict=True):
+                variable.assign(value)
+        finally:
+            self.replicas.join.answer = None
+        return None
+
+    @contextmanager
+    def _inside(self) -> Iterator[None]:
+        before, self.replicas.is_inside = self.replicas.is_inside, True
+        try:
+            yield
+        finally:
+            self.replicas.is_inside = before
+
     def build(self, variables: Sequence[Any]) -> None:
-        if self._optimizer.built:
+        if self.optimizer.built:
             return self._plain["build"](variables)
-        self._plain["build"](variables)
-        self._optimizer.built, self.trained = True, list(variables)
+        with self._inside():
+            self._plain["build"](variables)
+        self.optimizer.built, self.trained = True, list(variables)
         self.replicas.set_sizes(self.trained)
-        self.start(self.trained)
+        if not (self.replicas.is_inside or self.is_built_elsewhere):
+            self.start(self.trained)
         self._has_started = False  # A checkpoint may still be loaded.
         return None
 
     def apply(self, grads: Sequence[Any], trainable_variables: Sequence[Any] | None = None) -> None:
-        if self._is_inside or not len(grads):
+        if self.replicas.is_inside or not len(grads):
             return self._plain["apply"](grads, trainable_variables)
         variables = self.trained if trainable_variables is None else list(trainable_variables)
-        if variables and not self._optimizer.built:
+        if variables and not self.optimizer.built:
             self.build(variables)
         self.trained = self.trained or variables
         places = {_identity(variable): key for key, variable in enumerate(self.trained)}
@@ -150,8 +195,9 @@ class Wrapper:
             self.start(self.trained)
             # TensorFlow initializes the variables that a trace has made after it, and then traces again.
             self._has_started = not is_traced(grads)
-        means, resets = self._average(dict(zip(keys, grads, strict=True)), self.trained, self._optimizer.variables)
-        self._plain["apply"](means, trainable_variables)
+        means, resets = self._average(dict(zip(keys, grads, strict=True)), self.trained, self.optimizer.variables)
+        with self._inside():
+            self._plain["apply"](means, trainable_variables)
 
         def correct() -> None:
             for variable, correction in zip(self.trained, self._corrections(self.trained), strict=True):
@@ -162,12 +208,16 @@ class Wrapper:
         return None
 
     def stateless_apply(self, optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
+        if self.replicas.is_inside:
+            return self._plain["stateless_apply"](optimizer_variables, grads, trainable_variables)
+        if self.is_built_elsewhere and not (self._has_started or self.has_stepped):
+            raise MismatchError(
+                f"{WHO}: only some ranks have loaded the optimizer; add callbacks=[pycoll.keras.SyncCallback()] to "
+                "fit(), or load it on all"
+            )
         means, resets = self._average(dict(enumerate(grads)), trainable_variables, optimizer_variables)
-        self._is_inside = True  # Most optimizers call apply() from here.
-        try:
+        with self._inside():
             weights, state = self._plain["stateless_apply"](optimizer_variables, means, trainable_variables)
-        finally:
-            self._is_inside = False
 
         def corrected() -> list[Any]:
             return [x + correction for x, correction in zip(weights, self._corrections(weights), strict=True)]
@@ -178,17 +228,20 @@ class Wrapper:
         """fit() ends with it, so it is where ranks without a SyncCallback learn that one had fewer batches."""
         if self.replicas.error:  # JAX has wrapped it in another type.
             raise self.replicas.error
-        self._plain["finalize_variable_values"](var_list)
+        with self._inside():
+            self._plain["finalize_variable_values"](var_list)
+        if self.replicas.is_inside:
+            return
         if BACKEND == "jax" and sys.exc_info()[1] not in (None, self._handled):  # A fit() that fails calls it too.
             return
         if not self.has_stepped:
             sentence = "has averaged no gradient; if the model had trained before it was wrapped, compile it again"
             warnings.warn(f"{WHO}: {sentence}", RuntimeWarning, level_of_program())
-        self.replicas.synchronize(self.trained or var_list, [])
+        self.synchronize(var_list, [])
 
     def _average(self, given: dict[int, Any], weights: Sequence[Any], state: Sequence[Any]) -> tuple[list[Any], Any]:
         """The mean gradients, and whether error reset follows the update: a tensor, or None if it never does."""
-        optimizer, mean = self._optimizer, self._mean
+        optimizer, mean = self.optimizer, self._mean
         inner = getattr(optimizer, "inner_optimizer", optimizer)
         values = dict(zip(map(id, optimizer.variables), state, strict=True))
         iteration = ops.convert_to_tensor(values[id(inner.variables[0])])  # `iterations` counts only updates.
@@ -199,19 +252,26 @@ class Wrapper:
         self.replicas.set_sizes(weights)
 
         # Without a graph, each rank's Python may have used other variables. Their gradients count as zeros.
-        is_eager = not is_traced([iteration, *given.values()])
+        join, slices = self.replicas.join, _tf().IndexedSlices if BACKEND == "tensorflow" else ()
+        if join.answer is None:
+            kinds = {key: "sparse" if isinstance(x, slices) else "dense" for key, x in given.items()}
+            kinds |= {key: "none" for key, x in given.items() if x is None}
+            self._last = kinds, not is_traced([iteration, *given.values()])
+        kinds, is_eager = self._last
         is_used = np.array([gradient is not None for gradient in given.values()], np.int64)
         dense, results = {}, dict.fromkeys(given)
         for key, gradient in given.items():
-            if BACKEND == "tensorflow" and isinstance(gradient, _tf().IndexedSlices):
-                results[key] = self._average_slices(gradient, weights[key].shape)
-            elif gradient is not None or is_eager:
+            if kinds[key] != "sparse" and (gradient is not None or is_eager):
                 dense[key] = _widened(ops.zeros(*spec_of(weights[key])) if gradient is None else gradient)
 
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
             self._has_started = True
             step, scale, sums = int(inputs[0]), float(inputs[1]), inputs[2]
-            gradients, means = dict(zip(dense, inputs[3:], strict=True)), dict(zip(dense, outputs[1:], strict=True))
+            gradients, means = dict(zip(dense, inputs[4:], strict=True)), dict(zip(dense, outputs[1:], strict=True))
+            with self.replicas.explaining(f"in step {step}"):
+                self._weight = join.weight(int(inputs[3]), is_overlapped=bool(mean.reset.shared))
+            if self._weight != 1:
+                gradients = {key: np.asarray(x * x.dtype.type(self._weight)) for key, x in gradients.items()}
             steps = inner.gradient_accumulation_steps or 1
             may_skip = inner is not optimizer and (bool(mean.how) or steps > 1 or mean.resets)
             if self._overflows(step, sums, is_used if is_eager else None, gradients if may_skip else None):
@@ -223,11 +283,14 @@ class Wrapper:
             outputs[0][...] = mean.resets
 
         def checksums() -> Any:
-            return ops.stack([ops.cast(ops.sum(ops.view(ops.cast(x, "float32"), "int32")), "int32") for x in weights])
+            return ops.stack([ops.cast(ops.sum(bits_of(x)), "int32") for x in weights])
 
         sums = ops.cond(iteration % INTERVAL == 0, checksums, lambda: ops.zeros(len(weights), "int32"))
         specs = [((), "int32"), *map(spec_of, dense.values())]
-        resets, *means = self._before_update(on_host, [iteration, scale, sums, *dense.values()], specs)
+        size = ops.convert_to_tensor(join.batch_size)
+        resets, *means = self._before_update(on_host, [iteration, scale, sums, size, *dense.values()], specs)
+        for key in (key for key, kind in kinds.items() if kind == "sparse"):  # They need the weight of that call.
+            results[key] = self._average_slices(given[key], weights[key].shape)
         results |= {key: ops.cast(each, spec_of(weights[key])[1]) for key, each in zip(dense, means, strict=True)}
         averaged = [each if used else None for each, used in zip(results.values(), is_used, strict=True)]
         return averaged, resets > 0 if mean.auto or mean.always_resets else None
@@ -235,6 +298,7 @@ class Wrapper:
     def _overflows(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
         """Exchanges what is due: the replica check, `is_used` in place, and whether `gradients` overflow anywhere."""
         is_due = step % INTERVAL == 0 and not self._mean.reset.shared and self._checksums.is_on
+        is_due &= not self.replicas.join.has_idle_ranks  # Their last bits may differ until the epoch's end.
         if not is_due and is_used is None and gradients is None:
             return False
         names = map(name_of, self.trained) if self.trained else (f"variable {i}" for i in range(len(sums)))
@@ -253,12 +317,13 @@ class Wrapper:
     def _average_slices(self, gradient: Any, shape: Sequence[int]) -> Any:
         def on_host(indices: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
             with self.replicas.explaining("averaging a sparse gradient"):
-                return self._mean.average_rows(indices, rows, shape[0])
+                return self._mean.average_rows(indices, rows * rows.dtype.type(self._weight), shape[0])
 
-        tf, inputs = _tf(), [gradient.indices, _widened(gradient.values)]
+        tf, inputs = _tf(), [ops.cast(gradient.indices, "int64"), _widened(gradient.values)]
         indices, rows = tf.numpy_function(on_host, inputs, [x.dtype for x in inputs])
         rows = tf.cast(tf.ensure_shape(rows, (None, *shape[1:])), gradient.dtype)
-        return tf.IndexedSlices(rows, tf.ensure_shape(indices, (None,)), gradient.dense_shape)
+        indices = tf.cast(tf.ensure_shape(indices, (None,)), gradient.indices.dtype)
+        return tf.IndexedSlices(rows, indices, gradient.dense_shape)
 
     def _corrections(self, weights: Sequence[Any]) -> list[Any]:
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:

@@ -7,17 +7,19 @@ import sys
 import keras
 import numpy as np
 
-from .host_call import BACKEND, HostCall
+from .host_call import BACKEND, HostCall, bits_of
+from .optimizer import check_release
 
 
 def check() -> str:
     """Says what was tried. Raises if it failed."""
+    check_release()
 
     def double(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
         outputs[0][...] = 2 * inputs[0]
 
     def step(x: object) -> object:
-        return keras.ops.view(HostCall()(double, [x], [((1 << 16,), "float32")])[0], "int32")
+        return bits_of(HostCall()(double, [x], [((1 << 16,), "float32")])[0])
 
     compiled = (
         step if BACKEND == "torch" else getattr(sys.modules[BACKEND], "jit" if BACKEND == "jax" else "function")(step)

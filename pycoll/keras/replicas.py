@@ -17,6 +17,7 @@ from ..messages.agreement import agreement
 from . import checkpoint
 from .gradients import WHO, GradientMean
 from .host_call import spec_of
+from .join import Join
 
 
 def name_of(variable: Any) -> str:
@@ -29,6 +30,8 @@ class Replicas:
     def __init__(self, comm: Communicator, mean: GradientMean) -> None:
         self.comm, self.mean = comm.dup(), mean
         mean.connect(self.comm)
+        self.join = Join(self.comm)
+        self.is_inside = False  # The optimizer is calling itself, or the one that it holds.
         self.error: Error | None = None
         self._has_own_state = False
         self._sizes: list[int] = []  # of the trained variables, once they are known
@@ -42,7 +45,8 @@ class Replicas:
         try:
             yield
         except Error as error:
-            hint = ", but another rank was not; all need the same number of batches" * isinstance(error, MismatchError)
+            hint = ", but another rank was not; without SyncCallback, all need the same number of batches"
+            hint *= isinstance(error, MismatchError)
             error.args = (f"{WHO}: rank {self.comm.rank} was {what}{hint}: {error}",)
             self.error = error
             self.comm.close()
@@ -62,14 +66,13 @@ class Replicas:
         if self._waiting:
             self.load(self._waiting)
 
-    def start(self, variables: Sequence[Any], epoch: int | None) -> None:
+    def start(self, variables: Sequence[Any]) -> None:
         """Gives all ranks rank 0's values, unless they resume error reset, in which each has its own."""
         comm, mean = self.comm, self.mean
         own = mean.store.step, mean.reset.step, self._has_own_state and bool(mean.reset.shared)
         with self.explaining("starting to train"):
             every = comm.allgather_object(own)
         with agreement(comm, WHO) as facts:
-            facts["the first epoch, which all ranks must restore alike,"] = str(epoch)
             facts.update({f"variable {i}": str(spec_of(variable)) for i, variable in enumerate(variables)})
         with self.explaining("starting to train"):
             if len({each[:2] for each in every}) > 1:
@@ -78,37 +81,44 @@ class Replicas:
             elif all(each[2] for each in every):
                 return
             mean.reset.restart([])
-            self._equalize(variables, averages=False)
+            self.equalize(variables, root=0)
         if mean.auto:
             mean.auto.restart()
 
-    def synchronize(self, trained: Sequence[Any], others: Sequence[Any]) -> None:
-        """Averages the statistics among `others`, and what the ranks have not sent to each other."""
+    def synchronize(self, trained: Sequence[Any], others: Sequence[Any], state: Sequence[Any], idle_steps: int) -> None:
+        """Averages the statistics among `others`, and what the ranks have not sent to each other.
+
+        state: the optimizer's. idle_steps: that this rank took without a batch. They are not compiled, and may round
+        differently.
+        """
         mean = self.mean
         for variable in trained[:1]:  # JAX may still be running the last step.
             keras.ops.convert_to_numpy(variable)
         with self.explaining("at the end of an epoch"):
             mean.reset.wait()
-            is_common = all(self.comm.allgather_object(mean.is_common))
-            self._equalize([*others, *(trained if mean.reset.shared else ())], averages=True)
+            commons, idle = zip(*self.comm.allgather_object((mean.is_common, idle_steps)), strict=True)
+            moving_averages = [variable for variable in state if variable.name.endswith("_average")]
+            self.equalize([*others, *([*trained, *moving_averages] if mean.reset.shared else ())], root=None)
+            if any(idle) and not mean.reset.shared:
+                self.equalize([*trained, *state], root=idle.index(min(idle)))
             if mean.reset.shared:
                 mean.reset.restart([keras.ops.convert_to_numpy(variable) for variable in trained])
-            if not is_common:
+            if not all(commons):
                 mean.share()
         self._has_own_state = False
 
-    def _equalize(self, variables: Sequence[Any], *, averages: bool) -> None:
-        """Only those that differ are sent, so frozen layers and equal seeds cost no traffic."""
+    def equalize(self, variables: Sequence[Any], *, root: int | None) -> None:
+        """Gives them the root's values, or without one their means. Only those that differ are sent."""
         sums = np.array(
             [zlib.crc32(_values(variable).reshape(-1).view(np.uint8).data) for variable in variables], np.int64
         )
         every = self.comm.allgather(sums).reshape(self.comm.size, -1) if len(sums) else sums[None]
         for i in np.flatnonzero((every != every[0]).any(axis=0)).tolist():
             values = _values(variables[i])
-            if averages and keras.backend.is_float_dtype(variables[i].dtype):
+            if root is None and keras.backend.is_float_dtype(variables[i].dtype):
                 self.comm.allreduce(values, "avg")
             else:
-                self.comm.broadcast(values.reshape(-1).view(np.uint8))
+                self.comm.broadcast(values.reshape(-1).view(np.uint8), root or 0)
             variables[i].assign(values)
 
 

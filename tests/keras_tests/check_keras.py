@@ -1,6 +1,7 @@
 """Keras on its three backends, by `make keras-test`. The name keeps it out of the suites that have no Keras."""
 
 import functools
+import itertools
 import os
 import re
 import subprocess
@@ -19,12 +20,12 @@ STARTS = {(backend, 2): ALL if backend == "torch" or not IS_QUICK else QUICK for
 STARTS |= {} if IS_QUICK else {(backend, 4): ALL[:3] for backend in BACKENDS}
 
 
-def run(backend, ranks, *arguments):
+def run(backend, ranks, *arguments, **variables):
     # Over TCP, since ranks that share memory use no codec. The frameworks would look for a cloud's metadata service.
     env = {"KERAS_BACKEND": backend, "PYCOLL_TRANSPORT": "tcp", "PYCOLL_HEARTBEAT": "120", "JAX_PLATFORMS": "cpu"}
     env |= {"NO_GCE_CHECK": "true", "TPU_SKIP_MDS_QUERY": "1"}
     command = [sys.executable, "-m", "pycoll.cli", "run", "-q", "-n", str(ranks), *map(str, arguments)]
-    done = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, timeout=550)
+    done = subprocess.run(command, env=os.environ | env | variables, capture_output=True, text=True, timeout=550)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -65,3 +66,21 @@ def test_error_reset_with_several_ranks_on_a_host(backend, tmp_path):
 def test_the_example_learns(backend):
     output = run(backend, 2, RANKS.parents[2] / "examples" / "keras_digits.py", "--epochs", 5, "--codec", "int8")
     assert float(re.search(rf"{backend}, 2 ranks: test accuracy (\S+)%", output)[1]) > 90
+
+
+@pytest.mark.parametrize(("backend", "ranks"), [("torch", 3)] if IS_QUICK else itertools.product(BACKENDS, (2, 3)))
+def test_drawn_programs_equal_one_process(backend, ranks, tmp_path):
+    count = 6 if IS_QUICK else 50
+    first = (BACKENDS.index(backend) * 2 + ranks - 2) * 50
+    output = run(backend, ranks, RANKS.with_name("differential.py"), tmp_path, first, count)
+    assert f"{count} of {count} programs agree" in output
+
+
+def test_the_oldest_keras(tmp_path):
+    """On torch, since the other frameworks are much newer than this release."""
+    variables = {"PYTHONPATH": str(Path(sys.prefix, "oldest"))}
+    program = "import keras, pycoll.keras.optimizer as o; assert keras.__version__ == o._OLDEST + '.0'"
+    run("torch", 1, sys.executable, "-c", program, **variables)
+    cases = [case for case in ALL if not case.startswith("clipping")]  # It needs steps_per_execution on torch.
+    run("torch", 2, RANKS, tmp_path, *cases, **variables)
+    assert not [file.read_text() for case in ALL for file in tmp_path.glob(f"{case}.*")]

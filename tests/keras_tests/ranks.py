@@ -295,13 +295,119 @@ def wrong_uses_are_refused():
     model = model_of(DistributedOptimizer(sgd()), vocabulary=200 + RANK)
     with pytest.raises(pycoll.MismatchError, match="variable 0"):
         model.optimizer.build(model.trainable_variables)
+    with mock.patch.object(keras, "__version__", "3.9.2"), pytest.raises(pycoll.Error, match=r"needs Keras 3\.10"):
+        DistributedOptimizer(sgd())
     assert BACKEND == "torch" or "torch" not in sys.modules
 
 
-def unequal_numbers_of_batches_raise():
-    for how, callbacks in (({"codec": "int8"}, [SyncCallback()]), ({}, [])):
-        with pytest.raises(Exception, match="all need the same number of batches"):
-            fit(model_of(DistributedOptimizer(sgd(), **how)), steps=STEPS - (RANK == 1), callbacks=callbacks)
+def unequal_numbers_of_batches_need_the_callback():
+    with pytest.raises(Exception, match="without SyncCallback, all need the same number of batches"):
+        fit(model_of(DistributedOptimizer(sgd())), steps=STEPS - (RANK == 1))
+    for how in ({"codec": "int8"}, {"error_reset": True}):
+        model = model_of(DistributedOptimizer(sgd(use_ema=True), **how))
+        swap = keras.callbacks.SwapEMAWeights(swap_on_epoch=True)
+        record = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_, model=model: flat(model))
+        fit(model, steps=STEPS - 2 * (RANK == 0), callbacks=[SyncCallback(), swap, record])
+        assert int(model.optimizer.iterations) == 2 * STEPS and np.isfinite(flat(model)).all()
+
+
+def two_optimizers_finish_an_epoch_with_the_others():
+    """A step subtracts the mean of its batch from one weight, and twice that from the other."""
+
+    class Pair(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.pair = [self.add_weight(shape=(), initializer="zeros") for _ in range(2)]
+            self.rules = [DistributedOptimizer(optimizers.SGD(rate)) for rate in (1.0, 2.0)]
+            self.built = True
+
+        def train_step(self, x):
+            for rule, weight in zip(self.rules, self.pair, strict=True):
+                rule.apply([keras.ops.mean(x)], [weight])
+            return {"loss": keras.ops.mean(x)}
+
+    if BACKEND != "jax":  # Its steps are stateless.
+        (model := Pair()).compile(jit_compile=False)
+        shares = [np.arange(1.0, 4 + 4 * rank, dtype="f4")[:, None] for rank in range(SIZE)]
+        model.fit(shares[RANK], batch_size=2, shuffle=False, verbose=0, callbacks=[SyncCallback()])
+        total = sum(np.concatenate([x[at : at + 2] for x in shares]).mean() for at in range(0, len(shares[-1]), 2))
+        assert_allclose(flat(model), [-total, -2 * total], rtol=1e-6)
+
+
+def any_rank_can_stop_training():
+    def stop(*_, **__):
+        model.stop_training = RANK == 1
+
+    for hook, epochs, steps in (("on_train_batch_end", 1, range(1, STEPS + 1)), ("on_epoch_end", 1, [STEPS])):
+        model = model_of(DistributedOptimizer(sgd()))
+        stopping = [keras.callbacks.LambdaCallback(**{hook: stop})] * (RANK == 1)
+        history = fit(model, 3, callbacks=[SyncCallback(), *stopping])
+        assert len(history["loss"]) == epochs and int(model.optimizer.iterations) in steps and flat(model).size
+
+
+def rank_0_alone_resumes():
+    path = FOLDER / "earlier.keras"
+    for is_wrapped_first in (False, True):
+        model = model_of(DistributedOptimizer(sgd()) if is_wrapped_first else sgd())
+        if RANK == 0 and is_wrapped_first:
+            model.optimizer.build(model.trainable_variables)
+            model.load_weights(path)
+        elif RANK == 0:
+            fit(model, 1, whole=True)
+            model.save(path)
+            model = keras.saving.load_model(path)
+        if not is_wrapped_first:
+            DistributedOptimizer(model.optimizer)
+        fit(model, 1, callbacks=[SyncCallback()])
+        fit(alone := keras.saving.load_model(path), 1, whole=True)
+        assert_allclose(flat(model), flat(alone), atol=2e-6)
+    with pytest.raises(pycoll.MismatchError, match=r"initial_epoch=comm.broadcast_object\(epoch\)"):
+        fit(model, initial_epoch=int(RANK == 0), callbacks=[SyncCallback()])
+
+
+def each_folder_gets_one_writer():
+    """A path that leads to another folder on each rank stands for the local disks of hosts."""
+    (own := FOLDER / f"disk{RANK}").mkdir()
+    os.chdir(own)
+    names = {"shared": FOLDER / "shared.csv", "own": own / "own.csv", "local": "/proc/self/cwd/local.csv"}
+    loggers = [keras.callbacks.CSVLogger(name, append=True) for name in names.values()]
+    with mock.patch("os.path.realpath", str):
+        fit(model_of(DistributedOptimizer(sgd())), callbacks=[SyncCallback(), *loggers])
+    assert [len(Path(name).read_text().splitlines()) for name in names.values()] == [3, 3, 3]
+    assert not list(FOLDER.rglob(".pycoll*"))
+
+
+def equal_validation_data_count_once():
+    model = model_of(DistributedOptimizer(sgd()), metrics=[keras.metrics.FalsePositives(0.0, name="count")])
+    x, y = TOKENS[0, 0], 0 * TARGETS[0, 0]
+    model.layers[-1].bias.assign([9.0])
+    assert model.evaluate(x, y, verbose=0, callbacks=[SyncCallback()])[1] == BATCH
+    assert model.evaluate(TOKENS[0, RANK], y, verbose=0, callbacks=[SyncCallback()])[1] == BATCH * SIZE
+    assert RANK or model.evaluate(x, y, verbose=0)[1] == BATCH
+
+
+def what_differs_is_reported_by_name():
+    buckets = layers.Discretization([float(RANK)], name="buckets")
+    norm = layers.BatchNormalization(synchronized=BACKEND == "tensorflow", name="norm")
+    model = model_of(DistributedOptimizer(sgd()), more=[norm])
+    vars(model)["extras"] = {"buckets": buckets, "critic": [sgd()]}
+    with pytest.warns(RuntimeWarning) as caught:
+        fit(model, 1, callbacks=[SyncCallback()])
+    said = " ".join(str(each.message) for each in caught)
+    assert "adapted buckets" in said and "model.extras.critic.0 is a plain" in said
+    assert ("norm has synchronized" in said) == norm.synchronized
+
+
+def the_inner_optimizer_of_mixed_precision_still_averages():
+    keras.config.set_dtype_policy("mixed_float16")
+    try:
+        model = model_of(optimizer := DistributedOptimizer(optimizers.SGD(1.0)))
+    finally:
+        keras.config.set_dtype_policy("float32")
+    optimizer.build(variables := model.trainable_variables)
+    before = flat(model)
+    optimizer.apply([keras.ops.ones(each.shape) * RANK for each in variables], variables)
+    assert_allclose(before - flat(model), (SIZE - 1) / 2, atol=1e-6)
 
 
 def the_replica_check_names_the_tensor():

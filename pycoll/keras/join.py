@@ -1,0 +1,76 @@
+"""Lets ranks with fewer batches, or one that stops, finish an epoch with the others, as torch's Join does.
+
+Every step begins with one short message, in which each rank gives its batch size. A rank that has left its loop gives
+0, and takes the step with zero gradients. The epoch is over when all give 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import numpy as np
+
+from ..comm import Communicator
+from .host_call import BACKEND
+
+
+class Join:
+    """on_stop: is called when another rank wants to stop. No message is sent without it, which is outside of fit()."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self.on_stop: Callable[[], None] | None = None
+        self.answer: np.ndarray | None = None  # A rank that has left its loop has it before the step.
+        self.has_idle_ranks = False
+        self._work: Any = None
+        # TensorFlow knows the size only when the step runs, and a nested tf.function may capture only a variable.
+        self.batch_size: Any = keras.Variable(1, dtype="int64", trainable=False) if BACKEND == "tensorflow" else 1
+
+    def set_batch_size(self, size: Any) -> None:
+        if BACKEND == "tensorflow":
+            self.batch_size.assign(keras.ops.cast(size, "int64"))
+        else:
+            self.batch_size = size
+
+    def announce(self, size: int, *, stops: bool = False) -> Any:
+        """The Work's result has the largest size, the negated smallest, and whether any rank stops."""
+        return self._comm.allreduce(np.array([size, -size, stops], np.int64), "max", wait=False)
+
+    def weight(self, size: int, *, is_overlapped: bool) -> float:
+        """The factor of this rank's gradient, by which the ranks' mean is that of the whole batch.
+
+        is_overlapped: the step waits for no other rank, as under error reset. It then reads the previous answer.
+        """
+        self.has_idle_ranks = False
+        if self.on_stop is None:
+            return 1.0
+        answer, size = self.answer, 0 if self.answer is not None else max(size, 1)
+        if answer is None and is_overlapped:
+            work, self._work = self._work, self.announce(size)
+            answer = work.result() if work else np.zeros(3)
+        elif answer is None:
+            answer = self._comm.allreduce(np.array([size, -size, False], np.int64), "max")
+        self.has_idle_ranks = not (is_overlapped or answer[1])
+        if answer[2]:
+            self.on_stop()
+        if is_overlapped or answer[0] == -answer[1]:
+            return 1.0
+        return size * self._comm.size / int(self._comm.allreduce(np.array([size]))[0])
+
+
+def note_batch_sizes(model: Any, joins: list[Join]) -> None:
+    """Wraps the model's train_step, since an optimizer does not see the batch."""
+    if getattr(model.train_step, "joins", None) == joins:
+        return
+    step = getattr(model.train_step, "plain", model.train_step)
+
+    def train_step(*arguments: Any) -> Any:
+        first = next((x for x in keras.tree.flatten(arguments[-1]) if len(getattr(x, "shape", ()) or ())), None)
+        for join in joins if first is not None else ():
+            join.set_batch_size(keras.ops.shape(first)[0])
+        return step(*arguments)
+
+    vars(train_step).update(plain=step, joins=joins)
+    vars(model).update(train_step=train_step, train_function=None)
