@@ -1,0 +1,57 @@
+"""The Makefile's set-up names what is missing, recovers from a failed attempt, and reuses an installed torch."""
+
+import os
+import shutil
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+def make_setup(folder, **variables):
+    shutil.copy(ROOT / "Makefile", folder)
+    (folder / "requirements").mkdir(exist_ok=True)
+    for name in ("setup", "openmpi"):
+        (folder / "requirements" / f"{name}.txt").write_text("pip\n")
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PYTHONPATH"))}
+    line = ["make", ".venv/.stamps/setup", f"PYTHON={sys.executable}", "CMAKE_IS_THERE=yes"]
+    return subprocess.run(line, cwd=folder, env=env | variables, capture_output=True, text=True, timeout=300)
+
+
+def test_each_missing_prerequisite_is_named(tmp_path):
+    (tmp_path / "ensurepip.py").write_text("raise ImportError")
+    done = make_setup(tmp_path, CXX="false", PYTHONPATH=str(tmp_path))
+    python = "python{}.{}".format(*sys.version_info)
+    assert done.returncode and "install g++" in done.stderr and f"install {python}-venv" in done.stderr, done
+    assert "-dev" not in done.stderr and not (tmp_path / ".venv").exists()
+
+
+@pytest.mark.slow
+def test_an_environment_without_pip_is_completed(tmp_path):
+    venv.create(tmp_path / ".venv", symlinks=True)
+    done = make_setup(tmp_path)
+    assert done.returncode == 0 and "pip install" not in done.stdout and (tmp_path / ".venv/bin/pip").exists(), done
+
+
+@pytest.mark.parametrize(("version", "is_reused"), [("2.9.1+cpu", True), ("2.7.0", False)])
+def test_torch_is_reused_with_its_requirements_alone(tmp_path, version, is_reused):
+    for name, requires in {"torch": "needed>=1", "needed": "absent", "other": ""}.items():
+        (info := tmp_path / f"{name}-{version}.dist-info").mkdir()
+        (info / "METADATA").write_text(
+            f"Name: {name}\nVersion: {version}\n" + f"Requires-Dist: {requires}\n" * bool(requires)
+        )
+        (info / "RECORD").write_text(f"{name}/__init__.py,,\n{info.name}/METADATA,,\n")
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "__init__.py").touch()
+    venv.create(tmp_path / "env", symlinks=True)
+    line = [sys.executable, "-S", ROOT / "tools" / "reuse_torch.py", tmp_path / "env"]
+    assert subprocess.run(line, env={"PYTHONPATH": str(tmp_path)}, timeout=60).returncode == (not is_reused)
+    python = [tmp_path / "env" / "bin" / "python", "-I", "-c"]
+    found = [
+        subprocess.run([*python, f"import {name}"], timeout=60).returncode == 0 for name in ("torch", "needed", "other")
+    ]
+    assert found == [is_reused, is_reused, False]
