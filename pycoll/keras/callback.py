@@ -135,7 +135,7 @@ class SyncCallback(keras.callbacks.Callback):
                     wrapper.take_idle_step(answer, model.trainable_variables)
                     asked[wrapper], steps = None, steps + 1
                 else:
-                    join.on_stop = None
+                    join.end()
                     del asked[wrapper]
         return steps
 

@@ -38,6 +38,10 @@ class Join:
         """The Work's result has the largest size, the negated smallest, and whether any rank stops."""
         return self._comm.allreduce(np.array([size, -size, stops], np.int64), "max", wait=False)
 
+    def end(self) -> None:
+        """Follows the epoch's last answer. An earlier one that was not read must not stop the next fit()."""
+        self.on_stop = self._work = None
+
     def weight(self, size: int, *, is_overlapped: bool) -> float:
         """The factor of this rank's gradient, by which the ranks' mean is that of the whole batch.
 

@@ -343,6 +343,9 @@ def any_rank_can_stop_training():
         stopping = [keras.callbacks.LambdaCallback(**{hook: stop})] * (RANK == 1)
         history = fit(model, 3, callbacks=[SyncCallback(), *stopping])
         assert len(history["loss"]) == epochs and int(model.optimizer.iterations) in steps and flat(model).size
+    model = model_of(DistributedOptimizer(sgd(), error_reset=True))
+    fit(model, 3, callbacks=[SyncCallback(), keras.callbacks.LambdaCallback(on_train_batch_end=stop)])
+    assert len(fit(model, 2, callbacks=[SyncCallback()])["loss"]) == 2
 
 
 def rank_0_alone_resumes():

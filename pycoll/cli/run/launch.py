@@ -206,7 +206,9 @@ def run_command(ranks: int, words: Sequence[str]) -> int:
     commands = parser.add_subparsers()
     add_parser(commands)
     keep_abbreviations(commands.choices)
-    return main(parser.parse_args(["run", "--quiet", "-n", str(ranks), "-m", "pycoll.cli", *words]))
+    # In a Slurm job, ranks that srun starts would have their numbers before each line of a table.
+    launcher = "mpi" if choose("auto") else "env"
+    return main(parser.parse_args(["run", "-q", "--launcher", launcher, "-n", str(ranks), "-m", "pycoll.cli", *words]))
 
 
 def check(args: argparse.Namespace, entries: Sequence[Host]) -> None:

@@ -34,8 +34,8 @@ def terminal() -> str:
 
 @contextmanager
 def terminal_restored() -> Iterator[None]:
-    """A rank that is ended at a debugger's prompt would leave the terminal without echo."""
-    modes = termios.tcgetattr(0) if _is_foreground() else None
+    """A rank that is ended at a debugger's prompt would leave the terminal without echo. A pager keeps its modes."""
+    modes = termios.tcgetattr(0) if _is_foreground() and os.isatty(1) else None
     try:
         yield
     finally:
