@@ -47,7 +47,9 @@ def main() -> None:
     args = parser.parse_args()
     require_hosts()
     few = max(args.steps // 3, 4)
-    results = measure(None, args.runs, args.steps, "alone", "dense") + measure(None, args.runs, few, "strategy")
+    results = measure(None, args.runs, args.steps, "alone", "dense", "callback") + measure(
+        None, args.runs, few, "strategy"
+    )
     results += measure("1gbit", args.runs, args.steps, "auto") + measure("1gbit", args.runs, few, "strategy")
     save(args.json, "pycoll.bench.keras/1", settings=settings_of(args), results=results)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import statistics
@@ -38,13 +39,16 @@ def run(how: str, steps: int, comm: pycoll.Communicator, strategy: Any) -> dict[
         hidden = [keras.layers.Dense(WIDTH, "tanh") for _ in range(3)]
         model = keras.Sequential([keras.Input((INPUTS,)), *hidden, keras.layers.Dense(1)])
         optimizer = keras.optimizers.SGD(0.02)
-        if how in ("dense", "auto"):
-            optimizer = pycoll.DistributedOptimizer(optimizer, codec=None if how == "dense" else how)
+        if how in ("dense", "callback", "auto"):
+            optimizer = pycoll.DistributedOptimizer(optimizer, codec="auto" if how == "auto" else None)
         model.compile(optimizer, "mse", jit_compile=False)
     batch = BATCH * (comm.size if strategy else 1)  # The strategy takes the global batch.
     clock = keras.callbacks.LambdaCallback(on_train_batch_end=note)
+    callbacks = [importlib.import_module("pycoll.keras").SyncCallback()] if how == "callback" else []
     comm.barrier()
-    model.fit(*data(comm.rank, steps * batch), batch_size=batch, shuffle=False, verbose=0, callbacks=[clock])
+    model.fit(
+        *data(comm.rank, steps * batch), batch_size=batch, shuffle=False, verbose=0, callbacks=[*callbacks, clock]
+    )
     last = np.array(model.get_weights()[-2]).ravel()
     if how != "alone" and not (comm.allgather(last).reshape(comm.size, -1) == last).all():
         raise SystemExit(f"{how}: the ranks' weights differ")

@@ -31,7 +31,10 @@ class SyncCallback(keras.callbacks.Callback):
         super().__init__()
         _watch_callback_lists()
         self._listed: list[Any] = []  # all callbacks of the call
-        self._has_started = self._is_due = self._is_validating = False
+        self._last = keras.callbacks.LambdaCallback(
+            on_epoch_end=self._stop_together, on_train_end=self._restore_together
+        )
+        self._has_started = self._is_due = self._is_alone = False
         self._results: metrics.Results = {}
         self._logs: dict[str, Any] = {}
 
@@ -44,7 +47,7 @@ class SyncCallback(keras.callbacks.Callback):
         if not self._wrappers:
             raise InvalidArgument("SyncCallback: got a model with a plain optimizer, wanted a DistributedOptimizer")
         self._replicas, self._comm = self._wrappers[0].replicas, self._wrappers[0].replicas.comm
-        self._has_started = self._is_due = self._is_validating = False
+        self._has_started = self._is_due = self._is_alone = False
         if BACKEND == "tensorflow" and model.jit_compile and self._comm.size > 1:
             sentence = "SyncCallback: TensorFlow's XLA cannot call pycoll, so the model runs with jit_compile=False"
             warnings.warn(sentence, UserWarning, level_of_program())
@@ -66,8 +69,8 @@ class SyncCallback(keras.callbacks.Callback):
         self._build_optimizer()
         with self._replicas.explaining("starting to train"):
             leave_one_writer(self._comm, self._listed)
-        if not any(isinstance(each, _AfterOthers) for each in self._listed):
-            self._listed.append(_AfterOthers(self))
+        if self._last not in self._listed:
+            self._listed.append(self._last)
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         model = self.model
@@ -140,22 +143,17 @@ class SyncCallback(keras.callbacks.Callback):
         return steps
 
     def on_test_begin(self, logs: Any = None) -> None:
-        self._is_validating = self._has_started
         if self._is_due:
             self._end_training_loop()
-        elif not self._is_validating and self._comm.size > 1:
-            self._build_optimizer()
-            metrics.before_result(self.model, self._combine_evaluation)
+        elif not self._has_started and self._comm.size > 1:
+            self._is_alone = not self._replicas.all_evaluate()
+            if not self._is_alone:
+                self._build_optimizer()
 
-    def _combine_evaluation(self) -> metrics.Results:
-        with self._replicas.explaining("at the end of an evaluation"):
-            return metrics.combine(self.model, self._comm, may_be_same=True)
-
-    def on_test_end(self, logs: Any = None) -> None:
-        if self._is_validating:
-            results = self._combine_evaluation()
-            self._results |= {f"val_{name}": both for name, both in results.items()}
-            metrics.merge_logs(self._comm, {} if logs is None else logs, results)
+    def _merge_evaluation(self, logs: dict[str, Any]) -> None:
+        if not self._is_alone:
+            with self._replicas.explaining("at the end of an evaluation"):
+                metrics.merge_logs(self._comm, logs, metrics.combine(self.model, self._comm, may_be_same=True))
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         if self._is_due:
@@ -177,25 +175,16 @@ class SyncCallback(keras.callbacks.Callback):
         if logs:
             logs.update({name: self._logs[name] for name in logs.keys() & self._logs.keys()})
 
+    def _stop_together(self, epoch: int, logs: Any) -> None:
+        """Follows the other callbacks, and so also keeps ranks from reading a file that another is still writing."""
+        with self._replicas.explaining("at the end of an epoch"):
+            self.model.stop_training = any(self._comm.allgather_object(self.model.stop_training))
 
-class _AfterOthers(keras.callbacks.Callback):
-    """Comes last in the list. Its exchanges also keep ranks from reading a file that another is still writing."""
-
-    def __init__(self, first: SyncCallback) -> None:
-        super().__init__()
-        self._first = first
-
-    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        first = self._first
-        with first._replicas.explaining("at the end of an epoch"):
-            first.model.stop_training = any(first._comm.allgather_object(first.model.stop_training))
-
-    def on_train_end(self, logs: Any = None) -> None:
-        first = self._first
-        restores = any(getattr(each, "restore_best_weights", False) for each in first._listed)
-        with first._replicas.explaining("at the end of training"):
-            if any(every := first._comm.allgather_object(restores)) and not all(every):
-                first._replicas.equalize(first.model.weights, root=every.index(True))
+    def _restore_together(self, logs: Any) -> None:
+        restores = any(getattr(each, "restore_best_weights", False) for each in self._listed)
+        with self._replicas.explaining("at the end of training"):
+            if any(every := self._comm.allgather_object(restores)) and not all(every):
+                self._replicas.equalize(self.model.weights, root=every.index(True))
 
 
 def _steps_of(optimizer: Any) -> int:
@@ -204,14 +193,19 @@ def _steps_of(optimizer: Any) -> int:
 
 @functools.cache
 def _watch_callback_lists() -> None:
-    """Keras tells a callback nothing of the others."""
-    set_model = keras.callbacks.CallbackList.set_model
+    """Keras tells a callback nothing of the others, and gives it only a copy of what evaluate() returns."""
+    lists = keras.callbacks.CallbackList
+    set_model, on_test_end = lists.set_model, lists.on_test_end
 
-    @functools.wraps(set_model)
-    def telling(self: Any, model: Any) -> None:
+    def set_model_and_list(self: Any, model: Any) -> None:
         for each in self.callbacks:
             if isinstance(each, SyncCallback):
                 each._listed = self.callbacks
         set_model(self, model)
 
-    keras.callbacks.CallbackList.set_model = telling
+    def on_test_end_with_merge(self: Any, logs: Any = None) -> None:
+        if found := [each for each in self.callbacks if isinstance(each, SyncCallback)]:
+            found[0]._merge_evaluation({} if logs is None else logs)
+        on_test_end(self, logs)
+
+    lists.set_model, lists.on_test_end = set_model_and_list, on_test_end_with_merge

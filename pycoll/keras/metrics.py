@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dis
+import inspect
 import zlib
-from collections.abc import Callable
 from typing import Any
 
 import keras
 import numpy as np
 
 from ..comm import Communicator
+from .held import warn
 
 Results = dict[str, tuple[Any, Any]]  # by name: this rank's own value, and that of all ranks
 
@@ -25,10 +27,24 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     own, checksums = _results(model), comm.allgather_object(zlib.crc32(flat.data))
     if flat.size and not (may_be_same and len(set(checksums)) == 1):
         sums = np.split(comm.allreduce(flat), np.cumsum([x.size for x in values])[:-1])
+        overwritten = {id(x): metric for metric in _overwriting(model.metrics) for x in metric.variables}
         for variable, value, total in zip(variables, values, sums, strict=True):
-            total = total if variable.aggregation == "sum" else total / comm.size
+            total = total if variable.aggregation == "sum" and id(variable) not in overwritten else total / comm.size
+            if id(variable) in overwritten and variable.aggregation == "sum" and not np.allclose(total, value):
+                warn(f"the metric {overwritten[id(variable)].name} does not add up, so it is the mean of the ranks'")
             variable.assign(total.reshape(value.shape).astype(value.dtype))
     return {name: (own[name], value) for name, value in _results(model).items()}
+
+
+def _overwriting(metrics: list[Any]) -> list[Any]:
+    """Those that assign and never add, such as a maximum or a last value. Keras declares their variables sums, too."""
+    found = [inner for metric in metrics for inner in _overwriting(getattr(metric, "metrics", []))]
+    for metric in metrics:
+        code = dis.get_instructions(inspect.unwrap(type(metric).update_state))
+        words = {word for each in code for word in (each.opname, each.argrepr, str(each.argval))}
+        if "assign" in words and not words & {"assign_add", "add", "+", "+=", "BINARY_ADD", "INPLACE_ADD"}:
+            found.append(metric)
+    return found
 
 
 def _results(model: Any) -> dict[str, Any]:
@@ -48,32 +64,3 @@ def merge_logs(comm: Communicator, logs: dict[str, Any], results: Results) -> No
         else:
             mean = np.mean([values[name] for values, _ in every if name in values], axis=0)
             logs[name] = mean if mean.ndim else float(mean)
-
-
-def before_result(model: Any, action: Callable[[], object]) -> None:
-    """Calls `action` when evaluate() asks for its result, of which callbacks get only a copy. It acts once."""
-    step, is_in_step = model.test_function, False
-
-    def restore() -> None:
-        vars(model).pop("get_metrics_result", None)
-        model.test_function = step
-
-    def test_function(*arguments: Any) -> Any:
-        nonlocal is_in_step
-        is_in_step = True
-        try:
-            return step(*arguments)
-        except BaseException as error:
-            if type(error).__name__ not in ("StopIteration", "OutOfRangeError"):  # These end data of unknown length.
-                restore()
-            raise
-        finally:
-            is_in_step = False
-
-    def get_metrics_result() -> Any:
-        if not is_in_step:
-            restore()
-            action()
-        return type(model).get_metrics_result(model)
-
-    vars(model).update(test_function=test_function, get_metrics_result=get_metrics_result)

@@ -16,8 +16,11 @@ from ..errors import Error, MismatchError
 from ..messages.agreement import agreement
 from . import checkpoint
 from .gradients import WHO, GradientMean
+from .held import warn
 from .host_call import spec_of
 from .join import Join
+
+_EVALUATION_TIMEOUT = 30.0  # seconds
 
 
 def name_of(variable: Any) -> str:
@@ -30,7 +33,7 @@ class Replicas:
     def __init__(self, comm: Communicator, mean: GradientMean) -> None:
         self.comm, self.mean = comm.dup(), mean
         mean.connect(self.comm)
-        self.join = Join(self.comm)
+        self.join, self._evaluating = Join(self.comm), comm.dup()
         self.is_inside = False  # The optimizer is calling itself, or the one that it holds.
         self.error: Error | None = None
         self._has_own_state = False
@@ -52,6 +55,18 @@ class Replicas:
             self.comm.close()
             self.mean.reset.close()
             raise
+
+    def all_evaluate(self) -> bool:
+        """Whether all ranks begin an evaluation. Programs also evaluate on one rank, with their usual callbacks."""
+        seconds = min(_EVALUATION_TIMEOUT, self.comm.timeout / 4)
+        try:
+            for _ in range(2):  # Only the second one fails on a rank that comes just after the others' timeout.
+                self._evaluating.barrier(timeout=seconds)
+        except Error:
+            self._evaluating.close()
+            warn(f"not all ranks called evaluate() within {seconds:g} s, so from now on it gives a rank's own metrics")
+            return False
+        return True
 
     def save(self) -> checkpoint.State:
         return self._waiting or checkpoint.state_of(self.mean, self.comm) | {"sizes": self._sizes}

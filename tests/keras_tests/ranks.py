@@ -389,6 +389,43 @@ def equal_validation_data_count_once():
     assert RANK or model.evaluate(x, y, verbose=0)[1] == BATCH
 
 
+def one_rank_can_evaluate_alone():
+    model, (x, y) = model_of(DistributedOptimizer(sgd())), (TOKENS[0, RANK], TARGETS[0, RANK])
+    fit(model, 1, callbacks=(callbacks := [SyncCallback()]))
+    own = model.evaluate(x, y, verbose=0)
+    for ranks in ([0], range(SIZE)):
+        if RANK in ranks:
+            with mock.patch("pycoll.keras.replicas._EVALUATION_TIMEOUT", 0.5), pytest.warns(match="a rank's own"):
+                assert model.evaluate(x, y, verbose=0, callbacks=callbacks) == own
+        comm.barrier()
+        fit(model_of(DistributedOptimizer(sgd())), 1) if ranks == [0] else fit(model, 1, callbacks=callbacks)
+    flat(model)
+
+
+def only_metrics_that_add_are_summed():
+    class Count(keras.metrics.Metric):
+        def __init__(self):
+            super().__init__()
+            self.value = self.add_variable((), "zeros")
+
+        def update_state(self, y, _, sample_weight=None):
+            self.value.assign(self.value + keras.ops.sum(keras.ops.ones_like(y)))
+
+        def result(self):
+            return self.value
+
+    class Largest(Count):
+        def update_state(self, y, _, sample_weight=None):
+            self.value.assign(keras.ops.maximum(self.value, keras.ops.max(y)))
+
+    model = model_of(DistributedOptimizer(sgd()), metrics=[Count(), Largest()])
+    with pytest.warns(RuntimeWarning, match="the metric largest does not add up"):
+        history = model.fit(
+            TOKENS[0, 0], np.full((BATCH, 1), RANK, "f4"), verbose=0, callbacks=[SyncCallback()]
+        ).history
+    assert (history["count"], history["largest"]) == ([BATCH * SIZE], [(SIZE - 1) / 2])
+
+
 def what_differs_is_reported_by_name():
     buckets = layers.Discretization([float(RANK)], name="buckets")
     norm = layers.BatchNormalization(synchronized=BACKEND == "tensorflow", name="norm")
