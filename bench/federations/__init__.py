@@ -1,1 +1,1 @@
-"""What the benchmarks of federated learning share, and their peer Flower."""
+"""Federated learning, beside Flower."""

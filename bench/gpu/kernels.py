@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from codec_cuda import RATIO, codecs
 from cuda_stand_in.arrays import DeviceArray
 
 from pycoll import _cuda
 from pycoll.codec import decode, encode, most_bytes
 
+from .codec_cuda import RATIO, codecs
 from .figures import Figure, fail, say
 from .timing import TINY, KernelClock
 

@@ -1,7 +1,7 @@
 """What the benchmarks share. Importing this package also makes tools/hosts, examples and tests importable.
 
 bench/gpu runs before anything is installed, and bench/apps.py times the import of pycoll. So no module here imports
-pycoll when it is loaded, and only `turns` and `deaths` need more than the standard library.
+pycoll when it is loaded, and those that bench/gpu uses need only the standard library.
 """
 
 import sys

@@ -28,8 +28,8 @@ def python_command(*arguments: object, python: str | Path = sys.executable) -> l
 
 
 def rank_command(program: str, *arguments: object, python: str | Path = sys.executable) -> list[str]:
-    """Runs a file of bench/ranks by its path: with -m, a checkout's pycoll/ would hide the installed package."""
-    return python_command(BENCH / "ranks" / program, *arguments, python=python)
+    """Runs a file of bench/ by its path: with -m, a checkout's pycoll/ would hide the installed package."""
+    return python_command(BENCH / program, *arguments, python=python)
 
 
 def rank_variables(rank: int, size: int, port: int, master: str = "127.0.0.1") -> dict[str, str]:

@@ -1,4 +1,4 @@
-# The native contestants of bench/peers.py that need no MPI; bench/contest/environments.py builds them, and the others.
+# The native contestants of bench/peers.py that need no MPI. collectives/contest/environments.py builds them.
 add_executable(ping_pong ping_pong.cc)
 target_link_libraries(ping_pong PRIVATE pycoll_flags Threads::Threads)
 
@@ -13,12 +13,6 @@ target_link_libraries(roofline PRIVATE pycoll_flags)
 add_executable(bare bare.cc)
 target_compile_options(bare PRIVATE -O3 -march=native)
 target_link_libraries(bare PRIVATE pycoll_flags)
-
-add_executable(exchange exchange.cc)
-target_link_libraries(exchange PRIVATE pycoll pycoll_flags)
-
-add_executable(shared_cores shared_cores.cc)
-target_link_libraries(shared_cores PRIVATE pycoll_flags)
 
 add_executable(codec_topk codec_topk.cc)
 target_compile_options(codec_topk PRIVATE -O3 -march=native)

@@ -1,1 +1,3 @@
-"""The parts of bench/training_suite.py."""
+"""Model quality, bytes and time of whole training runs."""
+
+import harness  # noqa: F401 (It makes the examples importable.)

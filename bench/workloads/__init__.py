@@ -1,1 +1,1 @@
-"""What bench/apps.py is made of: whole workloads on two ranks, over Gloo, pycoll and two bounds."""
+"""The time and memory of whole steps of training and inference."""

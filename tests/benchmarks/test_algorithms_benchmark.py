@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from collectives import algorithms_rank
 from harness.hosts import failure_of
-from ranks import algorithms_rank
 from support.namespaces import Forks, Hosts, missing
 
 import pycoll

@@ -2,8 +2,8 @@
 
 import json
 
-import apps
 import pytest
+from workloads import apps
 
 GOOD = {
     "seconds": {"gloo": [2.0], "pycoll": [1.0], "barriers": [0.98], "fake": [0.96]},

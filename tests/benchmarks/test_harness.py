@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import signal
 import subprocess
 import sys
@@ -107,6 +108,14 @@ def test_the_gpu_run_starts_without_installed_packages(tmp_path):
     subprocess.run(
         launch.python_command("-S", "-c", f"import harness; {imports}"), cwd=tmp_path, check=True, timeout=60
     )
+
+
+@pytest.mark.parametrize("script", BENCH.glob("*.py"), ids=lambda script: script.name)
+def test_the_top_has_only_commands_whose_code_exists(script):
+    text = script.read_text()
+    module = re.search(r'from (\S+) import main|run_module\("(.+)"\)', text)
+    assert len(text.splitlines()) <= 7
+    assert module[1] == "pycoll.cli" or (BENCH / f"{module[module.lastindex].replace('.', '/')}.py").exists()
 
 
 def test_the_readme_names_every_script():

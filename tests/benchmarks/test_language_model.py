@@ -19,7 +19,7 @@ import harness  # noqa: E402, F401 (It makes the examples importable.)
 # isort: split
 from gpt import text  # noqa: E402
 from harness.hosts import missing  # noqa: E402
-from language.report import Report, seconds_to  # noqa: E402
+from training.language.report import Report, seconds_to  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll.cli.advise import evidence  # noqa: E402

@@ -7,14 +7,14 @@ import sys
 import zlib
 from pathlib import Path
 
-import ordinary
 import pytest
-from everyday import launch
-from everyday.buffers import PERIOD, Noise, Piece, allocate
-from everyday.libraries import Pycoll, Unsupported
-from everyday.plan import CALLS, SETTINGS, Cell
-from everyday.results import comparisons_of
-from everyday.timing import Timer
+from collectives import ordinary
+from collectives.everyday import launch
+from collectives.everyday.buffers import PERIOD, Noise, Piece, allocate
+from collectives.everyday.libraries import Pycoll, Unsupported
+from collectives.everyday.plan import CALLS, SETTINGS, Cell
+from collectives.everyday.results import comparisons_of
+from collectives.everyday.timing import Timer
 from support.launch import run_forked
 
 OPEN_MPI = launch.Mpi("openmpi", Path(sys.prefix))

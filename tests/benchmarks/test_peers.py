@@ -10,14 +10,14 @@ import time
 from pathlib import Path
 
 import pytest
-from contest.contestants import CONTESTANTS, Contestant
-from contest.environments import NotToBeHad
-from contest.group import Answer, Failed, Group, Order, parse_answers
-from contest.plots import spread
-from contest.probe import Probe, label_of
-from contest.results import Figures, comparisons, document_of, figures_in, figures_of
-from contest.rounds import Block, Effort, Field, plan_of
-from contest.table import ratio_name, size_name, tables, time_name
+from collectives.contest.contestants import CONTESTANTS, Contestant
+from collectives.contest.environments import NotToBeHad
+from collectives.contest.group import Answer, Failed, Group, Order, parse_answers
+from collectives.contest.plots import spread
+from collectives.contest.probe import Probe, label_of
+from collectives.contest.results import Figures, comparisons, document_of, figures_in, figures_of
+from collectives.contest.rounds import Block, Effort, Field, plan_of
+from collectives.contest.table import ratio_name, size_name, tables, time_name
 from harness.document import write
 
 BENCH = Path(__file__).resolve().parents[2] / "bench"

@@ -6,30 +6,25 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from support.launch import available
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 
 ROOT = Path(__file__).resolve().parents[2]
 
-from accuracy.results import figures_of, merge  # noqa: E402
-from accuracy.table import table  # noqa: E402
-from accuracy.task import Task, batches  # noqa: E402
 from harness.hosts import missing  # noqa: E402
+from training.accuracy.results import figures_of, merge  # noqa: E402
+from training.accuracy.table import table  # noqa: E402
+from training.accuracy.task import Task, batches  # noqa: E402
 
 TASK = Task(steps=4, every=2)
 SCRIPT = [sys.executable, str(ROOT / "bench" / "time_to_accuracy.py"), "--quick"]
 
 
-def on_hosts(test: Callable[..., None]) -> Callable[..., None]:
-    test = pytest.mark.skipif(not available("mpi"), reason="no mpirun here")(test)
-    test = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")(test)
-    return pytest.mark.mpi(test)
+on_hosts = pytest.mark.skipif(bool(missing()), reason="needs network namespaces")
 
 
 def run(contestant: str, seed: int, accuracies: list[float], second: float = 1.0) -> dict[str, object]:

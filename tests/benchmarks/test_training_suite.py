@@ -11,8 +11,8 @@ pytest.importorskip("torch")
 from harness import BENCH
 from harness.hosts import missing
 from harness.targets import Targets
-from training.report import DEFAULT, SHORT_ROUNDS, Report
-from training.tasks import TASKS
+from training.suite.report import DEFAULT, SHORT_ROUNDS, Report
+from training.suite.tasks import TASKS
 
 from pycoll.cli.advise import evidence
 

@@ -1,0 +1,1 @@
+"""The accuracy of link measurements and of `pycoll advise`."""

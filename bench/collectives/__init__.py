@@ -1,0 +1,1 @@
+"""Collectives on one machine and between hosts, beside other libraries."""

@@ -1,0 +1,156 @@
+"""pycoll beside Open MPI, MPICH, Intel MPI, oneCCL, mpi4py and torch + Gloo, in one run, in turn.
+
+    python bench/peers.py
+    python bench/peers.py --ranks 2 --collectives allreduce --sizes 8,1K,64K,1M --contestants 'pycoll|Open MPI'
+    python bench/peers.py --show bench/results/2026-12-26-peers-2-ranks.json
+
+The peers are fetched from PyPI into out/peers/ at the first run, each into an environment of its own. A library that
+is unavailable, crashes, hangs or returns a wrong result is reported and excluded. bench/results/README.md describes the
+method and the tables.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from harness import machine
+from harness.command import exit_on_sigterm, parser_with_json, say, sizes
+from harness.document import write
+
+from collectives.contest.contestants import COLLECTIVES, CONTESTANTS, Contestant
+from collectives.contest.environments import HOME, NotToBeHad
+from collectives.contest.plots import draw
+from collectives.contest.probe import Probe
+from collectives.contest.results import Figure, document_of, figures_in, figures_of
+from collectives.contest.rounds import Block, Effort, Field
+from collectives.contest.table import size_name, tables
+
+ALLREDUCE_SIZES = "8,1K,64K,1M,16M,64M,256M"
+OTHER_SIZES = "1K,64K,1M,16M,64M"
+
+
+def rank_numbers(text: str) -> list[int]:
+    numbers = [int(word) for word in text.split(",")]
+    if not all(1 < n <= 64 for n in numbers):
+        raise argparse.ArgumentTypeError(f"{text!r} has a number of ranks that is not 2 to 64")
+    return numbers
+
+
+def collectives(text: str) -> list[str]:
+    names = text.split(",")
+    if unknown := [name for name in names if name not in COLLECTIVES]:
+        raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: not one of {', '.join(COLLECTIVES)}")
+    return names
+
+
+def parse(words: list[str] | None = None) -> argparse.Namespace:
+    parser = parser_with_json(__doc__, HOME / "peers.json")
+    parser.add_argument("--ranks", type=rank_numbers, default=[2, 4], metavar="2,4", help="world sizes")
+    parser.add_argument(
+        "--collectives",
+        type=collectives,
+        default=list(COLLECTIVES),
+        metavar=",".join(COLLECTIVES),
+        help="collectives to run",
+    )
+    parser.add_argument(
+        "--sizes", type=sizes, help=f"bytes of an array ({ALLREDUCE_SIZES} for allreduce, else {OTHER_SIZES})"
+    )
+    parser.add_argument("--rounds", type=int, default=5, help="number of timed rounds")
+    parser.add_argument("--block-ms", type=float, default=30.0, help="approximate duration of a block of calls")
+    parser.add_argument("--touch", action="store_true", help="arrays are rewritten before every call, untimed")
+    parser.add_argument(
+        "--contestants",
+        type=re.compile,
+        default=re.compile(""),
+        metavar="REGEX",
+        help="run only the libraries that match (default: all)",
+    )
+    parser.add_argument("--show", type=Path, metavar="FILE", help="report on this result file instead of measuring")
+    parser.add_argument("--plots", type=Path, default=HOME / "plots", help="folder for the plots")
+    return parser.parse_args(words)
+
+
+class Run:
+    """All that was measured so far, and the file that has it: whoever ends the run early keeps it."""
+
+    def __init__(self, arguments: argparse.Namespace, chosen: list[Contestant], cores: int, effort: Effort) -> None:
+        self.place = machine.describe()
+        self.blocks: list[Block] = []
+        self.failures: list[dict[str, Any]] = []
+        self.versions: dict[str, str] = {}
+        self._arguments, self._chosen, self._cores, self._effort = arguments, chosen, cores, effort
+
+    def save(self) -> None:
+        settings = {
+            c.name: {
+                "ranks": {str(r): c.settings_for(r, self._cores) for r in self._arguments.ranks},
+                "version": self.versions[c.name],
+            }
+            for c in self._chosen
+            if c.name in self.versions
+        }
+        document = {
+            "schema": "pycoll-peers/2",
+            "environment": self.place,
+            "settings": asdict(self._effort),
+            "contestants": settings,
+            "failures": self.failures,
+            **document_of(self.blocks),
+        }
+        write(self._arguments.json, document)
+
+
+def main() -> int:
+    arguments = parse()
+    exit_on_sigterm()
+    chosen = [c for c in CONTESTANTS if arguments.contestants.search(c.name)]
+    if not chosen:
+        say(f"no contestant is called like {arguments.contestants.pattern!r}; there are:")
+        for contestant in CONTESTANTS:
+            say(f"  {contestant.name}")
+        return 2
+    if arguments.show:
+        return report(figures_in(json.loads(arguments.show.read_text())), chosen, arguments.plots)
+    cores = machine.cores()
+    try:
+        probe = Probe(cores)
+    except NotToBeHad as reason:
+        say(f"the programs of bench/native cannot be built: {reason}")
+        return 1
+    effort = Effort(arguments.rounds, arguments.block_ms, arguments.touch)
+    run = Run(arguments, chosen, len(cores), effort)
+    place = run.place
+    say(f"{place['machine']}, {len(cores)} cores, {place['time']}, commit {str(place['commit'])[:10]}")
+    blocks, failures = run.blocks, run.failures
+    for ranks in arguments.ranks:
+        with Field(ranks, cores, probe, say, failures) as field:
+            field.start(chosen)
+            run.versions.update(field.versions)
+            for collective in arguments.collectives:
+                default = ALLREDUCE_SIZES if collective == "allreduce" else OTHER_SIZES
+                for nbytes in arguments.sizes or sizes(default):
+                    say(f"... {collective}, {ranks} ranks, {size_name(nbytes)}")
+                    for measured in field.measure(collective, nbytes, effort):
+                        blocks += measured
+                        run.save()
+    probe.close()
+    run.save()
+    mixed = sum(block.label == "mixed" for block in blocks)
+    say(f"\n{mixed} of {len(blocks)} blocks do not count: the cores' distance changed meanwhile")
+    for failure in failures:
+        say(f"left out, {failure['ranks']} ranks: {failure['contestant']}: {failure['reason']}")
+    say(f"figures: {arguments.json}")
+    return report(figures_of(blocks), chosen, arguments.plots)
+
+
+def report(figures: list[Figure], chosen: list[Contestant], plots: Path) -> int:
+    say("\n" + tables(figures, chosen) + "\n")
+    for path in draw(figures, chosen, plots):
+        say(f"picture: {path}")
+    return 0 if figures else 1

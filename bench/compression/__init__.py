@@ -1,0 +1,1 @@
+"""The speed of codecs, and of the calls that use them."""

@@ -1,0 +1,1 @@
+"""The cost of TLS, encrypted files and unauthenticated connections."""

@@ -1,0 +1,139 @@
+"""TLS overhead: all-reduce between two hosts, compared with plaintext and with a bare TLS socket. Needs root.
+
+    sudo .venv/bin/python bench/secure.py --json out/secure.json
+
+Each rank has a communicator in clear and a secure one, which take turns. With two ranks an allreduce sends its array
+once each way. So does "bare": Python's ssl with the same OpenSSL and cipher, one connection and thread each way, and no
+sum. Times are medians of the slower rank, and every result is checked. The exit code is 1 if a target is missed.
+
+JSON: {"schema": "pycoll-secure/1", "environment", "results": [{"rate", "bytes", "us": {contestant: microseconds}}]}
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import socket
+import ssl
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from harness import machine
+from harness.command import fail, parser_with_json
+from harness.document import save
+from harness.hosts import Forks, Hosts, failure_of, require_hosts
+from harness.targets import Targets
+from tabulate import tabulate
+
+import pycoll
+from pycoll import cli
+from pycoll.bootstrap.group import make_group
+from pycoll.bootstrap.rendezvous import GroupRendezvous
+from pycoll.environment.settings import Settings
+from pycoll.security.chains import openssl_version
+
+MIB = 1 << 20
+SIZES = {"1gbit": (8, MIB, 16 * MIB), "none": (8, 64 << 10, MIB, 16 * MIB)}
+TURNS, TURN_SECONDS = 9, 0.05
+#: Python cannot choose among the ciphers of TLS 1.3, but OpenSSL's configuration can.
+CIPHER = "TLS_AES_128_GCM_SHA256"
+CONFIGURATION = f"openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nCiphersuites={CIPHER}\n"
+
+Exchange = Callable[[np.ndarray], np.ndarray]
+
+
+def bare_exchange(comm: pycoll.Communicator, hosts: Hosts, identity: Path) -> Exchange:
+    """Gives the other rank's array."""
+    listening, both = socket.create_server(("", 0)), []
+    ports = comm.allgather_object(listening.getsockname()[1])
+    for callee in range(2):
+        is_callee = comm.rank == callee
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_callee else ssl.PROTOCOL_TLS_CLIENT)
+        context.load_cert_chain(identity / "cert.pem", identity / "key.pem")
+        context.load_verify_locations(identity / "ca.pem")
+        plain = listening.accept()[0] if is_callee else socket.create_connection((hosts.address(callee), ports[callee]))
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        both.append(context.wrap_socket(plain, is_callee, server_hostname=None if is_callee else "pycoll"))
+    incoming, outgoing, sender = both[comm.rank], both[1 - comm.rank], ThreadPoolExecutor(1)
+    assert incoming.cipher()[0] == CIPHER
+    room = np.empty(max(SIZES["none"]), np.uint8)
+
+    def exchange(x: np.ndarray) -> np.ndarray:
+        sent, rest = sender.submit(outgoing.sendall, x.view(np.uint8).data), room[: x.nbytes].data
+        while rest:
+            rest = rest[incoming.recv_into(rest) :]
+        sent.result()
+        return room[: x.nbytes].view(x.dtype)
+
+    return exchange
+
+
+def seconds_of(comm: pycoll.Communicator, exchange: Exchange, x: np.ndarray, calls: int) -> float:
+    comm.barrier()
+    begin = time.perf_counter()
+    for _ in range(calls):
+        exchange(x)
+    return comm.allreduce(np.array([time.perf_counter() - begin]), "max")[0] / calls
+
+
+def run_rank(hosts: Hosts, identity: Path) -> None:
+    clear = pycoll.init()
+    os.environ["PYCOLL_IDENTITY"] = str(identity)
+    secure = pycoll.Communicator(make_group(GroupRendezvous(clear, range(2)), Settings.from_environment()))
+    assert any(secure._roster.tcp_link.certificates()) and not any(clear._roster.tcp_link.certificates())
+    contestants = {"clear": clear.allreduce, "secure": secure.allreduce, "bare": bare_exchange(clear, hosts, identity)}
+    for nbytes in SIZES[hosts.rate]:
+        x, calls = np.zeros(nbytes // 4, np.float32), {}
+        taking_part = {name: each for name, each in contestants.items() if name != "bare" or nbytes >= MIB}
+        for name, exchange in taking_part.items():
+            assert (exchange(x + clear.rank + 1) == (2 - clear.rank if name == "bare" else 3)).all(), name
+            calls[name] = max(1, int(TURN_SECONDS / seconds_of(clear, exchange, x, 2)))
+        turns = [[seconds_of(clear, each, x, calls[name]) for name, each in taking_part.items()] for _ in range(TURNS)]
+        us = dict(zip(taking_part, (1e6 * np.median(turns, axis=0)).round(1).tolist(), strict=True))
+        print(json.dumps({"rate": hosts.rate, "bytes": nbytes, "us": us}))
+    clear.barrier()
+
+
+def measure(rate: str, identity: Path) -> list[dict[str, Any]]:
+    with Hosts(2, rate) as hosts, Forks(hosts, range(2), lambda _: run_rank(hosts, identity)) as ranks:
+        ends = ranks.wait(300)
+    if failure := failure_of(ends):
+        fail(f"a rank failed: {failure}")
+    return [json.loads(line) for line in ends[0].stdout.splitlines()]
+
+
+def check(results: list[dict[str, Any]], targets: Targets) -> None:
+    for result in results:
+        us, name = result["us"], f"{result['rate']}, {result['bytes']} bytes"
+        if result["bytes"] == 8:
+            targets.check(f"{name}: times as long as in clear", us["secure"] / us["clear"], most=1.3)
+        elif result["bytes"] >= MIB:
+            peer, least = ("bare", 85) if result["rate"] == "none" else ("clear", 97)
+            targets.check(f"{name}: % of the speed of {peer}", 100 * us[peer] / us["secure"], least=least)
+
+
+def main() -> None:
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
+    args, targets = parser.parse_args(), Targets()
+    require_hosts()
+    if not args.folder:  # OpenSSL reads its configuration when it is loaded.
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "openssl.cnf").write_text(CONFIGURATION)
+            env = os.environ | {"OPENSSL_CONF": f"{folder}/openssl.cnf"}
+            sys.exit(os.spawnve(os.P_WAIT, sys.executable, [sys.executable, *sys.argv, "--folder", folder], env))
+    cli.main(["keys", "ca", str(args.folder / "ca")])
+    cli.main(["keys", "issue", str(args.folder / "own"), "--party", "bench", "--ca", str(args.folder / "ca")])
+    results = [result for rate in SIZES for result in measure(rate, args.folder / "own")]
+    print(f"\n{openssl_version()}, {CIPHER}; microseconds")
+    print(tabulate([{"rate": each["rate"], "bytes": each["bytes"], **each["us"]} for each in results], "keys"))
+    check(results, targets)
+    save(args.json, "pycoll-secure/1", machine.summary() | {"openssl": openssl_version()}, results=results)
+    targets.exit()

@@ -1,0 +1,65 @@
+"""What the training benchmarks share: a run on emulated hosts, DDP with its hooks, and a check of the weights."""
+
+from __future__ import annotations
+
+import datetime
+import json
+import os
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+
+from .hosts import Forks, Hosts, failure_of
+
+
+class RunFailed(SystemExit):
+    """The ranks ended with an error, or not in time. It ends a benchmark that does not catch it."""
+
+
+def run(places: Sequence[int], body: Callable[[int], Any], timeout: float, rate: str = "none", delay: str = "") -> Any:
+    """Calls body(rank) in a fork on the host places[rank], with one thread. Returns the list of their JSON results."""
+    torch.set_num_threads(1)
+    torch.optim.SGD([torch.zeros(1)])  # The first optimizer imports for seconds, which the forks are spared.
+    with (
+        Hosts(max(places) + 1, rate, delay) as hosts,
+        Forks(hosts, places, lambda rank: print(json.dumps(body(rank)))) as forks,
+    ):
+        ends = forks.wait(timeout)
+    if failure := failure_of(ends):
+        raise RunFailed(f"a run failed: {failure}")
+    return [json.loads(end.stdout.splitlines()[-1]) for end in ends]
+
+
+def start_process_group(backend: str) -> None:
+    """Collective. It takes another port than pycoll.init()."""
+    os.environ.update(GLOO_SOCKET_IFNAME="eth0", MASTER_PORT=str(int(os.environ["MASTER_PORT"]) + 10_000))
+    dist.init_process_group(backend, timeout=datetime.timedelta(minutes=5))
+
+
+def ddp(model: torch.nn.Module, hook: str = "", rank: int = 4, dense_steps: int = 2) -> torch.nn.Module:
+    """DDP with torch's hook "bf16", "fp16" or "powersgd". The last takes a rank, and at least two dense steps."""
+    # It has one bucket, because PowerSGD's hook would take all of Gloo's threads for two, and stall.
+    wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, bucket_cap_mb=1 << 14)
+    if hook == "powersgd":
+        state = powerSGD_hook.PowerSGDState(None, rank, dense_steps, orthogonalization_epsilon=1e-8)
+        wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    elif hook:
+        # Under its own name, DDP refuses the bf16 hook without a GPU, although Gloo sums bfloat16.
+        compress = getattr(default_hooks, f"{hook}_compress_hook")
+        wrapped.register_comm_hook(None, lambda state, bucket: compress(state, bucket))
+    return wrapped
+
+
+def checksum(weights: Iterable[torch.Tensor]) -> int:
+    return zlib.crc32(b"".join(tensor.detach().float().numpy().tobytes() for tensor in weights))
+
+
+def agreed(results: list[dict[str, Any]]) -> dict[str, Any]:
+    """Rank 0's result, without the checksums under "weights". Raises RunFailed if those differ."""
+    if len({json.dumps(result.pop("weights")) for result in results}) > 1:
+        raise RunFailed("a run failed: its ranks ended with different weights")
+    return results[0]

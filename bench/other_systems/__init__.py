@@ -1,0 +1,1 @@
+"""MapReduce, the task pool and the parameter server."""

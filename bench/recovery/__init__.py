@@ -1,0 +1,1 @@
+"""Failure detection, recovery and checkpoints, and what they cost."""

@@ -1,0 +1,106 @@
+"""What bench/survivors.py measures, with Open MPI's ULFM in place of pycoll: Revoke, Shrink, and the sum again.
+
+    .venv/bin/python bench/survivors_ulfm.py --ranks 4 --count 50 --json out.json
+
+mpi4py calls it. Open MPI's default collectives hang after a death, so the basic ones are used, as its manual says.
+With --pycoll it is pycoll that goes on, over its MPI transport.
+
+JSON: as bench/survivors.py, "transport" being "ulfm" or "mpi".
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import numpy as np
+from harness.deaths import measure, parser_of_deaths
+from harness.launch import AS_ROOT, OPEN_MPI_OPTIONS
+from harness.processes import ProcessTree
+
+COUNT, LIMIT = 1 << 20, 20  # of the array; seconds that one time may take
+LINE = "mpirun --with-ft ulfm --mca coll basic,libnbc,self,inter,sync,ftagree"
+
+
+def rank(victim: int, after: float) -> None:
+    """Prints the clock when it dies, and when it has the first right sum of fewer."""
+    from mpi4py import MPI
+
+    comm = MPI.COMM_WORLD
+    comm.Set_errhandler(MPI.ERRORS_RETURN)
+    number, size, all_of_them = comm.rank, comm.size, sum(range(1, comm.size + 1))
+    x, total = np.full(COUNT, number + 1, np.float32), np.empty(COUNT, np.float32)
+    if number == victim:
+        threading.Timer(after, die).start()
+    while True:
+        try:
+            comm.Allreduce(x, total)
+        except MPI.Exception:
+            comm.Revoke()
+            comm = comm.Shrink()
+            continue
+        if (total == all_of_them - (victim + 1)).all() and comm.size == size - 1:
+            say(time.monotonic())
+            break
+        if not (total == all_of_them).all():
+            say("wrong")
+            break
+    os._exit(0)
+
+
+def pycoll_rank(victim: int, after: float) -> None:
+    import pycoll
+
+    comm = pycoll.init(LIMIT / 2, "mpi", on_failure="continue")
+    x, total = np.full(COUNT, comm.rank + 1, np.float32), np.empty(COUNT, np.float32)
+    if comm.rank == victim:
+        threading.Timer(after, die).start()
+    while True:
+        members = comm.allreduce(x, out=total, wait=False).members
+        if not (total == sum(members) + len(members)).all():
+            say("wrong")
+        if victim not in members:
+            break
+    say(time.monotonic())
+    comm.barrier()
+    os._exit(0)
+
+
+def die() -> None:
+    say(time.monotonic())
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def say(what: object) -> None:
+    os.write(1, f"{what}\n".encode())
+
+
+def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
+    script = [sys.executable, *sys.argv, "--rank", str(victim), str(after)]
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    line = [*LINE.split(), *OPEN_MPI_OPTIONS, "-n", str(size), *script]
+    with ProcessTree(line, AS_ROOT | {"PATH": path}, stdout=subprocess.PIPE, text=True) as job:
+        try:
+            said = job.communicate(timeout=LIMIT)[0].split()
+        except subprocess.TimeoutExpired:
+            return "hung"
+    if "wrong" in said:
+        return "wrong"
+    clocks = sorted(map(float, said))
+    return 1e3 * (clocks[-1] - clocks[0]) if len(clocks) == size else "hung"
+
+
+def main() -> None:
+    parser = parser_of_deaths(__doc__)
+    parser.add_argument("--pycoll", action="store_true", help="measure pycoll's MPI transport instead")
+    parser.add_argument("--rank", nargs=2, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.rank:
+        (pycoll_rank if args.pycoll else rank)(int(args.rank[0]), float(args.rank[1]))
+    measure(args, "mpi" if args.pycoll else "ulfm", once)

@@ -1,0 +1,1 @@
+"""The cost and accuracy of tracing and of `pycoll top`."""

@@ -1,0 +1,131 @@
+"""Loss against seconds on a slow link: codec="auto" and PYCOLL_DDP_CODEC, beside fixed codecs and Gloo. Needs root.
+
+    sudo .venv/bin/python bench/slow_link.py --plot out/slow-link.png
+
+Two emulated hosts train the small diffusion model of docs/performance/training.md, which needs Debian's
+dataset-fashion-mnist. Evaluations are not timed. Compressed runs get a longer schedule, so that they can reach the
+loss at which dense training ends. The exit code is 1 if one of Gloo's hooks does so before PYCOLL_DDP_CODEC.
+
+{"schema": "pycoll-slow-link/1", "environment", "settings", "curves": {method: [[seconds, held-out loss]]}}
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import time
+import warnings
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from harness import machine, training
+from harness.command import parser_with_json
+from harness.document import save, settings_of
+from harness.hosts import require_hosts
+from harness.targets import Targets
+
+import _pycoll_torch
+import pycoll
+
+from .suite.tasks import TASKS, Task, loss_of
+
+GLOO, OPTION = "DDP on Gloo", "DDP with --ddp-codec auto"
+FP16, POWER_SGD = "Gloo, fp16 hook", "Gloo, PowerSGD hook of rank 4"
+HOOKS = {FP16: "fp16", POWER_SGD: "powersgd"}
+LONGER = 1.25
+CODECS = {f'codec="{codec}"': codec for codec in ("int4", "topk:0.01", "auto", "elias:2", "elias:1")}
+METHODS = (GLOO, FP16, POWER_SGD, OPTION, *list(CODECS)[:3])
+Curve = list[tuple[float, float]]
+
+
+def main() -> None:
+    args = parse()
+    require_hosts()
+    torch.set_num_threads(1)
+    task = replace(TASKS["denoise"], steps=args.steps)
+    task.data()
+    curves, reached = {}, {}
+    for method in (GLOO, *(f'codec="{codec}"' for codec in args.codecs)) if args.codecs else METHODS:
+        own = task if method in (GLOO, FP16) else replace(task, steps=int(LONGER * task.steps))
+        rate = "none" if args.codecs and method == GLOO else args.rate  # Then only its last loss is needed.
+        ranks = training.run(range(2), partial(train, own, method), args.timeout, rate)
+        curves[method] = training.agreed(ranks)["curve"]
+        # fp16 follows the dense curve, and may end a rounding error above it.
+        dense, (seconds, loss) = 1.001 * curves[GLOO][-1][1], curves[method][-1]
+        reached[method] = next((at for at, then in curves[method] if then <= dense), math.inf)
+        print(f"{method:32}{seconds:7.1f} s   loss {loss:.4f}   dense loss after {reached[method]:.1f} s", flush=True)
+    environment = machine.summary() | {"torch": torch.__version__}
+    save(args.json, "pycoll-slow-link/1", environment, settings=settings_of(args, "json", "plot"), curves=curves)
+    if args.plot:
+        plot(curves, args.rate, args.plot)
+    if args.codecs:
+        return
+    targets, of_gloo = Targets(), min(reached[method] for method in (GLOO, FP16, POWER_SGD))
+    targets.check(f"seconds to the dense loss, Gloo's best over {OPTION}", of_gloo / reached[OPTION], least=1)
+    targets.exit()
+
+
+def train(task: Task, method: str, rank: int) -> dict[str, Any]:
+    warnings.filterwarnings("ignore", ".* of raw gradients")
+    torch.manual_seed(0)
+    called = model = task.model()
+    batches, train_data, (optimizer,) = task.batches(rank, 0), task.data().train, task.optimizers(model)
+    if method in CODECS:
+        comm: Any = pycoll.init()
+        optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=CODECS[method])
+    else:
+        os.environ["PYCOLL_DDP_CODEC"] = "auto" * (method == OPTION)
+        _pycoll_torch.register()  # Importing torch does this, which the parent has done without the variable.
+        training.start_process_group("gloo")
+        comm = dist
+        called = (
+            training.ddp(model, HOOKS[method]) if method in HOOKS else torch.nn.parallel.DistributedDataParallel(model)
+        )
+    curve: Curve = []
+    seconds, begin = 0.0, time.perf_counter()
+    for step, rows in enumerate(batches):
+        optimizer.param_groups[0]["lr"] = task.lr_at(step)
+        optimizer.zero_grad()
+        loss_of(called(train_data.x[rows]), train_data.y[rows]).backward()
+        optimizer.step()
+        if (step + 1) % max(1, task.steps // 16) == 0 or step + 1 == task.steps:
+            seconds += time.perf_counter() - begin
+            curve.append((seconds, task.evaluate(model)["loss"]))
+            model.train()
+            comm.barrier()
+            begin = time.perf_counter()
+    return {"curve": curve, "weights": training.checksum(model.parameters())}
+
+
+def plot(curves: dict[str, Curve], rate: str, path: Path) -> None:
+    from matplotlib.figure import Figure
+
+    figure = Figure((7, 3.6), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    for method, curve in curves.items():
+        label = f"{method}: {curve[-1][1]:.3f} after {curve[-1][0]:.1f} s"
+        axes.plot(*zip(*curve, strict=True), label=label, linewidth=2.5 if CODECS.get(method) == "auto" else 1.2)
+    axes.set(xlabel="seconds of training", ylabel="held-out loss", xlim=(0, None), ylim=(0.2, 0.7))
+    axes.set_title(f"A small diffusion model with AdamW on two hosts, link: {rate}")
+    axes.legend()
+    axes.grid(alpha=0.3)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    figure.savefig(path)
+
+
+def parse() -> argparse.Namespace:
+    parser = parser_with_json(__doc__)
+    add = parser.add_argument
+    add("--rate", default="100mbit", help="the rate of each host's link")
+    add(
+        "--codecs", nargs="+", choices=CODECS.values(), help="compare only these; dense training gets an unlimited link"
+    )
+    add("--steps", type=int, default=TASKS["denoise"].steps, help="steps of each run")
+    add("--timeout", type=float, default=900, help="timeout of one run, in seconds")
+    add("--plot", type=Path, metavar="FILE", help="draw the curves to this file")
+    return parser.parse_args()

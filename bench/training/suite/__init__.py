@@ -1,0 +1,1 @@
+"""The parts of bench/training_suite.py."""

@@ -1,0 +1,75 @@
+"""One run of the training suite, on emulated hosts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from gpt.methods import LOCAL, Method
+from harness import training
+from harness.hosts import bytes_sent
+
+import pycoll
+
+from .tasks import Task, loss_of
+
+DENSE, ALONE, LOCAL_SGD, ERROR_RESET = "dense", "alone", "local", "error_reset"
+WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
+TWO_BITS, ROTATED, ONE_BIT = (f"{WITH_VECTORS} codec=elias:{bits}" for bits in (2, 1.7, 1))
+
+
+def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:
+    """Returns the loss, the accuracy and the bytes that a host sent. Exits if a rank fails. each: ranks of a host."""
+    task.data()  # The ranks are forks, so they share the data and the first weights.
+    torch.manual_seed(seed)
+    model, ranks = task.model(), 1 if method == ALONE else task.ranks
+    results = training.run([rank // each for rank in range(ranks)], lambda _: _rank(task, model, method, seed), timeout)
+    traffic = {key: sum(result[key] for result in results) // ranks for key in ("bytes", "payload_bytes")}
+    return training.agreed(results) | traffic
+
+
+def _wrap(optimizer: torch.optim.Optimizer, method: str, comm: pycoll.Communicator) -> Any:
+    name, _, codec = method.partition(" codec=")
+    if name == WITH_VECTORS:
+        how = pycoll.Compression(pycoll.codec.parse(codec), dense_below=0, dense_vectors=False)
+        return pycoll.DistributedOptimizer(optimizer, comm=comm, codec=how)
+    if name in (DENSE, ALONE, ERROR_RESET):
+        return pycoll.DistributedOptimizer(optimizer, comm=comm, codec=codec or None, error_reset=name == ERROR_RESET)
+    if method == LOCAL_SGD:
+        # This sends about as many bytes as SparseLoCo's defaults.
+        return pycoll.LocalSGD(optimizer, comm=comm, sync_every=128 // comm.size, codec="int4")
+    parsed = Method.parse(method)
+    return LOCAL[parsed.name](optimizer, comm=comm, **parsed.options)
+
+
+def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[str, Any]:
+    comm, train = pycoll.init(), task.data().train
+    batches = task.batches(comm.rank, seed)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizers = [_wrap(optimizer, method, comm) for optimizer in task.optimizers(model)]
+
+    def payload() -> int:
+        return sum(optimizer.stats()["wire_bytes"] for optimizer in optimizers)
+
+    model.train()
+    comm.barrier()
+    before = bytes_sent(), payload()
+    for step, rows in enumerate(batches):
+        for optimizer in optimizers:
+            optimizer.param_groups[0]["lr"] = task.lr_at(step)
+            optimizer.zero_grad()
+        loss_of(model(train.x[rows]), train.y[rows]).backward()
+        if task.clips:
+            torch.nn.utils.clip_grad_norm_(trained, 1.0)
+        for optimizer in optimizers:
+            optimizer.step()
+    for optimizer in optimizers if method.split()[0] not in (DENSE, ALONE, WITH_VECTORS, ERROR_RESET) else ():
+        optimizer.synchronize()
+    comm.barrier()
+    result = {"bytes": bytes_sent() - before[0], "payload_bytes": payload() - before[1]}
+    result |= {"weights": training.checksum(trained), **(task.evaluate(model) if comm.rank == 0 else {})}
+    comm.barrier()
+    for optimizer in optimizers:
+        optimizer.close()
+    comm.close()
+    return result
