@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 import torch
 from released.workloads import METHOD, Clients, Model, numbers
-from support.launch import FileRendezvous, run_forked
+from support.launch import FileRendezvous, run_group
 
 import pycoll
 import pycoll.cli
@@ -94,8 +94,7 @@ def test_everywhere_compresses_inside_a_node(kind):
             comm.allreduce(numbers(4, 1), everywhere=True)
         comm.close()
 
-    ranks = run_forked(2, body)
-    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+    run_group(2, body)
 
 
 def test_compression_has_its_former_field():
@@ -244,8 +243,7 @@ def test_an_infinite_timeout_is_no_deadline():
         work.wait(math.inf)
         assert work.result() == 2
 
-    ranks = run_forked(2, body)
-    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+    run_group(2, body)
 
 
 @pytest.mark.parametrize(
@@ -293,8 +291,7 @@ def test_different_settings_raise_the_error_of_each_release(caught, tmp_path):
         with pytest.raises(caught, match="PYCOLL_ALGO must be the same"):
             make_group(FileRendezvous(tmp_path, comm.rank, 2, 60), settings)
 
-    ranks = run_forked(2, body)
-    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+    run_group(2, body)
 
 
 def test_the_report_of_doctor_has_the_fix_under_its_former_key(monkeypatch, capsys):
@@ -317,5 +314,4 @@ def test_the_state_of_the_hook_may_come_before_the_process_group(tmp_path):
         left = comm.allreduce(state.state_dict()["residuals"]["weight"], op="avg")
         assert (net.weight.grad + left).eq(1.5).all()
 
-    ranks = run_forked(2, body)
-    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+    run_group(2, body)

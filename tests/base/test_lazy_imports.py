@@ -4,10 +4,10 @@ import gc
 import importlib.util
 import json
 import os
-import subprocess
 import sys
 
 import pytest
+from support.launch import run_command
 
 from pycoll import lazy
 
@@ -76,7 +76,7 @@ def run(program, folder):
     env = os.environ | {"PYCOLL_FLIGHT_DIR": str(folder), "PYCOLL_INTERFACE": "lo"}
     env.pop("PYCOLL_SECURE", None)
     command = [sys.executable, "-c", program]
-    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=300)
+    return run_command(command, 300, cwd=folder, env=env)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ import torch
 from released import HERE, RELEASES, checkpoints, federations, folders_with, frozen, reports, secure, workloads
 from released.workloads import AFTER, BEFORE, Training
 from support.federations import Alone, simulated
-from support.launch import run_forked
+from support.launch import run_group
 
 import pycoll
 from pycoll import cli, loopback, mapreduce
@@ -46,8 +46,7 @@ def assert_close(got, wanted, atol=1e-6):
 
 
 def in_processes(size, body):
-    ranks = run_forked(size, body, 240, 60)
-    assert [rank.code for rank in ranks] == [0] * size, "".join(rank.output for rank in ranks)
+    run_group(size, body, 240, 60)
 
 
 def arrays_in(state):

@@ -1,7 +1,8 @@
 """Gossip and federations over NumPy arrays need no torch."""
 
-import subprocess
 import sys
+
+from support.launch import run_command
 
 PROGRAM = """
 import pickle, sys
@@ -30,5 +31,5 @@ print(loopback.run(2, body, timeout=60)[0])
 
 
 def test_gossip_and_a_federation_run_and_resume() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=False)
+    done = run_command([sys.executable, "-c", PROGRAM], 120)
     assert done.stdout.strip() == "(0.5, 2.0)", done.stderr

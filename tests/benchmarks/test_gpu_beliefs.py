@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -19,6 +18,7 @@ from gpu.beliefs import kernels
 from gpu.beliefs.__main__ import EXPERIMENTS
 from gpu.figures import Belief, parse
 from gpu.steps import Step
+from support.launch import run_command
 from workers.other_runtimes import OTHERS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -39,7 +39,7 @@ def judged(*words: object, code: int = 0, **settings: object) -> dict[str, Belie
     """What Python says of beliefs when it is started with these words, on a stand-in with these settings."""
     env = os.environ | cuda_stand_in.environment(settings)
     env["PYTHONPATH"] = f"{ROOT / 'bench'}{os.pathsep}{ROOT / 'tests'}"
-    ended = subprocess.run([sys.executable, *map(str, words)], env=env, capture_output=True, text=True, timeout=200)
+    ended = run_command([sys.executable, *map(str, words)], 200, env=env)
     assert ended.returncode == code, ended.stdout + ended.stderr
     return {said.name: said for kind, said in map(parse, ended.stdout.splitlines()) if kind == "belief"}
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -21,6 +20,7 @@ from gpu.figures import Figure, fail, parse
 from gpu.mps import Mps
 from gpu.report import KEPT, STAND_IN, Outcome, Report
 from gpu.steps import Step
+from support.launch import check_command, run_command
 
 ROOT = Path(__file__).resolve().parents[2]
 SAY = "import os, sys, time; say = lambda line: print(line, file=open(os.environ['GPU_FIGURES'], 'a'), flush=True)\n"
@@ -221,7 +221,7 @@ DeviceArray(np.ones(3))
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="there is a GPU")
 def test_on_a_gpu_arrays_are_of_nvidias_runtime():
     env = os.environ | {"PYTHONPATH": str(ROOT / "tests")}
-    ended = subprocess.run([sys.executable, "-c", ON_A_GPU], env=env, capture_output=True, text=True, timeout=60)
+    ended = run_command([sys.executable, "-c", ON_A_GPU], env=env)
     assert "CudaError: cudaGetDevice: cudaErrorInsufficientDriver" in ended.stderr or "NoDevice" in ended.stderr, ended
 
 
@@ -229,8 +229,7 @@ def test_on_a_gpu_arrays_are_of_nvidias_runtime():
 @pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 def test_all_steps_on_a_stand_in(tmp_path):
     command = [sys.executable, ROOT / "bench" / "gpu", "--stand-in", "--python", sys.executable, "--results", tmp_path]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=500)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    check_command(command, 500)
     document = json.loads(next(tmp_path.glob("*-gpu.json")).read_text())
     assert document["environment"]["device"] == STAND_IN
     states = {each["step"]: each["state"] for each in document["steps"]}
@@ -243,7 +242,7 @@ def test_all_steps_on_a_stand_in(tmp_path):
 def test_without_a_gpu_nothing_is_measured():
     if cuda_stand_in.has_gpu():
         pytest.skip("there is a GPU")
-    ended = subprocess.run([sys.executable, ROOT / "bench" / "gpu"], capture_output=True, text=True, timeout=60)
+    ended = run_command([sys.executable, ROOT / "bench" / "gpu"])
     assert ended.returncode == 1 and "there is no NVIDIA GPU here" in ended.stderr
 
 

@@ -110,7 +110,9 @@ def test_the_gpu_run_starts_without_installed_packages(tmp_path):
     )
 
 
-@pytest.mark.parametrize("script", BENCH.glob("*.py"), ids=lambda script: script.name)
+@pytest.mark.parametrize(
+    "script", sorted(set(BENCH.glob("*.py")) - {BENCH / "readme.py"}), ids=lambda script: script.name
+)
 def test_the_top_has_only_commands_whose_code_exists(script):
     text = script.read_text()
     module = re.search(r'from (\S+) import main|run_module\("(.+)"\)', text)

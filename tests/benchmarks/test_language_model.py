@@ -3,12 +3,11 @@
 import inspect
 import json
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from support.launch import run_ranks
+from support.launch import check_command, run_command, run_ranks
 
 pytest.importorskip("torch")
 pytest.importorskip("matplotlib")
@@ -56,8 +55,7 @@ def test_the_example_learns_and_sends_less(tmp_path):
 @pytest.mark.skipif(bool(missing()), reason="needs hosts")
 def test_the_benchmark_runs_a_method_of_each_kind(tmp_path):
     command = [sys.executable, ROOT / "bench/language_model.py", "--quick", "--json", tmp_path / "out.json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=400)
-    assert done.returncode == 0, done.stdout + done.stderr
+    check_command(command, 400)
     runs = json.loads((tmp_path / "out.json").read_text())["runs"]
     assert [run["method"] for run in runs] == ["dense", "sparseloco", "gloo-powersgd", "fsdp-codecs"]
     for run in runs:
@@ -68,7 +66,7 @@ def test_the_benchmark_runs_a_method_of_each_kind(tmp_path):
 @pytest.mark.skipif(bool(missing()), reason="needs hosts")
 def test_the_benchmark_of_sites_finds_half_of_the_state_and_the_same_bits():
     command = [sys.executable, ROOT / "bench/sites.py", "--steps=8", "--layers=1", "--held-out=8"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=400)
+    done = run_command(command, 400)
     assert len(re.findall(r"met +sparseloco: a (rank's share|resumed run)", done.stdout)) == 2, done
 
 

@@ -15,7 +15,7 @@ from collectives.everyday.libraries import Pycoll, Unsupported
 from collectives.everyday.plan import CALLS, SETTINGS, Cell
 from collectives.everyday.results import comparisons_of
 from collectives.everyday.timing import Timer
-from support.launch import run_forked
+from support.launch import run_group
 
 OPEN_MPI = launch.Mpi("openmpi", Path(sys.prefix))
 
@@ -63,8 +63,7 @@ def test_a_wrong_result_is_caught():
         assert measure(LastElement, "allreduce")["wrong"]
         assert measure(Unable, "reduce") == {"cannot": "it has no such call"}
 
-    outcomes = run_forked(2, body)
-    assert [each.code for each in outcomes] == [0, 0], outcomes
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("kind", ["numpy-float32", "torch-bfloat16"])

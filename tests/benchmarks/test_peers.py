@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -19,6 +18,7 @@ from collectives.contest.results import Figures, comparisons, document_of, figur
 from collectives.contest.rounds import Block, Effort, Field, plan_of
 from collectives.contest.table import ratio_name, size_name, tables, time_name
 from harness.document import write
+from support.launch import check_command, run_command
 
 BENCH = Path(__file__).resolve().parents[2] / "bench"
 ORDER = Order("allreduce", 8, "private", warmup=1, samples=2, batch=4)
@@ -93,14 +93,13 @@ def test_a_file_has_figures_and_not_each_block(tmp_path: Path) -> None:
 def test_tables_and_pictures_of_what_was_kept(tmp_path: Path) -> None:
     file = next((BENCH / "results").glob("*peers-2-ranks.json"))
     command = [sys.executable, BENCH / "peers.py", "--show", file, "--plots", tmp_path]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=120)
-    assert ran.returncode == 0, ran.stderr
+    ran = check_command(command, 120)
     assert "allreduce, 2 ranks, cores near: microseconds a call, median" in ran.stdout
     assert "no pictures" in ran.stdout or (tmp_path / "allreduce-2-ranks-c.png").exists()
 
 
 def test_results_that_are_kept_are_small() -> None:
-    for file in (BENCH / "results").iterdir():
+    for file in (BENCH / "results").rglob("*.json"):
         assert file.stat().st_size < 200_000, f"{file}: keep medians, not samples"
 
 
@@ -226,7 +225,7 @@ def test_no_process_and_no_file_is_left_behind(how: str) -> None:
     ],
 )
 def test_what_cannot_be_measured_is_said_before_anything_is_started(words: list[str], said: str) -> None:
-    ran = subprocess.run([sys.executable, BENCH / "peers.py", *words], capture_output=True, text=True, timeout=60)
+    ran = run_command([sys.executable, BENCH / "peers.py", *words])
     assert ran.returncode == 2
     assert said in ran.stdout + ran.stderr
 

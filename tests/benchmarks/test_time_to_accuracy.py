@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
+from support.launch import check_command
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
@@ -91,10 +92,7 @@ def test_batches_deal_out_every_index_once_a_pass():
 @pytest.mark.campaign
 def test_every_kind_of_contestant_trains(tmp_path):
     file, plot = tmp_path / "out.json", tmp_path / "out.png"
-    result = subprocess.run(
-        [*SCRIPT, "--json", str(file), "--plot", str(plot)], capture_output=True, text=True, timeout=120
-    )
-    assert result.returncode == 0, result
+    result = check_command([*SCRIPT, "--json", str(file), "--plot", str(plot)], 120)
     document = json.loads(file.read_text())
     runs = {run["contestant"]: run for run in document["runs"]}
     assert {"gloo-powersgd-1", "pycoll"} <= set(runs)
@@ -128,4 +126,4 @@ def test_nothing_is_left_when_it_is_ended():
 
 
 def _said(command: list[str]) -> str:
-    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout
+    return check_command(command, 30).stdout

@@ -1,10 +1,10 @@
 """bench/training_suite.py for a few steps, and what its stored results show."""
 
 import json
-import subprocess
 import sys
 
 import pytest
+from support.launch import check_command
 
 pytest.importorskip("torch")
 
@@ -24,8 +24,7 @@ STORED = BENCH / "results/2026-12-29-training-suite.json"
 def test_runs_learn_and_count_headers(tmp_path):
     options = ["--tasks", "gpt", "--methods", "dense", DEFAULT, "--seeds", "0", "--steps", "16"]
     command = [sys.executable, BENCH / "training_suite.py", *options, "--json", tmp_path / "runs.json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
-    assert done.returncode == 0, done
+    check_command(command, 300)
     dense, sparse = json.loads((tmp_path / "runs.json").read_text())["runs"]
     assert max(dense["loss"], sparse["loss"]) < 5.4  # An untrained model has ln 256, which is 5.55.
     assert sparse["payload_bytes"] < min(sparse["bytes"], dense["payload_bytes"] / 100)

@@ -2,12 +2,11 @@
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from support.launch import available, mpi_kind, run_ranks
+from support.launch import available, mpi_kind, run_command, run_ranks
 
 from pycoll.control.sockets import free_port
 
@@ -26,7 +25,7 @@ def alone(program, timeout=60, **env):
     """A Python process without any launcher."""
     env, here = clean_environment(**env), WORKER.parent  # not the checkout: "-c" would import the sources there
     command = [sys.executable, *program]
-    return subprocess.run(command, env=env, cwd=here, capture_output=True, text=True, timeout=timeout)
+    return run_command(command, timeout, cwd=here, env=env)
 
 
 def last_line(text):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_group
 
 import pycoll
 
@@ -24,7 +24,7 @@ def hidden(*command):
         pytest.skip("only root can hide /proc")
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
     env["LD_ORIGIN_PATH"] = str(Path(sys.executable).resolve().parent)  # conda's Python finds its libraries by $ORIGIN.
-    return subprocess.run([*HIDDEN, *command], env=env, capture_output=True, text=True, timeout=100)
+    return run_command([*HIDDEN, *command], 100, env=env)
 
 
 def sums_and_a_death(comm):
@@ -51,5 +51,4 @@ def test_the_command_line():
 
 
 if __name__ == "__main__":
-    ranks = run_forked(3, sums_and_a_death)
-    assert [rank.code for rank in ranks] == [0, -signal.SIGKILL, 0], [rank.output for rank in ranks]
+    run_group(3, sums_and_a_death, killed={1})

@@ -3,7 +3,7 @@
 import gc
 
 import numpy as np
-from support.launch import FileRendezvous, run_forked
+from support.launch import FileRendezvous, run_group
 
 import pycoll
 from pycoll.bootstrap import group
@@ -30,5 +30,4 @@ def test_the_older_group_may_close_while_the_ranks_meet(tmp_path):
         group.join = close_and_join
         assert make("newer").allreduce(np.ones(1)) == comm.size
 
-    ranks = run_forked(2, body, transport="shm")
-    assert [rank.code for rank in ranks] == [0, 0], [rank.output for rank in ranks]
+    run_group(2, body, transport="shm")

@@ -2,11 +2,11 @@
 
 import os
 import re
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 from pycoll.control.sockets import free_port
 from pycoll.environment.mpi_library import PACKAGES
@@ -50,7 +50,7 @@ def run(launcher, library, tmp_path, prelude="", **variables):
     command = [ENVIRONMENTS[launcher] / "bin/mpiexec", "-n", "2", *FLAGS[launcher]]
     command += ["sh", "-c", '"$@"; exit', "-"]  # Wrappers give the ranks different parents.
     command += [ENVIRONMENTS[library] / "bin/python", "-c", BUILT_FOR.format(PACKAGES[library]) + prelude + PROGRAM]
-    return subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    return run_command(command, cwd=tmp_path, env=env)
 
 
 def check(done, total=2, transport="shm"):

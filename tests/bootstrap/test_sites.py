@@ -6,7 +6,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 from pycoll import InvalidArgument, TransportError
 from pycoll.bootstrap.group import _sites_of, _speedup_of
@@ -156,8 +156,7 @@ def test_the_probe_sends_random_bytes_both_ways():
         assert len(pair_probe.probe(comm, [(0, 1)], Effort(0.01))) == 1 - comm.rank
         assert {len(np.unique(x)) for x in sent if x.size > 2} == {256}
 
-    ranks = run_forked(2, body, transport="tcp")
-    assert [rank.code for rank in ranks] == [0] * 2, [rank.output for rank in ranks]
+    run_group(2, body, transport="tcp")
 
 
 @pytest.mark.parametrize("step", ["_round_trips", "probe"])
@@ -175,8 +174,7 @@ def test_a_failed_search_finds_no_sites(step, monkeypatch, warnings):
         assert comm.allreduce(np.ones(1)) == 4
         assert sum("the search for sites gave up" in warning for warning in warnings) == (comm.rank == 0)
 
-    ranks = run_forked(4, body, transport="tcp")
-    assert [rank.code for rank in ranks] == [0] * 4, [rank.output for rank in ranks]
+    run_group(4, body, transport="tcp")
 
 
 @pytest.mark.parametrize(

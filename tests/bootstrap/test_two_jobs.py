@@ -17,8 +17,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_command, run_group
 from support.waiting import until
 
 import pycoll
@@ -162,9 +161,7 @@ print("ready")"""
     # With an option such as -s, the fork server leaves the ranks to their own parent.
     script = '"$0" -sc "$1" server & timeout 90 "$0" -sc "$1" worker & wait'
     env = os.environ | {"PYCOLL_LOG": "info"}
-    done = subprocess.run(
-        ["sh", "-c", script, sys.executable, program], env=env, capture_output=True, text=True, timeout=90
-    )
+    done = run_command(["sh", "-c", script, sys.executable, program], 90, env=env)
     assert done.stdout.count("ready") == 2 and "PYCOLL_JOB_ID" not in done.stderr, done
 
 
@@ -232,4 +229,4 @@ def test_rank_0_with_few_descriptors(limit: str) -> None:
                 meet(0)
         comm.barrier()
 
-    well(run_forked(2, body, 90, 60), set())
+    run_group(2, body, 90, 60)

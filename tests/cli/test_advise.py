@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_forked
 
 import pycoll
 import pycoll.cli
@@ -244,7 +244,7 @@ def test_buckets_of_a_model(tmp_path):
 def command(*words: str) -> subprocess.CompletedProcess:
     alone = {k: v for k, v in os.environ.items() if not k.startswith(("OMPI_", "PMI_", "PMIX_", "RANK", "WORLD_SIZE"))}
     line = [sys.executable, "-m", "pycoll.cli", *words]
-    return subprocess.run(line, capture_output=True, text=True, timeout=60, env=alone | {"OMP_NUM_THREADS": "1"})
+    return run_command(line, env=alone | {"OMP_NUM_THREADS": "1"})
 
 
 def test_alone_it_says_how_to_start_it():

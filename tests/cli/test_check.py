@@ -4,7 +4,6 @@ import itertools
 import json
 import os
 import random
-import subprocess
 import sys
 import time
 from itertools import combinations
@@ -12,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_forked, run_group
 
 from pycoll.cli.check import check, ranks
 from pycoll.cli.check.ranks import Figures, odd_ranks
@@ -109,16 +108,15 @@ def test_ranks_measure_themselves():
         assert len(figures) == 4 and all(value > 0 for each in figures for value in each)
         assert any(said.startswith("rank 1 on host") and "computes at 0." in said for said in odd), odd
 
-    ended = run_forked(4, body)
-    assert [rank.code for rank in ended] == [0] * 4, "".join(rank.output for rank in ended)
+    run_group(4, body)
 
 
 def test_the_command(tmp_path):
-    alone = subprocess.run(CHECK, capture_output=True, text=True, timeout=60)
+    alone = run_command(CHECK)
     assert alone.returncode == 2 and "pycoll run -n 4 -m pycoll.cli check" in alone.stderr
     out = tmp_path / "figures.json"
     line = [*CHECK[:3], "run", "-n", "3", "--launcher", "env", *CHECK[1:], "--seconds", "0.05", "--json", str(out)]
-    done = subprocess.run(line, env=os.environ | {"PYCOLL_SITES": "1/0,2"}, capture_output=True, text=True, timeout=60)
+    done = run_command(line, env=os.environ | {"PYCOLL_SITES": "1/0,2"})
     found = json.loads(out.read_text())
     assert found["sites"] == [0, 1, 0] and "2 sites: PYCOLL_SITES=0,2/1" in done.stdout, done
     assert [each["rank"] for each in found["ranks"]] == [0, 1, 2]

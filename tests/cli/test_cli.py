@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.commands import LAUNCHERS, PYCOLL, run
+from support.launch import check_command, run_command
 
 import pycoll.cli
 from pycoll.cli.run.mpirun import Mpi, Placement, command
@@ -237,7 +238,7 @@ def test_what_cannot_be_started_is_said(words, sentence):
 @pytest.mark.slow
 @pytest.mark.mpi
 def test_doctor():
-    done = subprocess.run([*PYCOLL, "doctor", "--json"], capture_output=True, text=True, timeout=120)
+    done = run_command([*PYCOLL, "doctor", "--json"], 120)
     checks = json.loads(done.stdout)
     assert done.returncode == 0, done.stdout
     assert {"Python", "pycoll", "SIMD", "MPI", "MPI transport", "MPI ranks", "shared memory", "cores"} <= {
@@ -249,7 +250,7 @@ def test_doctor():
 @pytest.mark.slow
 @pytest.mark.mpi
 def test_doctor_sees_too_many_ranks():
-    done = subprocess.run([*PYCOLL, "doctor", "--json", "-n", "4096"], capture_output=True, text=True, timeout=120)
+    done = run_command([*PYCOLL, "doctor", "--json", "-n", "4096"], 120)
     (cores,) = [check for check in json.loads(done.stdout) if check["name"] == "cores"]
     assert cores["status"] == "warn"
     assert "oversubscribed" in cores["found"]
@@ -271,8 +272,7 @@ def test_tune_writes_a_table_that_init_reads(tmp_path, script):
         "--output",
         str(table),
     ]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    done = check_command(line, 120)
     entries = json.loads(table.read_text())["entries"]
     assert [entry["bytes"] for entry in entries] == [64, 256, 1024]
     assert {(entry["collective"], entry["transport"], entry["ranks"]) for entry in entries} == {("allreduce", "shm", 2)}

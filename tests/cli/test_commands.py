@@ -5,7 +5,6 @@ import os
 import re
 import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -14,6 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from support.commands import LAUNCHERS, PYCOLL, run
+from support.launch import run_command
 
 import pycoll
 from pycoll.cli.doctor import check_mpi, check_software
@@ -54,7 +54,7 @@ def test_localhost_needs_no_ssh(tmp_path):
 @pytest.mark.skipif("Open MPI" not in built_for(), reason="sets a variable of Open MPI")
 def test_an_mpi_that_misses_its_launcher_is_not_silently_alone():
     line, env = [sys.executable, "-c", "import pycoll; pycoll.init()"], os.environ | {"OMPI_COMM_WORLD_SIZE": "2"}
-    done = subprocess.run(line, env=env, capture_output=True, text=True, timeout=60)
+    done = run_command(line, env=env)
     assert done.returncode == 1 and "TransportError: init: OMPI_COMM_WORLD_SIZE is 2, but" in done.stderr, done
 
 
@@ -91,7 +91,7 @@ def test_what_all_ranks_raise_is_said_once(launcher):
 def test_what_the_doctor_says_helps(setting, wrong):
     def doctor(before):
         line = ["bash", "-c", f'export {setting}; {before}; "$@" doctor --json', "-", *PYCOLL]
-        done = subprocess.run(line, capture_output=True, text=True, timeout=200)
+        done = run_command(line, 200)
         return done.returncode, {check["fix"] for check in json.loads(done.stdout) if check["name"] in wrong}
 
     code, (fix,) = doctor(":")

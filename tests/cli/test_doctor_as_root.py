@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from support.launch import run_command
 
 from pycoll.cli.doctor.check import as_root
 from pycoll.cli.doctor.check_machine import THP
@@ -32,7 +33,7 @@ class Machine:
         self.enter = ["nsenter", f"--target={pid}", "--mount", "--net", "sh", "-ec"]
 
     def run(self, command):
-        return subprocess.run([*self.enter, command], capture_output=True, text=True, timeout=100)
+        return run_command([*self.enter, command], 100)
 
     def prepare(self, command):
         if (done := self.run(command)).returncode:

@@ -2,10 +2,10 @@
 
 import os
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 from pycoll.environment.job import find_job
 
@@ -49,7 +49,7 @@ def test_slurm(tmp_path):
     for script in (srun, rank):
         script.chmod(0o755)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_CPUS_PER_TASK": "4", "PYTHON": str(rank)}
-    ran = subprocess.run(["bash", LAUNCH / "slurm.sh"], env=environment, capture_output=True, text=True, timeout=20)
+    ran = run_command(["bash", LAUNCH / "slurm.sh"], 20, env=environment)
     program = re.findall(r"\S+\.py", (LAUNCH / "slurm.sh").read_text())[-1]
     assert ran.stdout.splitlines() == [f"{i} 4 {program}" for i in range(2)], ran
     assert (ROOT / program).exists()

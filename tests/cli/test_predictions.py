@@ -3,14 +3,13 @@
 import argparse
 import json
 import math
-import subprocess
 import sys
 from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_forked
 
 import pycoll
 import pycoll.cli
@@ -214,5 +213,5 @@ def test_the_default_between_hosts_costs_what_its_algorithm_does(ranks, kib, lat
 def test_the_check_by_simgrid_says_what_to_install(tmp_path):
     script = Path(__file__).parents[2] / "bench" / "predictions_simgrid.py"
     line = [sys.executable, str(script), "--python", str(tmp_path / "python")]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=60)
+    done = run_command(line)
     assert done.returncode == 1 and "apt-get install python3-simgrid" in done.stderr

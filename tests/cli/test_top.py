@@ -3,7 +3,6 @@
 import json
 import os
 import socket
-import subprocess
 import sys
 import urllib.error
 import urllib.request
@@ -11,9 +10,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_group
 from support.namespaces import missing
-from support.survivors import well
 from support.watching import browser_page, command, faulty_job, running, view_with
 
 from pycoll.trace.client import Client
@@ -93,7 +91,7 @@ def test_only_the_job_is_answered():
                 stranger.settimeout(4)  # who is let in has longer for a hello
                 assert stranger.recv(1) == b""
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 @pytest.mark.campaign
@@ -101,6 +99,6 @@ def test_only_the_job_is_answered():
 def test_five_kinds_of_faults_between_hosts():
     """How often and how soon they are named is the benchmark's matter; test_diagnosis.py has each rule by itself."""
     line = [sys.executable, Path(__file__).parents[2] / "bench" / "culprits.py", "--count", "5", "--target", "0"]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=300)
+    done = run_command(line, 300)
     rows = {row["kind"]: row for row in map(json.loads, done.stdout.splitlines())}
     assert done.returncode == 0 and len(rows) == 5 and rows["hang"]["named"] == 1, done

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 import pycoll
 from pycoll import _core
@@ -54,5 +54,4 @@ def test_algo_accepts_the_name_in_an_event(transport):
             with pytest.raises(pycoll.InvalidArgument, match="cannot run this call over"):
                 comm.allreduce([np.zeros(1 << 22), np.zeros(1)], algo="direct")
 
-    for outcome in run_forked(3, rank, transport=transport):
-        assert outcome.code == 0, outcome.output
+    run_group(3, rank, transport=transport)

@@ -2,7 +2,7 @@
 
 import ml_dtypes
 import numpy as np
-from support.launch import run_forked
+from support.launch import run_group
 
 
 def test_two_ranks_send_16_bits_and_round_once():
@@ -17,5 +17,4 @@ def test_two_ranks_send_16_bits_and_round_once():
             else:
                 assert comm.stats()["wire_bytes"] - before == x.nbytes
 
-    ranks = run_forked(2, body, 120, 60)
-    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+    run_group(2, body, 120, 60)

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from faults.kinds import duplicate, no_threads, without_threads
-from support.launch import Start, available, over_ranks, run_forked, run_ranks
+from support.launch import Start, available, over_ranks, run_forked, run_group, run_ranks
 from support.waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
@@ -97,8 +97,7 @@ def test_a_signal_handler_may_use_the_communicator_that_it_interrupts(use, trans
                 comm.barrier()
         assert (x == 2).all()
 
-    for rank in run_forked(2, body, op_timeout=NEVER, transport=transport):
-        assert rank.code == 0, rank.output
+    run_group(2, body, op_timeout=NEVER, transport=transport)
 
 
 @over_ranks(
@@ -140,8 +139,7 @@ def test_a_signal_ends_a_stalled_transfer(handle, raised, words, transport):
         with pytest.raises(raised, match=words):
             comm.allreduce(x)
 
-    for rank in run_forked(2, body, op_timeout=NEVER, heartbeat=NEVER, transport=transport):
-        assert rank.code == 0, rank.output
+    run_group(2, body, op_timeout=NEVER, heartbeat=NEVER, transport=transport)
 
 
 def test_ctrl_c_ends_a_handler_that_waits_behind_the_interrupted_call():
@@ -163,8 +161,7 @@ def test_ctrl_c_ends_a_handler_that_waits_behind_the_interrupted_call():
             ended.set(0)
         ended.wait(0)
 
-    for rank in run_forked(2, body, op_timeout=NEVER):
-        assert rank.code == 0, rank.output
+    run_group(2, body, op_timeout=NEVER)
 
 
 @pytest.mark.mpi
@@ -251,8 +248,7 @@ def test_an_exec_while_a_group_is_created_is_noticed(size, tmp_path, monkeypatch
             comm.dup().barrier()
         (tmp_path / "missed").touch()
 
-    outcomes = run_forked(size, body, op_timeout=NEVER)
-    assert [outcome.code for outcome in outcomes] == [0] * size, [outcome.output for outcome in outcomes]
+    run_group(size, body, op_timeout=NEVER)
 
 
 def test_a_rank_that_gets_no_thread_says_so_on_all():

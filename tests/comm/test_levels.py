@@ -8,7 +8,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 from support.codec_table import CODECS, normal, same_bits
-from support.launch import Start, over_ranks, run_forked
+from support.launch import Start, over_ranks, run_group
 from support.sum_order import regrouped
 from support.waiting import Flags
 
@@ -37,8 +37,7 @@ def on_hosts(tmp_path):
             body(placed, comm)
             comm.barrier()
 
-        for each in run_forked(len(nodes), rank):
-            assert each.code == 0, each.output
+        run_group(len(nodes), rank)
 
     return run
 
@@ -125,8 +124,7 @@ def test_other_hosts_name_a_rank_that_is_lost_while_its_host_makes_a_group(tmp_p
         raised.set(comm.rank)
         assert failure.value.rank == 2
 
-    for each in run_forked(len(NODES), body):
-        assert each.code == 0, each.output
+    run_group(len(NODES), body)
 
 
 def test_events_blame_a_late_rank_and_not_its_leader(on_hosts):

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from support.launch import Start, over_ranks, run_forked
+from support.launch import Start, over_ranks, run_group
 from support.sum_order import regrouped
 from support.waiting import NEVER, Flags, until
 
@@ -29,8 +29,7 @@ def test_message_flow(start, case):
 
 
 def run(size, body, **options):
-    ranks = run_forked(size, body, op_timeout=NEVER, **options)
-    assert not any(rank.code for rank in ranks), [rank.output for rank in ranks]
+    run_group(size, body, op_timeout=NEVER, **options)
 
 
 def poll_seldom(work):

@@ -2,8 +2,7 @@
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import Flags, until
 
 COUNT = 16 << 18  # float32: 16 MiB
@@ -26,4 +25,4 @@ def test_an_allreduce_goes_on_while_no_rank_calls(memory, transport):
         summed.wait(0, 1)
         work.wait()
 
-    well(run_forked(2, body, transport=transport), set())
+    run_group(2, body, transport=transport)

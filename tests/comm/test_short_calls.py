@@ -5,8 +5,7 @@ import sys
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 
@@ -56,7 +55,7 @@ def test_they_give_what_the_methods_in_python_give():
             sys.setprofile(None)
             assert name not in frames
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_wrong_arguments_raise_as_in_python():
@@ -81,7 +80,7 @@ def test_ranks_go_on_after_long_calls_that_differ(transport):
                 getattr(comm, name)(*arguments, **keywords)
                 assert comm.allreduce(np.ones(1)) == 2, name
 
-    well(run_forked(2, body, transport=transport), set())
+    run_group(2, body, transport=transport)
 
 
 def test_many_short_messages_need_no_receiver():
@@ -91,4 +90,4 @@ def test_many_short_messages_need_no_receiver():
         for number in range(500):
             assert (comm.recv(np.empty(10, int), 1 - comm.rank) == number).all()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import available, run_forked, run_ranks
+from support.launch import available, run_forked, run_group, run_ranks
 from workers import stress
 
 OPERATIONS = int(os.environ.get("PYCOLL_TEST_STRESS", "30000"))  # more of them find a smaller leak
@@ -49,5 +49,4 @@ def overlap(comm):
 
 @pytest.mark.quick
 def test_operations_go_on_beside_computing():
-    for one in run_forked(2, overlap):
-        assert one.code == 0, one.output
+    run_group(2, overlap)

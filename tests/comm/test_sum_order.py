@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("ml_dtypes")
 
-from support.launch import available, run_forked, run_ranks
+from support.launch import available, run_forked, run_group, run_ranks
 from support.sum_order import check_invariant_sums, check_site_collectives, regrouped, tree_sum
 
 import pycoll
@@ -20,8 +20,7 @@ IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
 
 
 def on_ranks(size, body):
-    ranks = run_forked(size, body, timeout=400, op_timeout=120, transport="shm")
-    assert [rank.code for rank in ranks] == [0] * size, next(rank.output for rank in ranks if rank.code)
+    run_group(size, body, timeout=400, op_timeout=120, transport="shm")
 
 
 @pytest.mark.sweep

@@ -5,8 +5,7 @@ import warnings
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 
 def with_a_late_peer(early, late):
@@ -21,7 +20,7 @@ def with_a_late_peer(early, late):
             other.barrier()
             late(comm)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_repr():

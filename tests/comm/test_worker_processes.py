@@ -2,12 +2,12 @@
 
 import copy
 import pickle
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from support.commands import LAUNCHERS, run
+from support.launch import run_command
 from support.waiting import DEADLINE
 
 import pycoll
@@ -29,7 +29,7 @@ def script(text):
 
 
 def python(*words):
-    return subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=2 * DEADLINE)
+    return run_command([sys.executable, *words], 2 * DEADLINE)
 
 
 GUARDED = """

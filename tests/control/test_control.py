@@ -8,8 +8,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import NEVER, until
 
 from pycoll.control import server
@@ -275,7 +274,7 @@ def test_monitors_are_reached_after_a_second_key():
             dial([f"127.0.0.1:{own.port}"], own.key, 30, once=True).close()
             assert watching._peers[1].secret == watching._reference[1].secret == own.secret
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 def as_nobody(attempt):

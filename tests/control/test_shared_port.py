@@ -9,8 +9,7 @@ import socket
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import Flags, is_stopped, until
 
 import pycoll
@@ -95,7 +94,7 @@ def test_a_port_outlives_the_process_that_opened_it() -> None:
         flags.set(comm.rank)
         flags.wait(2)
 
-    well(run_forked(3, body), {0})
+    run_group(3, body, killed={0})
 
 
 def test_the_first_free_port_is_taken_and_none_of_another_program() -> None:
@@ -108,7 +107,7 @@ def test_the_first_free_port_is_taken_and_none_of_another_program() -> None:
             shared = shared_port(PortSettings(range(taken, min(taken + 50, 65536)), "localhost", -1000))
             assert shared.local[1] > taken and shared.address("a") == f"localhost:{shared.local[1] - 1000}/a"
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 def test_a_newcomer_need_not_name_a_listener() -> None:
@@ -120,7 +119,7 @@ def test_a_newcomer_need_not_name_a_listener() -> None:
                 newcomer.request("knock", b"", 30)
                 until(lambda: member.look() or member.waiting)
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 def test_strangers_are_closed_and_few_are_kept() -> None:
@@ -142,7 +141,7 @@ def test_strangers_are_closed_and_few_are_kept() -> None:
             assert all(map(is_closed, callers[:8]))
             assert answer_at(f"127.0.0.1:{place[1]}/a") == b"a"
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 def test_data_connections_are_passed_on_while_their_link_lives() -> None:
@@ -167,4 +166,4 @@ def test_data_connections_are_passed_on_while_their_link_lives() -> None:
             caller.sendall(place.prefix)
             assert is_closed(caller) and len(adopted) == 1
 
-    well(run_forked(1, body), set())
+    run_group(1, body)

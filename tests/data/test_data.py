@@ -1,6 +1,5 @@
 """pycoll.data: shards hold every sample once; batches keep all ranks in step, and go on after a checkpoint."""
 
-import subprocess
 import sys
 import threading
 from functools import partial
@@ -8,6 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from support.launch import check_command
 
 import pycoll
 from pycoll import data, loopback
@@ -30,7 +30,7 @@ def test_by_hash_moves_only_what_must():
     for before, after in zip(four, five, strict=False):
         assert set(after) <= set(before)
     program = "from pycoll import data; print(data.by_hash([f'file-{i}' for i in range(50)], 4))"
-    there = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    there = check_command([sys.executable, "-c", program])
     assert there.stdout.strip() == str(data.by_hash(keys[:50], 4))
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray
-from support.launch import run_forked
+from support.launch import run_group
 
 import pycoll
 from pycoll.codec import encode, most_bytes
@@ -29,11 +29,6 @@ def begin(comm, capability):
     runtime.call("cudaSetDevice", comm.rank)
 
 
-def on_two_ranks(body):
-    ranks = run_forked(2, body)
-    assert [rank.code for rank in ranks] == [0, 0], [rank.output for rank in ranks]
-
-
 def test_a_t4_has_kernels():
     def body(comm):
         from pycoll import _cuda
@@ -42,7 +37,7 @@ def test_a_t4_has_kernels():
         assert _cuda.why_no_kernels(comm.rank) == ""
         assert comm.allreduce(DeviceArray(np.ones(3), comm.rank)).get().tolist() == [2, 2, 2]
 
-    on_two_ranks(body)
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("capability", [70, 80])
@@ -59,4 +54,4 @@ def test_both_sides_of_the_kernels_branch_give_the_bytes_of_the_cpu(capability):
             encode(DeviceArray(x, comm.rank), codec, wire=wire)
             assert wire.get()[: len(wanted)].tobytes() == bytes(wanted), codec
 
-    on_two_ranks(body)
+    run_group(2, body)

@@ -1,7 +1,6 @@
 """The CUDA codecs from Python: what they refuse and say without a device; on one, their bytes beside the CPU's."""
 
 import os
-import subprocess
 import sys
 
 import cuda_stand_in
@@ -10,6 +9,7 @@ import pytest
 from cuda_stand_in import runtime
 from support import devices
 from support.devices import to_device, to_host
+from support.launch import run_command
 
 import pycoll
 from pycoll import Cast, Chain, Fp8, Identity, Int4, Int8, InvalidArgument, RandomK, SharedScale, Sign, TopK
@@ -138,7 +138,7 @@ def test_the_real_module_needs_a_driver():
     if cuda_stand_in.has_gpu():
         pytest.skip("there is a CUDA device")
     command = [sys.executable, "-c", "from pycoll import _cuda; _cuda.device_count()"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    ended = run_command(command)
     assert "DeviceError: cuda: this machine has no NVIDIA driver" in ended.stderr
 
 
@@ -310,7 +310,7 @@ print(y.get().sum(), has_context(0), has_context(1))
 def test_arrays_of_one_device_make_no_context_on_another():
     env = os.environ | cuda_stand_in.environment({"devices": 2})
     command = [sys.executable, "-c", ON_DEVICE_1]
-    ended = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
+    ended = run_command(command, env=env)
     assert ended.stdout == "300.0 False True\n", ended
 
 

@@ -2,7 +2,6 @@
 
 import ctypes
 import os
-import subprocess
 import sys
 
 import cuda_stand_in
@@ -12,6 +11,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, DeviceArray, Event, Stream
 from cuda_stand_in.runtime import CudaError, call, get
 from support.cuda_calls import copy, launch
+from support.launch import run_command
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 
@@ -152,5 +152,5 @@ for wrong in (stream.synchronize, Stream, x.get, lambda: call("cudaFree", x.addr
         wrong()
 """
     env = os.environ | cuda_stand_in.environment({"fail": "kernel:2"})
-    ended = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=60)
+    ended = run_command([sys.executable, "-c", code], env=env)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "0\n", ""), ended

@@ -2,7 +2,6 @@
 
 import ctypes
 import os
-import subprocess
 import sys
 import time
 
@@ -13,7 +12,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.runtime import CudaError, call, get
 from support.cuda_meeting import kernel, meet, places
-from support.launch import run_forked
+from support.launch import run_command, run_forked
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 
@@ -43,7 +42,7 @@ def test_as_many_blocks_wait_for_each_other_as_are_resident():
 def test_more_blocks_than_are_resident_wait_in_vain():
     code = "from device.test_cuda_peers import *; n = most_resident() + 1; meet(places(n), 0, 3, n).get()"
     env = os.environ | cuda_stand_in.environment({"patience": 1})
-    ended = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=60)
+    ended = run_command([sys.executable, "-c", code], env=env)
     assert ended.returncode == 97 and "a block waits for another in vain" in ended.stderr, ended
 
 

@@ -2,11 +2,11 @@
 
 import os
 import re
-import subprocess
 import sys
 
 import cuda_stand_in
 import pytest
+from support.launch import run_command
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 
@@ -33,7 +33,7 @@ call("cudaDeviceSynchronize")
 def run(code, **settings):
     env = os.environ | cuda_stand_in.environment({"races": 1} | settings)
     command = [sys.executable, "-c", PRELUDE + code]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
+    return run_command(command, env=env)
 
 
 # In all of these the first stream's work is done, in fact, before the second one's begins.

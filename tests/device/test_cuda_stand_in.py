@@ -3,7 +3,6 @@
 import ctypes
 import os
 import re
-import subprocess
 import sys
 import threading
 import time
@@ -17,7 +16,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, DeviceArray, Event, Stream
 from cuda_stand_in.runtime import CudaError, call, get
 from support.cuda_calls import copy, launch, pinned
-from support.launch import run_forked, run_ranks
+from support.launch import run_command, run_forked, run_ranks
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 
@@ -69,7 +68,7 @@ def settings():
 def test_what_cuda_leaves_undefined_ends_the_process(code, says):
     command = [sys.executable, "-c", PRELUDE + code]
     env = os.environ | cuda_stand_in.environment()
-    ended = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
+    ended = run_command(command, env=env)
     assert ended.returncode == REPORTED, ended
     assert re.search(says, ended.stderr), ended.stderr
 
@@ -255,5 +254,5 @@ def test_ranks_find_a_device(tmp_path, launcher):
         return
     command = [sys.executable, "-m", "pycoll.cli", "run", "-n", "2", str(script)]
     env = os.environ | cuda_stand_in.environment()
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
+    done = run_command(command, env=env)
     assert done.returncode == 0 and done.stdout.count("the same bytes") == 2, done

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
-from support.launch import run_forked
+from support.launch import run_group
 from support.waiting import NEVER, Flags
 
 import pycoll
@@ -36,8 +36,7 @@ def begin(comm, algo="direct", **settings):
 
 
 def succeed(body):
-    for outcome in run_forked(2, body, op_timeout=NEVER):
-        assert outcome.code == 0, outcome.output
+    run_group(2, body, op_timeout=NEVER)
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,12 @@
 """GPUs lag their hosts: nothing is confirmed before a GPU has done it, and no stream waits without need."""
 
-import subprocess
 import sys
 from pathlib import Path
 
 import cuda_stand_in
 import pytest
 from support.devices import on_device
-from support.launch import Start, over_ranks
+from support.launch import Start, over_ranks, run_command
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
@@ -37,7 +36,5 @@ def test_a_lost_root_and_a_codec():
 def survive(seed, workloads):
     options = [f"--seed={seed}", "--ranks=3", f"--kills={len(workloads)}", "--only", *workloads]
     command = [sys.executable, "-m", "faults.lagging", *options]
-    done = subprocess.run(
-        command, cwd=Path(__file__).parents[1], capture_output=True, text=True, timeout=600, check=False
-    )
+    done = run_command(command, 600, cwd=Path(__file__).parents[1])
     assert done.returncode == 0 and f"{len(workloads)} kills, 0 jobs" in done.stdout, done.stdout + done.stderr

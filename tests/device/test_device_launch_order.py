@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
-from support.launch import run_forked
+from support.launch import run_group
 
 import pycoll
 from pycoll.bootstrap import group as bootstrap
@@ -33,8 +33,7 @@ def on_ranks(size, body):
         runtime.call("cudaSetDevice", comm.rank)
         body(comm)
 
-    for outcome in run_forked(size, begin):
-        assert outcome.code == 0, outcome.output
+    run_group(size, begin)
 
 
 def ones(comm, count=SHORT):

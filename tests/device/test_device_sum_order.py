@@ -10,7 +10,7 @@ from cuda_stand_in.arrays import DeviceArray, Stream
 
 pytest.importorskip("ml_dtypes")
 
-from support.launch import run_forked
+from support.launch import run_group
 from support.sum_order import check_invariant_sums, check_site_collectives, regrouped, tree_sum
 
 IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
@@ -38,5 +38,4 @@ def test_sums_on_devices(size, layout, tmp_path):
         if layout:
             check_site_collectives(regrouped(comm, tmp_path / "b", **layout), 3, 5, **moves)
 
-    ranks = run_forked(size, body, timeout=400, op_timeout=120, transport="shm")
-    assert [rank.code for rank in ranks] == [0] * size, next(rank.output for rank in ranks if rank.code)
+    run_group(size, body, timeout=400, op_timeout=120, transport="shm")

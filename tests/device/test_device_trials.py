@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import subprocess
 import sys
 import time
 
@@ -13,7 +12,7 @@ import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from support.devices import on_device
-from support.launch import run_forked, run_ranks
+from support.launch import check_command, run_forked, run_group, run_ranks
 
 import pycoll
 from pycoll.environment.settings import Settings
@@ -150,8 +149,7 @@ def test_nor_is_it_between_ranks_that_share_no_memory():
         comm.reduce(x, root=1, algo="nccl")
         assert comm.broadcast(x, root=1, algo="nccl").get().tolist() == [3] * 3
 
-    for rank in run_forked(2, body, transport="tcp"):
-        assert rank.code == 0, rank.output
+    run_group(2, body, transport="tcp")
 
 
 @pytest.mark.parametrize("way", ["peers", "host", "turns"])
@@ -222,8 +220,7 @@ print(json.dumps({check.name: dataclasses.asdict(check) for check in check_gpu.e
 )
 def test_the_doctor_tries_the_gpus(settings, wanted):
     env = os.environ | NCCL | cuda_stand_in.environment({"devices": 2} | settings)
-    done = subprocess.run([sys.executable, "-c", DOCTOR], capture_output=True, text=True, timeout=120, env=env)
-    assert done.returncode == 0, done.stderr
+    done = check_command([sys.executable, "-c", DOCTOR], 120, env=env)
     checks = json.loads(done.stdout)
     assert checks.keys() == wanted.keys()
     for name, (status, words) in wanted.items():

@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 import sys
 import time
 from functools import partial
@@ -13,7 +12,7 @@ import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from support.devices import on_device
-from support.launch import Start, over_ranks, run_forked, run_ranks
+from support.launch import Start, check_command, over_ranks, run_forked, run_group, run_ranks
 from support.waiting import NEVER, Flags
 
 import pycoll
@@ -82,8 +81,7 @@ def failing(comm, trouble, error):
 
 @pytest.mark.parametrize(("trouble", "error"), [("never", pycoll.Timeout), ("late", pycoll.Error)])
 def test_failures_of_nccl_are_errors(trouble, error):
-    for rank in run_forked(2, lambda comm: failing(comm, trouble, error)):
-        assert rank.code == 0, rank.output
+    run_group(2, lambda comm: failing(comm, trouble, error))
 
 
 def wait_for_the_dead(comm, enqueued):
@@ -112,8 +110,7 @@ def test_tune_measures_it_for_arrays_on_devices(tmp_path):
     sizes = ["--collectives", "allreduce", "--most", "64", "--seconds", "0.01"]
     line = [sys.executable, "-m", "pycoll.cli", "tune", "--device", "cuda", *sizes, "--output", str(table)]
     env = os.environ | FOUND | cuda_stand_in.environment({"torch": 1, "devices": 2, "seed": 0})
-    done = subprocess.run(line, capture_output=True, text=True, timeout=120, env=env)
-    assert done.returncode == 0, done.stderr
+    check_command(line, 120, env=env)
     (entry,) = json.loads(table.read_text())["entries"]
     assert (entry["collective"], entry["device"], entry["bytes"]) == ("allreduce", "cuda", 64)
 

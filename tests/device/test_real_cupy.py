@@ -2,14 +2,13 @@
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import cuda_stand_in
 import pytest
 from cuda_stand_in import real_cupy
-from support.launch import run_ranks
+from support.launch import check_command, run_ranks
 
 TESTS = Path(__file__).parents[1]
 
@@ -31,8 +30,7 @@ def test_the_example():
 def test_devices_give_the_bits_and_errors_of_the_host(count):
     command = [sys.executable, "-m", "device_differential", "--count", str(count)]
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}  # No fork server has the mock.
-    done = subprocess.run(command, cwd=TESTS, env=env, capture_output=True, text=True, timeout=300 + count / 2)
-    assert done.returncode == 0, done.stdout[:20_000] + done.stderr
+    done = check_command(command, 300 + count / 2, cwd=TESTS, env=env)
     counts = {kind: int(number) for kind, number in re.findall(r"(\w[\w ]*): (\d+)", done.stdout)}
     assert counts["programs"] == count and min(counts["torch"], counts["cupy"], counts["allreduce"]) > count / 4
     assert 0 < counts["refused calls"] < count / 3 and counts["bounded in bytes"] > count / 50

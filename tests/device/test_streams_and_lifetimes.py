@@ -3,7 +3,6 @@
 import contextlib
 import ctypes
 import os
-import subprocess
 import sys
 import threading
 import weakref
@@ -14,7 +13,7 @@ import numpy as np
 import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, INSIDE, PER_THREAD, DeviceArray, Event, Stream, call_on, handle_of
-from support.launch import run_forked
+from support.launch import check_command, run_group
 
 import pycoll
 from pycoll.codec import decode, encode, most_bytes
@@ -35,8 +34,7 @@ def on_ranks(body, size=2, transport="auto", **settings):
         runtime.call("cudaSetDevice", min(comm.rank + 1, settings.get("devices", size + 1) - 1))
         body(comm)
 
-    ranks = run_forked(size, rank, transport=transport)
-    assert [rank.code for rank in ranks] == [0] * size, [rank.output for rank in ranks]
+    run_group(size, rank, transport=transport)
 
 
 def current_device():
@@ -235,8 +233,7 @@ def test_the_arrays_of_a_failed_call_are_freed_by_the_thread_that_drops_its_work
 def test_threads_that_only_look_or_let_go_make_no_context_on_device_0():
     """In a new interpreter, because a fork of this one would inherit what earlier tests have left on device 0."""
     env = os.environ | cuda_stand_in.environment({})
-    done = subprocess.run([sys.executable, __file__], env=env, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    check_command([sys.executable, __file__], 120, env=env)
 
 
 def look_and_let_go():

@@ -11,10 +11,9 @@ from pathlib import Path
 import cuda_stand_in
 import pytest
 from support.devices import on_device
-from support.launch import run_forked, run_ranks
+from support.launch import run_group, run_ranks
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.snippets import FIRST, ROOT, all_blocks, blocks_of, follow, shell
-from support.survivors import well
 from workers import fragments
 
 from pycoll import __version__
@@ -113,7 +112,7 @@ def test_fragment(block, tmp_path, monkeypatch):
         exec(compile(block.code, str(block), "exec"), names)
         comm.barrier()
 
-    well(run_forked(size, body, 120), set())
+    run_group(size, body, 120)
 
 
 @pytest.mark.skipif(bool(cuda_stand_in.why_not()) or cuda_stand_in.has_gpu(), reason="wants the stand-in's devices")

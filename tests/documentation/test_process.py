@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 from pycoll.control.sockets import free_port
 
@@ -109,4 +110,4 @@ def test_the_threads_and_exit_handlers_of_all_other_features_are_listed():
 )
 def test_a_switch_that_cannot_be_followed_is_refused(settings, refusal):
     line, env = [sys.executable, "-c", "import pycoll; pycoll.init()"], os.environ | OFF | settings
-    assert refusal in subprocess.run(line, env=env, capture_output=True, text=True, timeout=60).stderr
+    assert refusal in run_command(line, env=env).stderr

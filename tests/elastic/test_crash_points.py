@@ -17,8 +17,7 @@ import pytest
 from support.counting_server import counting
 from support.effort import FULL, QUICK
 from support.growing_training import KINDS, Program, count_samples, run, torch
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import NEVER
 
 import pycoll
@@ -109,7 +108,7 @@ def test_in_mapreduce(tmp_path: Path, second: bool, point: int) -> None:
         if comm.rank == 0:
             die()
 
-    well(run_forked(4, body, 60), {0, 2} if second else {0})
+    run_group(4, body, 60, killed={0, 2} if second else {0})
     counts = [json.loads(line) for file in (tmp_path / "counts").iterdir() for line in file.read_text().splitlines()]
     assert sorted(counts) == [["all", 16], *([f"own{i}", 1] for i in range(8))]
 
@@ -129,7 +128,7 @@ def test_in_the_recovery_of_a_parameter_server(first: Callable[[], None], point:
                 server.push_pull({name: -torch.ones_like(p) for name, p in server.named_parameters})
             assert all((p == 9).all() for _, p in server.named_parameters)
 
-    well(run_forked(4, body, 60), {0, 2})
+    run_group(4, body, 60, killed={0, 2})
 
 
 @pytest.mark.parametrize("point", POINTS)

@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 from support.tampering import KEY, KINDS, Weights, fix_checksums, sweep  # noqa: E402
@@ -164,4 +163,4 @@ def test_ranks_compare_keys_and_a_lost_node_is_replaced(tmp_path: Path, monkeypa
         assert taken.load() == weights.step == 5
         taken.close()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)

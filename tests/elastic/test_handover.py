@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 import pytest
 from support.growing_training import KINDS, Program, count_samples, run
-from support.launch import run_forked
+from support.launch import run_group
 from support.stops import resume, stop
-from support.survivors import die_within, well
+from support.survivors import die_within
 from support.waiting import NEVER, Flags, until
 
 torch = pytest.importorskip("torch")
@@ -235,7 +235,7 @@ def test_ranks_at_different_steps() -> None:
         with pytest.raises(pycoll.MismatchError, match="ranks are at steps 3 to 4, wanted the same on all"):
             pycoll.Handover(comm=comm).grow(3 + comm.rank)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_wrong_arguments() -> None:

@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -73,7 +72,7 @@ def test_a_snapshot_loads_with_and_without_wrappers(tmp_path: Path) -> None:
         with pytest.raises(RuntimeError, match="Missing key"):
             load(tmp_path / "1", network())
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 @pytest.mark.slow
@@ -118,8 +117,8 @@ def test_dtensors_resume_as_they_were_sharded_or_are_refused(tmp_path: Path) -> 
         with pytest.raises(pycoll.InvalidArgument, match=r"DTensors .* of 2 ranks"):
             load(tmp_path / "sharded", None, torch.optim.Adam(network().parameters()))
 
-    well(run_forked(2, two), set())
-    well(run_forked(1, one), set())
+    run_group(2, two)
+    run_group(1, one)
 
 
 USES = [
@@ -142,7 +141,7 @@ def test_freed_and_meta_parameters_are_refused(tmp_path: Path) -> None:
         with server, pytest.raises(pycoll.InvalidArgument, match="storage was freed"):
             server.push({"0.weight": freed[0].weight})
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 def test_a_parameter_server_only_broadcasts_frozen_float8() -> None:

@@ -8,7 +8,7 @@ import signal
 import sys
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_forked, run_group
 
 import pycoll
 from pycoll.elastic.slowness import watch as slowness
@@ -152,8 +152,7 @@ def test_with_an_optimizer(kind):
             optimizer.step()
         assert [(each.rank, each.slow) for each in seen if each.rank is not None] == [(0, True)], seen
 
-    ranks = run_forked(3, body)
-    assert [rank.code for rank in ranks] == [0, 0, 0], "".join(rank.output for rank in ranks)
+    run_group(3, body)
 
 
 def test_a_slow_rank_is_left_out():
@@ -189,8 +188,7 @@ def test_a_slow_rank_is_left_out():
             step()
         assert optimizer._comm.members == [2, 3]
 
-    ranks = run_forked(4, body)
-    assert [rank.code for rank in ranks] == [-signal.SIGKILL, 0, 0, 0], "".join(rank.output for rank in ranks)
+    run_group(4, body, killed={0})
 
 
 def test_arguments():
@@ -206,8 +204,7 @@ def test_arguments():
             for _ in range(4):
                 watch.step()
 
-    ranks = run_forked(2, body)
-    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+    run_group(2, body)
 
 
 def test_a_link_that_degrades():
@@ -232,5 +229,4 @@ def test_a_link_that_degrades():
         assert found.rank is None and found.evidence.startswith("communication has become slow"), found
         assert found.evidence.endswith("host c sends 20 MB/s at most, down from 100 MB/s at the beginning"), found
 
-    ranks = run_forked(3, body)
-    assert [rank.code for rank in ranks] == [0, 0, 0], "".join(rank.output for rank in ranks)
+    run_group(3, body)

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support.launch import Start, over_ranks, run_forked
+from support.launch import Start, over_ranks, run_group
 
 torch = pytest.importorskip("torch")
 from support.snapshot_kills import Values, kills  # noqa: E402
@@ -24,11 +24,6 @@ from pycoll.membership.replicas import keepers  # noqa: E402
 @over_ranks(Start("fork", 3, "snapshots").slow())
 def test_snapshots(start, case):
     start.check(case)
-
-
-def ended_well(ranks):
-    assert all(rank.code == 0 for rank in ranks), "".join(rank.output for rank in ranks)
-    return "".join(rank.output for rank in ranks)
 
 
 def network():
@@ -84,8 +79,8 @@ def test_loads_with_another_number_of_ranks(tmp_path, saved, loaded):
                     assert (p - q).abs().max() < 1e-6, (kind, other)  # means of equal gradients are rounded
                 taken.close()
 
-    ended_well(run_forked(saved, save))
-    ended_well(run_forked(loaded, load))
+    run_group(saved, save)
+    run_group(loaded, load)
 
 
 @pytest.mark.parametrize("kind", [pycoll.DistributedOptimizer, partial(pycoll.DiLoCo, sync_every=2)])
@@ -122,8 +117,8 @@ def test_residuals_of_ranks_that_are_gone_are_taken_over(tmp_path, kind):
         assert (total(comm, optimizer) - left).abs().max() < 1e-6 * left.abs().max()
         taken.close()
 
-    ended_well(run_forked(4, save))
-    ended_well(run_forked(2, load))
+    run_group(4, save)
+    run_group(2, load)
 
 
 # ---- What is lost
@@ -156,8 +151,7 @@ def test_a_rank_that_dies_leaves_the_one_before(tmp_path):
             taken.save(4)
             taken.wait()
 
-    ranks = run_forked(3, body)
-    assert [rank.code for rank in ranks] == [0, -signal.SIGKILL, 0], "".join(rank.output for rank in ranks)
+    run_group(3, body, killed={1})
     found = [path.name for path in (tmp_path / "snapshots").iterdir() if path.suffix != ".unfinished"]
     assert found == ["000001-step-1"]
 
@@ -206,29 +200,29 @@ def test_a_lost_node_is_replaced_from_the_memory_of_another(tmp_path, monkeypatc
         for node in nodes:
             (tmp_path / f"node{node}" / "disk" / old).rename(tmp_path / f"node{node}" / "disk" / new)
 
-    ended_well(run_forked(3, on_node(save)))
+    run_group(3, on_node(save))
     rename((0, 1, 2), "000003-step-3", "000003-step-3.unfinished")  # all ended before any could give the name
-    ended_well(run_forked(3, load(2)))
-    ended_well(run_forked(3, on_node(save)))
+    run_group(3, load(2))
+    run_group(3, on_node(save))
     name = "000006-step-3"
     parts = [sorted(path.name for path in tmp_path.glob(f"node{n}/disk/{name}/__*")) for n in range(3)]
     assert parts == [["__0_0.distcp"], ["__1_0.distcp"], ["__2_0.distcp"]]
     shutil.rmtree(tmp_path / "node1")
-    ended_well(run_forked(3, load(3)))
+    run_group(3, load(3))
     assert not (tmp_path / "node1" / "disk").exists()  # loading writes nothing there
     # Once a node has given the name, all had written, also those that ended before they could give it.
     rename((0,), name, f"{name}.unfinished")
-    ended_well(run_forked(3, load(3)))
+    run_group(3, load(3))
     assert len(list(tmp_path.glob(f"node?/disk/{name}"))) == 1
     with monkeypatch.context() as full:
         full.setattr(transfer, "_allocate", refuse)
-        output = ended_well(run_forked(3, on_node(save)))
+        output = "".join(run_group(3, on_node(save)))
         assert "rank 0's part has no copy in memory: rank 1 cannot store it" in output
-    ended_well(run_forked(3, load(3)))
+    run_group(3, load(3))
     # Disks that were emptied begin anew, whatever memory has; and it is given back when all end well.
     for node in range(3):
         shutil.rmtree(tmp_path / f"node{node}" / "disk")
-    ended_well(run_forked(3, load(None)))
+    run_group(3, load(None))
     assert len(list(tmp_path.glob("node?/memory/*"))) == 3
-    ended_well(run_forked(3, on_node(save, ends_well=True)))
+    run_group(3, on_node(save, ends_well=True))
     assert list(tmp_path.glob("node?/memory/*")) == []

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 from pycoll import _core
@@ -74,7 +73,7 @@ def test_a_parents_quota_limits_the_cores(file: str, monkeypatch: pytest.MonkeyP
             "pycoll.bootstrap.group.cpu_quotas", lambda: processes.write_text("0") and cgroup.cpu_quotas()
         )
         monkeypatch.setattr("pycoll.logger.log.info", lambda text, *values: print(text % values))
-        assert "1 core here" in well(run_forked(2, lambda comm: comm.barrier()), set())[0]
+        assert "1 core here" in run_group(2, lambda comm: comm.barrier())[0]
 
 
 @pytest.mark.sweep
@@ -103,4 +102,4 @@ def test_a_frozen_rank_is_removed_and_a_busy_one_is_not(
 
     with nested_cgroups(controller, file) as (state, processes):
         state.write_text(frozen)
-        well(run_forked(size, body, op_timeout=50, heartbeat=0.4), set())
+        run_group(size, body, op_timeout=50, heartbeat=0.4)

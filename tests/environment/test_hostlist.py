@@ -3,10 +3,10 @@
 import random
 import re
 import shlex
-import subprocess
 import sys
 
 import pytest
+from support.launch import run_command
 
 import pycoll.cli
 from pycoll import InvalidArgument
@@ -240,7 +240,7 @@ def test_names_and_arguments_stay_text(launcher, tmp_path):
     logs, words = "logs\ne touch ran # $(touch ran)", [":", "-n", "1", "--mca", "a", "b", "pycoll-argument=", "*"]
     run = [sys.executable, "-m", "pycoll.cli", "run", "-q", "--launcher", launcher, "-n", "1", "--tag"]
     line = [*run, "--log-dir", logs, "echo", *words]
-    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    done = run_command(line, 120, cwd=tmp_path)
     assert done.stdout == f"[0] {' '.join(words)}\n", done
     assert (tmp_path / logs / "rank0.log").read_text() == f"{' '.join(words)}\n"
     assert [path.name for path in tmp_path.iterdir()] == [logs]

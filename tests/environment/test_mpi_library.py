@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.launch import available, mpi_kind, run_ranks
+from support.launch import available, check_command, mpi_kind, run_ranks
 
 from pycoll.environment import mpi_network
 
@@ -38,8 +38,7 @@ def mock(file: Path, version: str, abi: int = -1) -> str:
 
 
 def output_of(code: str) -> str:
-    done = subprocess.run([sys.executable, "-c", PRELUDE + code], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done
+    done = check_command([sys.executable, "-c", PRELUDE + code])
     return done.stdout.strip()
 
 

@@ -2,9 +2,10 @@
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
+
+from support.launch import check_command
 
 from pycoll.environment.settings import FROM_COMMAND, NAMES
 
@@ -36,8 +37,7 @@ def test_the_table_has_all_names():
 def test_unknown_names_are_warned_of_once():
     program = "import pycoll; pycoll.init(); pycoll.init()"
     env = os.environ | {"PYCOLL_TIMOUT": "5", "PYCOLL_LOGS": "info", "PYCOLL_TEST_ANY": "1"}
-    run = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, text=True, timeout=60)
-    assert run.returncode == 0, run.stderr
+    run = check_command([sys.executable, "-c", program], env=env)
     assert [line.partition(" WARNING: ")[2] for line in run.stderr.splitlines()] == [
         "init: the environment has settings that pycoll does not know: PYCOLL_LOGS (the nearest is PYCOLL_LOG), "
         "PYCOLL_TIMOUT (the nearest is PYCOLL_TIMEOUT)"

@@ -4,11 +4,11 @@ import functools
 import itertools
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.launch import check_command
 
 RANKS = Path(__file__).with_name("ranks.py")
 BACKENDS = ("tensorflow", "jax", "torch")
@@ -25,8 +25,7 @@ def run(backend, ranks, *arguments, **variables):
     env = {"KERAS_BACKEND": backend, "PYCOLL_TRANSPORT": "tcp", "PYCOLL_HEARTBEAT": "120", "JAX_PLATFORMS": "cpu"}
     env |= {"NO_GCE_CHECK": "true", "TPU_SKIP_MDS_QUERY": "1"}
     command = [sys.executable, "-m", "pycoll.cli", "run", "-q", "-n", str(ranks), *map(str, arguments)]
-    done = subprocess.run(command, env=os.environ | env | variables, capture_output=True, text=True, timeout=550)
-    assert done.returncode == 0, done.stdout + done.stderr
+    done = check_command(command, 550, env=os.environ | env | variables)
     return done.stdout
 
 

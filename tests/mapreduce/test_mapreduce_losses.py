@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.launch import run_forked
-from support.survivors import die_within, well
+from support.launch import run_group
+from support.survivors import die_within
 
 import pycoll
 from pycoll import mapreduce
@@ -62,7 +62,7 @@ def test_what_a_lost_rank_had_is_done_again(texts: str, tmp_path: Path, phase: s
         assert len(result.files) in (2, 3)
         print(json.dumps(mapped))
 
-    lines = [json.loads(output.splitlines()[-1]) for output in well(run_forked(3, body, 60), {1})]
+    lines = [json.loads(output.splitlines()[-1]) for output in run_group(3, body, 60, killed={1})]
     assert sum(map(len, lines)) <= len(WORDS)
     files = sorted((tmp_path / "counts").iterdir())
     counts = dict(json.loads(line) for file in files for line in file.read_text().splitlines())
@@ -79,7 +79,7 @@ def test_results_that_ranks_keep(texts: str) -> None:
         result = mapreduce.run(mapreduce.text(texts), mapreduce.Words(), total, on_failure="continue")
         print(json.dumps(dict(result)))
 
-    one, other = (json.loads(output.splitlines()[-1]) for output in well(run_forked(3, body, 60), {0}))
+    one, other = (json.loads(output.splitlines()[-1]) for output in run_group(3, body, 60, killed={0}))
     assert {**one, **other} == collections.Counter(WORDS) and not one.keys() & other.keys()
 
 
@@ -93,7 +93,7 @@ def test_records_that_a_rank_alone_had() -> None:
         with pytest.raises(pycoll.Error, match="lost ranks held the only copy of some records"):
             mapreduce.run(range(9), pairs, "sum", on_failure="continue")
 
-    well(run_forked(3, body, 60), {1})
+    run_group(3, body, 60, killed={1})
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
@@ -111,6 +111,6 @@ def test_who_lists_the_files_is_lost(texts: str, tmp_path: Path, overwrite: bool
         with contextlib.nullcontext() if overwrite else pytest.raises(pycoll.InvalidArgument, match="overwrite=True"):
             mapreduce.run(source, mapreduce.Words(), "sum", **how)
 
-    well(run_forked(3, body, 60), {0})
+    run_group(3, body, 60, killed={0})
     counts = dict(json.loads(line) for file in old.parent.iterdir() for line in file.read_text().splitlines())
     assert counts == (collections.Counter(WORDS) if overwrite else {"old": 1})

@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 from support.growing_training import torch
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 from pycoll import gossip, mapreduce
@@ -67,7 +66,7 @@ def test_a_step_gives_up(where: str) -> None:
         with pytest.raises(pycoll.Timeout, match=LIMIT):
             step_with(comm, kind, lambda: [time_out(*method, FAR_MORE) for method in methods])
 
-    well(run_forked(2, body, 60), set())
+    run_group(2, body, 60)
 
 
 @pytest.mark.parametrize("where", STEPS)
@@ -78,7 +77,7 @@ def test_the_third_attempt_at_a_step_counts(where: str) -> None:
         ended = step_with(comm, kind, lambda: [time_out(*method, 2 // len(methods)) for method in methods])
         assert ended == ([-0.5] * 4, 2)
 
-    well(run_forked(2, body, 60), set())
+    run_group(2, body, 60)
 
 
 def test_resharding_gives_up_inside_the_step() -> None:
@@ -90,7 +89,7 @@ def test_resharding_gives_up_inside_the_step() -> None:
         with pytest.raises(pycoll.Timeout, match=LIMIT):
             step_with(comm, pycoll.ShardedOptimizer, interrupt)
 
-    well(run_forked(2, body, 60), set())
+    run_group(2, body, 60)
 
 
 def test_each_step_of_gossip_has_its_own_attempts() -> None:
@@ -101,7 +100,7 @@ def test_each_step_of_gossip_has_its_own_attempts() -> None:
             time_out(gossip.Gossip, "mix", 2)
             optimizer.step()
 
-    well(run_forked(2, body, 60), set())
+    run_group(2, body, 60)
 
 
 @pytest.mark.parametrize("times", [2, FAR_MORE])
@@ -118,7 +117,7 @@ def test_a_change_of_members_has_three_attempts(where: str, times: int) -> None:
                 comm = loop.comm
             assert comm.allgather_object(comm.rank) == [0, 1]
 
-    well(run_forked(2, body, 60), set())
+    run_group(2, body, 60)
 
 
 @pytest.mark.parametrize("where", ["regrouping", "watchdog"])
@@ -142,7 +141,7 @@ def test_mapreduce_gives_up(tmp_path: Path, where: str) -> None:
         with pytest.raises(pycoll.Timeout, match=LIMIT):
             mapreduce.run(source, mapreduce.Words(), "sum", output=output, on_failure="continue")
 
-    well(run_forked(2, body, 60), set())
+    run_group(2, body, 60)
 
 
 @pytest.mark.parametrize("line", ["b", "c"], ids=["in a split", "in the last record"])
@@ -170,4 +169,4 @@ def test_mapreduce_maps_anew_what_a_watchdog_has_cut_short(tmp_path: Path, line:
         assert reached.is_set()
         assert sorted(pair for its in comm.allgather_object(mine) for pair in its.items()) == [(w, 2) for w in "abc"]
 
-    well(run_forked(2, body, 60), set())
+    run_group(2, body, 60)

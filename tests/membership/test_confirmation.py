@@ -16,8 +16,7 @@ import numpy as np
 import pytest
 from faults.network.job import PATIENCE
 from support.growing_training import Program, run
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 from pycoll import gossip
@@ -54,7 +53,7 @@ def split_at(thing: Any, method: str, comm: Any, line: pycoll.Communicator, skip
 
 def alike(body: Callable[[pycoll.Communicator], None], transport: str = "auto") -> str:
     """What both survivors of three ranks have printed."""
-    one, other = well(run_forked(3, body, 60, transport=transport), {2})
+    one, other = run_group(3, body, 60, transport=transport, killed={2})
     assert one == other
     return one.strip()
 
@@ -102,7 +101,7 @@ def test_another_one_is_lost_while_they_ask_each_other(letters: int) -> None:
         assert another.shrink().members == [0, 1]
         assert going.allreduce(np.array([1]))[0] == 2
 
-    well(run_forked(4, body, 60), {2, 3})
+    run_group(4, body, 60, killed={2, 3})
 
 
 def stop_between_halves(comm, victim):
@@ -136,7 +135,7 @@ def test_a_rank_that_is_heard_again_after_the_others_have_decided_is_removed(tra
         except pycoll.PartitionLost:
             print("removed")
 
-    said = well(run_forked(3, body, 60, transport=transport, heartbeat=1.5), set())
+    said = run_group(3, body, 60, transport=transport, heartbeat=1.5)
     assert [each.strip() for each in said] == ["[2] [0, 1]", "[2] [0, 1]", "removed"]
 
 
@@ -156,7 +155,7 @@ def test_ranks_without_a_quorum_wait_for_the_one_that_knows() -> None:
         going.grow()
         print(going.allreduce(np.array([1])), going.members)
 
-    assert {each.strip() for each in well(run_forked(2, body, 60), set())} == {"[2] [0, 1]"}
+    assert {each.strip() for each in run_group(2, body, 60)} == {"[2] [0, 1]"}
 
 
 @pytest.mark.sweep
@@ -263,4 +262,4 @@ def test_nobody_waits_in_a_group_that_a_neighbour_could_not_finish(monkeypatch) 
             comm.dup()
         comm.barrier()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)

@@ -7,8 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from support.launch import patience, run_forked
-from support.survivors import well
+from support.launch import patience, run_group
 from support.waiting import Flags
 
 import pycoll
@@ -82,7 +81,7 @@ def test_a_newcomer_that_hangs_in_the_meeting(where: str) -> None:
         assert part.timeout == part._settings.timeout == 1000
         comm.barrier()
 
-    well(run_forked(4, body, 90, 1000, transport="tcp"), set())
+    run_group(4, body, 90, 1000, transport="tcp")
 
 
 @pytest.mark.parametrize("failing", [(0, 1), (1,)])
@@ -112,7 +111,7 @@ def test_one_member_logs_the_cause_of_a_failed_join(failing: tuple[int, ...]) ->
         assert [line for line in warnings if line.startswith("grow:") and "no route" in line] == wanted
         comm.barrier()
 
-    well(run_forked(3, body, 90, 60, transport="tcp"), set())
+    run_group(3, body, 90, 60, transport="tcp")
 
 
 def test_only_a_group_that_is_kept_waits_for_its_last_bytes() -> None:
@@ -136,4 +135,4 @@ def test_only_a_group_that_is_kept_waits_for_its_last_bytes() -> None:
         assert at_first == [False] and part._roster.tcp_link.lingers and comm._roster.tcp_link.lingers
         comm.barrier()
 
-    well(run_forked(3, body, 90, 60, transport="tcp"), set())
+    run_group(3, body, 90, 60, transport="tcp")

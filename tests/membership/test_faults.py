@@ -1,14 +1,13 @@
 """A short seed of the faults in faults/, over shared memory; `make faults` runs the long one."""
 
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from faults.kinds import KINDS, LONG
 from support.effort import FULL, QUICK
-from support.launch import available
+from support.launch import available, run_command
 from support.namespaces import missing
 
 SEED = 16
@@ -20,7 +19,7 @@ def inject(*arguments: str) -> str:
     """What the driver prints. A process of its own: it adopts what its ranks leave behind."""
     within = str(0.9 * LONG)  # not by an operation's deadline
     command = [sys.executable, "-m", "faults", "--seed", str(SEED), "--within", within, *arguments]
-    ended = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, timeout=LIMIT)
+    ended = run_command(command, LIMIT, cwd=Path(__file__).parents[1])
     assert not ended.stderr, ended.stderr
     return ended.stdout
 

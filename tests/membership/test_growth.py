@@ -15,8 +15,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import patience, run_forked
-from support.survivors import well
+from support.launch import patience, run_command, run_group
 from support.waiting import Flags
 
 import pycoll
@@ -62,7 +61,7 @@ def test_newcomers_join(transport: str) -> None:
         x[:] = 1
         assert (joined.allreduce(x) == 4).all()
 
-    well(run_forked(4, body, 30, transport=transport), set())
+    run_group(4, body, 30, transport=transport)
 
 
 def test_joins_and_recovery_keep_the_sites(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +85,7 @@ def test_joins_and_recovery_keep_the_sites(monkeypatch: pytest.MonkeyPatch) -> N
         rest = joined.shrink()
         assert site_of(rest) == [0, 0, 1] and (rest.allreduce(np.ones(100_000)) == 3).all()
 
-    well(run_forked(4, body, 60, transport="tcp"), set())
+    run_group(4, body, 60, transport="tcp")
 
 
 def test_who_knocks_and_dies_is_left_behind() -> None:
@@ -105,7 +104,7 @@ def test_who_knocks_and_dies_is_left_behind() -> None:
                 break
         assert part.members == [0, 1]
 
-    well(run_forked(3, body, 40), {2})
+    run_group(3, body, 40, killed={2})
 
 
 def test_who_does_not_know_the_secret_is_not_let_in() -> None:
@@ -126,7 +125,7 @@ def test_who_does_not_know_the_secret_is_not_let_in() -> None:
             assert part.grow() is part
         comm.barrier()
 
-    well(run_forked(2, body, 30), set())
+    run_group(2, body, 30)
 
 
 def test_lost_members_are_left_out_by_grow() -> None:
@@ -135,7 +134,7 @@ def test_lost_members_are_left_out_by_grow() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         assert comm.grow().members == [1, 2]
 
-    well(run_forked(3, body, 30), {0})
+    run_group(3, body, 30, killed={0})
 
 
 def test_elastic_words() -> None:
@@ -160,7 +159,7 @@ def test_ranks_that_fail_at_once_are_given_up() -> None:
 
 def elastic(*words: str, ranks: int = 3) -> subprocess.CompletedProcess[str]:
     line = [sys.executable, "-m", "pycoll.cli", "run", "-n", str(ranks), "--elastic", *words]
-    return subprocess.run(line, capture_output=True, text=True, timeout=90)
+    return run_command(line, 90)
 
 
 def test_a_lost_rank_is_started_again(tmp_path: Path) -> None:
@@ -190,7 +189,7 @@ def status_of(wanted: str, *arguments: str) -> str:
         try:
             end, mine = time.monotonic() + 30, ""
             while wanted not in mine and time.monotonic() < end:
-                said = subprocess.run([*line[:3], "status"], capture_output=True, text=True, timeout=30).stdout
+                said = run_command([*line[:3], "status"], 30).stdout
                 mine = "".join(each for each in said.split("\n\n") if f"pid {job.pid}," in each)
         finally:
             job.terminate()

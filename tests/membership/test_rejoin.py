@@ -15,9 +15,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 from support.stops import resume, stop
-from support.survivors import well
 from support.waiting import Flags, is_stopped, until
 
 import pycoll
@@ -63,7 +62,7 @@ def test_a_rank_that_was_left_out_comes_back_twice(transport: str, victim: int) 
         assert comm.members == [*sorted({0, 1, 2} - {victim}), 4]
         assert comm.allreduce(np.array([10**me]))[0] == 111
 
-    well(run_forked(3, body, 60, transport=transport, heartbeat=0.25), set())
+    run_group(3, body, 60, transport=transport, heartbeat=0.25)
 
 
 def test_nobody_waits_for_it_in_its_other_communicators() -> None:
@@ -78,7 +77,7 @@ def test_nobody_waits_for_it_in_its_other_communicators() -> None:
         while comm.members != [0, 2]:
             comm = comm.grow()
 
-    well(run_forked(2, body, 15), set())
+    run_group(2, body, 15)
 
 
 def test_a_rank_that_knows_nobody() -> None:
@@ -87,7 +86,7 @@ def test_a_rank_that_knows_nobody() -> None:
             comm.rejoin()
         comm.barrier()  # nothing was closed
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_nobody_is_left_to_let_it_in() -> None:
@@ -99,7 +98,7 @@ def test_nobody_is_left_to_let_it_in() -> None:
                 with pytest.raises(pycoll.Timeout, match="could not join the job at"):
                     comm.rejoin()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_members_that_do_not_answer_delay_nobody() -> None:
@@ -150,7 +149,7 @@ def test_a_rank_keeps_its_address() -> None:
             comm = comm.grow()
         assert comm.join_address == address
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.sweep
@@ -222,7 +221,7 @@ def lose(job: Job, key: Key, joined: JoinServer) -> None:
         first.learn({0: first.card(), 1: joined.directory.card()})
         os.kill(os.getpid(), signal.SIGKILL)
 
-    well(run_forked(1, body), {0})
+    run_group(1, body, killed={0})
     joined.directory.learn({0: Directory("a:1", job, key).card(), 1: joined.directory.card()})
 
 
@@ -268,4 +267,4 @@ def test_ranks_that_were_directed_to_a_job_that_ends_begin_their_own() -> None:
         with pycoll.init(30, rank=comm.rank, size=2, address=address) as own:
             assert own.allreduce(np.ones(1))[0] == 2
 
-    well(run_forked(3, body), set())
+    run_group(3, body)

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 import pytest
 from support.effort import QUICK
-from support.launch import mpi_kind, run_forked, run_ranks
-from support.survivors import die_within, well
+from support.launch import mpi_kind, run_group, run_ranks
+from support.survivors import die_within
 from support.waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
@@ -57,7 +57,7 @@ def test_shrink(transport: str, victims: tuple[int, ...]) -> None:
         assert 1 <= comm.generation <= len(victims)
 
     for seed in range(SEEDS // 2):
-        well(run_forked(4, lambda comm, seed=seed: body(comm, seed), 30, transport=transport), set(victims))
+        run_group(4, lambda comm, seed=seed: body(comm, seed), 30, transport=transport, killed=victims)
 
 
 def test_a_stopped_rank_is_left_out_and_told() -> None:
@@ -75,7 +75,7 @@ def test_a_stopped_rank_is_left_out_and_told() -> None:
             comm.barrier(timeout=0.3)
         assert comm.shrink().members == [0, 2]
 
-    well(run_forked(3, body, 30), set())
+    run_group(3, body, 30)
 
 
 def test_a_stopped_rank_holds_nobody_up_who_goes_on() -> None:
@@ -93,7 +93,7 @@ def test_a_stopped_rank_holds_nobody_up_who_goes_on() -> None:
         assert going.allreduce(np.ones(1))[0] == 2
         assert time.monotonic() - begin > 0.2
 
-    well(run_forked(3, body, 30, op_timeout=NEVER), set())
+    run_group(3, body, 30, op_timeout=NEVER)
 
 
 def test_a_stopped_rank_is_waited_for_once() -> None:
@@ -110,7 +110,7 @@ def test_a_stopped_rank_is_waited_for_once() -> None:
             group.barrier()
             assert group.members == [0, 2]
 
-    well(run_forked(3, body, 30), set())
+    run_group(3, body, 30)
 
 
 def test_who_does_not_come_is_left_out() -> None:
@@ -126,7 +126,7 @@ def test_who_does_not_come_is_left_out() -> None:
         assert comm.shrink(timeout=1).members == [0, 1]
         agreed.set(comm.rank)
 
-    well(run_forked(3, body, 30), set())
+    run_group(3, body, 30)
 
 
 def test_messages_of_older_generations_are_dropped_and_counted() -> None:
@@ -144,7 +144,7 @@ def test_messages_of_older_generations_are_dropped_and_counted() -> None:
             comm = comm.shrink()
             assert comm.members == [0, 1] and comm.dropped_messages > before
 
-    well(run_forked(3, body, 30), set())
+    run_group(3, body, 30)
 
 
 @pytest.mark.slow
@@ -175,7 +175,7 @@ def test_who_was_left_out_reaches_no_memory() -> None:
         done.wait(2)
         assert (x == comm.rank).all() and (after.allreduce(x) == 1).all()
 
-    well(run_forked(3, body, 30), set())
+    run_group(3, body, 30)
 
 
 def test_after_shrink() -> None:
@@ -199,7 +199,7 @@ def test_after_shrink() -> None:
         part = after.split(0)
         assert part is not None and part.members == [0, 1, 2]
 
-    well(run_forked(4, body, 30), {3})
+    run_group(4, body, 30, killed={3})
 
 
 def test_generations_do_not_pile_up() -> None:
@@ -213,7 +213,7 @@ def test_generations_do_not_pile_up() -> None:
         gc.collect()
         assert list(past) == [comm] and pycoll.init() is comm
 
-    well(run_forked(1, body, 30), set())
+    run_group(1, body, 30)
 
 
 # ---- Operations that survivors finish
@@ -261,7 +261,7 @@ def test_sums_are_those_of_a_fresh_run(codec: str, tmp_path: Path) -> None:
             print(json.dumps([step, *step_of(going, me, step, codec, tmp_path / f"{me}.{step}.npy")]))
         assert going.members == [0, 2] and going.generation == 2
 
-    one, other = well(run_forked(4, train, 60), {1, 3})
+    one, other = run_group(4, train, 60, killed={1, 3})
     assert one == other and len(one.splitlines()) == steps
     found = [json.loads(line) for line in one.splitlines()]
     assert [members for _, _, members in found][:: steps - 1] == [[0, 1, 2, 3], [0, 2]]
@@ -273,7 +273,7 @@ def test_sums_are_those_of_a_fresh_run(codec: str, tmp_path: Path) -> None:
             me = members[comm.rank]
             print(step_of(comm, me, step, codec, tmp_path / f"{me}.{step}.npy")[0])
 
-        assert well(run_forked(len(members), fresh, 30), set()) == [f"{result}\n"] * len(members)
+        assert run_group(len(members), fresh, 30) == [f"{result}\n"] * len(members)
 
 
 def test_what_has_a_part_for_every_rank_is_called_again() -> None:
@@ -290,7 +290,7 @@ def test_what_has_a_part_for_every_rank_is_called_again() -> None:
         x = np.array([me + 1.0])
         assert going.reduce(x, root=1)[0] == (4 if me == 2 else 1)
 
-    well(run_forked(3, body, 30), {1})
+    run_group(3, body, 30, killed={1})
 
 
 def test_a_root_keeps_its_number() -> None:
@@ -306,7 +306,7 @@ def test_a_root_keeps_its_number() -> None:
         assert going.broadcast(x)[0] == 1  # who is rank 0 now
         assert going.reduce(np.array([1]), root=0)[0] == (2 if me == 1 else 1)
 
-    well(run_forked(3, body, 30), {0})
+    run_group(3, body, 30, killed={0})
 
 
 def test_without_a_root_there_is_nothing_to_broadcast() -> None:
@@ -317,7 +317,7 @@ def test_without_a_root_there_is_nothing_to_broadcast() -> None:
         with pytest.raises(pycoll.PeerFailed, match="remaining 2 ranks can call broadcast again"):
             going.broadcast(np.array([me]))
 
-    well(run_forked(3, body, 30), {0})
+    run_group(3, body, 30, killed={0})
 
 
 def test_wrong_arguments_are_refused_by_all() -> None:
@@ -328,7 +328,7 @@ def test_wrong_arguments_are_refused_by_all() -> None:
                 going.allreduce(wrong if comm.rank == 0 else np.ones(4))
         assert going.allreduce(np.ones(4))[0] == 2
 
-    well(run_forked(2, body, 30), set())
+    run_group(2, body, 30)
 
 
 def test_a_lost_root_is_an_error_and_arrays_stay() -> None:
@@ -343,7 +343,7 @@ def test_a_lost_root_is_an_error_and_arrays_stay() -> None:
         with pytest.raises(pycoll.InvalidArgument, match="named rank 2, wanted 0 to 1"):
             going.broadcast(x, root=2)
 
-    well(run_forked(3, body, 30), {2})
+    run_group(3, body, 30, killed={2})
 
 
 def test_an_operation_that_never_ends_is_not_repeated_for_ever() -> None:
@@ -356,4 +356,4 @@ def test_an_operation_that_never_ends_is_not_repeated_for_ever() -> None:
         with pytest.raises(pycoll.Timeout, match="interrupted 3 times in one operation although all 2 ranks are alive"):
             recovery_of(going).run(deadlock)
 
-    well(run_forked(2, body, 30), set())
+    run_group(2, body, 30)

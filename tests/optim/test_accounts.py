@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 import torch
 import torch._dynamo  # a process's first optimizer imports it, for seconds: once for all forks
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import until
 
 import pycoll
@@ -58,7 +57,7 @@ def test_what_nobody_waits_for_counts_as_processor_time():
             assert counted < time.process_time() - begin + 0.02
         assert comm.metrics()["exposed_seconds"] == 0
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_a_span_counts_once_and_not_while_it_sleeps():
@@ -95,7 +94,7 @@ def test_powersgd_is_in_events_report_and_timeline():
             assert all(one["ts"] + one["dur"] <= two["ts"] for one, two in pairwise(slices))
             assert [e["args"]["codec"] for e in slices if e["cat"] == "codec"] == [repr(pycoll.PowerSGD(2))] * 3
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_every_system_counts_what_python_does_for_its_codec():
@@ -123,7 +122,7 @@ def test_every_system_counts_what_python_does_for_its_codec():
         pycoll.gossip.Gossip(pycoll.gossip.Ring(), codec="int8").mix(torch.ones(100))
         assert (spans() > before).all()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("kind", ["DistributedOptimizer", "ShardedOptimizer", "PSOptimizer"])
@@ -135,4 +134,4 @@ def test_an_optimizers_bytes_leave_out_the_first_broadcast(kind):
         assert (comm.metrics()["wire_bytes"] > model.weight.nbytes) == (comm.rank == 0)
         optimizer.close()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)

@@ -11,8 +11,9 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 import torch.distributed as dist  # noqa: E402
-from support.launch import run_forked  # noqa: E402
-from support.survivors import well  # noqa: E402
+from support.launch import (  # noqa: E402
+    run_group,
+)
 from torch import nn  # noqa: E402
 
 import pycoll  # noqa: E402
@@ -131,7 +132,7 @@ def test_in_shared_memory_it_is_the_dense_optimizer(error_reset):
         assert torch.equal(weights(model), weights(plain))
         assert optimizer.stats()["operations"] == dense.stats()["operations"]
 
-    well(run_forked(2, body, transport="shm"), set())
+    run_group(2, body, transport="shm")
 
 
 def test_every_change_keeps_one_model_that_goes_on_learning():
@@ -151,7 +152,7 @@ def test_every_change_keeps_one_model_that_goes_on_learning():
         named = [line.split("trains with ")[1].split(", since")[0] for line in log.lines if "trains with" in line]
         assert named == [str(choice) for choice in course[1:] if comm.rank == 0]
 
-    well(run_forked(2, body, transport="tcp"), set())
+    run_group(2, body, transport="tcp")
 
 
 @pytest.mark.parametrize("choice", [INT8, AVERAGING[-1], RESET], ids=str)
@@ -170,7 +171,7 @@ def test_a_checkpoint_keeps_the_choice_and_the_logged_arguments_repeat_it(choice
             train(comm.rank, *each, range(9, 20))
             assert torch.equal(weights(each[0]), weights(model))
 
-    well(run_forked(2, body, transport="tcp"), set())
+    run_group(2, body, transport="tcp")
 
 
 @pytest.mark.parametrize("loads", ["on all ranks", "on rank 1"])
@@ -192,7 +193,7 @@ def test_error_reset_of_a_checkpoint_goes_on_with_one_warning_and_does_not_come_
             train(comm.rank, model, resumed, range(8))
             assert resumed.state_dict()["pycoll"]["auto"] == {"version": 1, **wanted._asdict()}
 
-    well(run_forked(2, body, transport="tcp"), set())
+    run_group(2, body, transport="tcp")
 
 
 def test_a_checkpoint_of_error_reset_may_replace_a_step_that_was_averaging():
@@ -207,7 +208,7 @@ def test_a_checkpoint_of_error_reset_may_replace_a_step_that_was_averaging():
             train(comm.rank, *each, range(9, 12))
         assert torch.equal(weights(again), weights(model))
 
-    well(run_forked(2, body, transport="tcp"), set())
+    run_group(2, body, transport="tcp")
 
 
 def test_a_damaged_choice_is_refused():
@@ -236,7 +237,7 @@ def test_survivors_decide_alike(fatal):
             train(comm.rank, model, optimizer, [step])
         print("weights", optimizer.state_dict()["pycoll"]["auto"], weights(model).tolist())
 
-    first, second = (text[text.index("weights") :] for text in well(run_forked(3, body, transport="tcp"), {0}))
+    first, second = (text[text.index("weights") :] for text in run_group(3, body, transport="tcp", killed={0}))
     assert first == second and "int8" in first
 
 
@@ -260,4 +261,4 @@ def test_the_ddp_hook_follows_the_choice_and_saves_it(tmp_path):
         assert other.state_dict()["auto"]["codec"] == "int4"
         dist.destroy_process_group()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)

@@ -6,8 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.launch import run_forked  # noqa: E402
-from support.survivors import well  # noqa: E402
+from support.launch import run_group  # noqa: E402
 from torch import nn  # noqa: E402
 
 import pycoll  # noqa: E402
@@ -119,4 +118,4 @@ def test_at_one_megabit(loop):
         torch.manual_seed(comm.rank)
         loop(comm)
 
-    well(run_forked(2, body, transport="tcp"), set())
+    run_group(2, body, transport="tcp")

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 from support.continued_training import FIRST, STEPS, Training
-from support.launch import run_forked
-from support.survivors import die_within, well
+from support.launch import run_group
+from support.survivors import die_within
 
 import pycoll
 
@@ -48,7 +48,7 @@ def test_survivors_train_on(codec: str, tmp_path: Path) -> None:
                 print(json.dumps([step, changes[-1]]))
         print(json.dumps([training.hash()]))
 
-    one, other = well(run_forked(4, train, 60), {0, 1})
+    one, other = run_group(4, train, 60, killed={0, 1})
     assert one == other
     *changes, (result,) = [json.loads(line) for line in one.splitlines()]
     assert [members for _, members in changes] == [[0, 2, 3], [2, 3]]
@@ -62,7 +62,7 @@ def test_survivors_train_on(codec: str, tmp_path: Path) -> None:
             training.step(step)
         print(training.hash())
 
-    assert well(run_forked(2, fresh, 60), set()) == [f"{result}\n"] * 2
+    assert run_group(2, fresh, 60) == [f"{result}\n"] * 2
 
 
 def test_without_failures_all_is_as_ever() -> None:
@@ -75,7 +75,7 @@ def test_without_failures_all_is_as_ever() -> None:
             hashes.append(training.hash())
         assert hashes[0] == hashes[1]
 
-    well(run_forked(2, train, 60), set())
+    run_group(2, train, 60)
 
 
 def test_on_failure_is_checked() -> None:
@@ -83,4 +83,4 @@ def test_on_failure_is_checked() -> None:
         with pytest.raises(pycoll.InvalidArgument, match=r"on_failure.*'ignore'.*raise or continue"):
             Training(comm, 0, None, on_failure="ignore")
 
-    well(run_forked(1, body, 30), set())
+    run_group(1, body, 30)

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from support.continued_training import FIRST, STEPS, Training
-from support.launch import run_forked
-from support.survivors import die_within, well
+from support.launch import run_group
+from support.survivors import die_within
 
 import pycoll
 from pycoll import gossip
@@ -82,7 +82,7 @@ def test_sharded(how: int, tmp_path: Path) -> None:
         time.sleep(10 if me == 0 else 0)
         print(json.dumps([STEPS - 1, changes[-1], training.hash()]))
 
-    one, other = well(run_forked(4, train, 60), {0, 1})
+    one, other = run_group(4, train, 60, killed={0, 1})
     assert one == other
     (first, three, _), (until, _, middle), (second, two, _), (last, _, end) = map(json.loads, one.splitlines())
     assert (first, three, two) == (FIRST, [0, 2, 3], [2, 3])
@@ -95,7 +95,7 @@ def test_sharded(how: int, tmp_path: Path) -> None:
                 training.step(step)
             print(training.hash())
 
-        (result,) = set(well(run_forked(len(members), body, 60), set()))
+        (result,) = set(run_group(len(members), body, 60))
         return result.strip()
 
     assert fresh(three, first, [0, 1, 2, 3], until) == middle
@@ -116,7 +116,7 @@ def test_sharded_without_failures() -> None:
             hashes.append(training.hash())
         assert hashes[0] == hashes[1]
 
-    well(run_forked(3, body, 60), set())
+    run_group(3, body, 60)
 
 
 def test_who_keeps_the_state_is_lost_as_well() -> None:
@@ -129,7 +129,7 @@ def test_who_keeps_the_state_is_lost_as_well() -> None:
         with pytest.raises(pycoll.Error, match=r"ranks 1, 2 are lost, and with them .* restart from a snapshot"):
             training.step(1)
 
-    well(run_forked(4, body, 60), {1, 2})
+    run_group(4, body, 60, killed={1, 2})
 
 
 def with_other(comm: pycoll.Communicator, kind: Any, **options: Any) -> Training:
@@ -161,7 +161,7 @@ def test_local(kind: str, how: int) -> None:
         assert changes == [[0, 2]]
         print(training.hash())
 
-    one, other = well(run_forked(3, body, 60), {1})
+    one, other = run_group(3, body, 60, killed={1})
     assert one == other
 
 
@@ -178,7 +178,7 @@ def test_gossip(options: dict[str, Any]) -> None:
         assert changes == [[0, 2, 3, 4]]
         print(training.hash())
 
-    hashes = set(well(run_forked(5, body, 60), {1}))
+    hashes = set(run_group(5, body, 60, killed={1}))
     assert len(hashes) == 1
 
 
@@ -209,9 +209,9 @@ def test_ddp(codec: Any, tmp_path: Path) -> None:
         print(training.hash(), flush=True)
         os._exit(0)  # gloo waits for the dead
 
-    (result,) = set(well(run_forked(3, lambda comm: train(comm, [0, 1, 2], 0, "all"), 60), {1}))
+    (result,) = set(run_group(3, lambda comm: train(comm, [0, 1, 2], 0, "all"), 60, killed={1}))
     if codec is None:
-        again = well(run_forked(2, lambda comm: train(comm, [0, 2], FIRST, "left"), 60), set())
+        again = run_group(2, lambda comm: train(comm, [0, 2], FIRST, "left"), 60)
         assert again == [result] * 2
 
 
@@ -242,7 +242,7 @@ def test_snapshots_after_a_loss(tmp_path: Path) -> None:
         snapshot.close()
         print(training.hash())
 
-    (result,) = set(well(run_forked(3, train, 60), {1}))
+    (result,) = set(run_group(3, train, 60, killed={1}))
 
     def load(comm: pycoll.Communicator) -> None:
         training = Sharded(comm, comm.rank)
@@ -250,4 +250,4 @@ def test_snapshots_after_a_loss(tmp_path: Path) -> None:
         assert snapshot.load() == STEPS
         print(training.hash())
 
-    assert set(well(run_forked(4, load, 60), set())) == {result}
+    assert set(run_group(4, load, 60)) == {result}

@@ -8,8 +8,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.launch import run_forked  # noqa: E402
-from support.survivors import well  # noqa: E402
+from support.launch import (  # noqa: E402
+    run_group,
+)
 from torch import nn  # noqa: E402
 
 import pycoll  # noqa: E402
@@ -74,7 +75,7 @@ def test_a_flipped_bit_is_reported_once_with_its_tensor_and_rank():
             assert not said(partial(train, comm, model, optimizer, 35))
             optimizer.close()
 
-    well(run_forked(3, body), set())
+    run_group(3, body)
 
 
 @pytest.mark.parametrize("mode", ["raise", "off"])
@@ -90,7 +91,7 @@ def test_the_setting_raises_or_turns_the_check_off(mode, monkeypatch):
             with pytest.raises(pycoll.MismatchError, match=r"have diverged: '0\.weight' on rank 1"):
                 train(comm, model, optimizer, 40)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_weights_that_one_rank_loads_into_a_local_optimizer_are_no_divergence():
@@ -101,7 +102,7 @@ def test_weights_that_one_rank_loads_into_a_local_optimizer_are_no_divergence():
                 nn.init.normal_(model[0].weight)
             assert not said(partial(train, comm, model, optimizer, 70))
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("wrap", [DistributedOptimizer, ShardedOptimizer, partial(DistributedOptimizer, codec="int8")])
@@ -154,7 +155,7 @@ def test_a_wrapper_that_is_passed_by_says_so_but_not_one_that_accumulates():
             optimizer.zero_grad()
             optimizer.close()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 class Around(torch.optim.Optimizer):
@@ -177,7 +178,7 @@ def test_an_optimizer_around_another_takes_the_same_steps_on_all_ranks():
             train(comm, model, optimizer, 3)
             assert ranks_agree(comm, model)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("wrap", [ShardedOptimizer, PSOptimizer])
@@ -189,7 +190,7 @@ def test_an_optimizer_that_couples_parameters_is_not_divided_in_silence(wrap):
         (sentence,) = said(lambda: make(comm, wrap, coupled)[1].close())
         assert "one step size from all parameters" in sentence
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.slow
@@ -213,4 +214,4 @@ def test_torch_compile_traces_the_wrapped_step_alone():
             torch.testing.assert_close(*models, atol=1e-5, rtol=0)
             assert bool(graphs) == (wrap not in (ShardedOptimizer, PSOptimizer)), wrap
 
-    well(run_forked(2, body, timeout=300, op_timeout=200), set())
+    run_group(2, body, timeout=300, op_timeout=200)

@@ -10,8 +10,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.launch import run_forked  # noqa: E402
-from support.survivors import well  # noqa: E402
+from support.launch import (  # noqa: E402
+    run_group,
+)
 from torch import nn  # noqa: E402
 from torch.nn.modules.module import _global_forward_pre_hooks  # noqa: E402
 
@@ -230,7 +231,7 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all():
         assert scaler.get_scale() == 512
         torch.testing.assert_close(flat(model.parameters()), flat(plain.parameters()), atol=1e-6, rtol=0)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_a_script_that_skips_by_the_clipped_norm_skips_on_all_ranks():
@@ -284,7 +285,7 @@ def test_a_checkpoint_resumes_bit_for_bit(how, tmp_path):
         train(comm.rank, again, resumed, range(5, 11))
         assert torch.equal(flat(again.parameters()), flat(model.parameters()))
 
-    well(run_forked(2, run), set())
+    run_group(2, run)
 
 
 def test_other_ranks_take_over_the_mean_residual_and_other_optimizers_warn():
@@ -325,7 +326,7 @@ def test_survivors_continue_with_one_model():
         assert optimizer.members == [0, 2] and float(model.eval()(0, 0).detach()) < first / 2
         print("weights", flat(model.parameters()).tolist())
 
-    first, second = well(run_forked(3, body), {1})
+    first, second = run_group(3, body, killed={1})
     assert first[first.index("weights") :] == second[second.index("weights") :]
 
 

@@ -12,9 +12,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 from support.growing_training import Program, outside  # noqa: E402
-from support.launch import run_forked  # noqa: E402
+from support.launch import (  # noqa: E402
+    run_group,
+)
 from support.sum_order import regrouped  # noqa: E402
-from support.survivors import well  # noqa: E402
 
 import pycoll  # noqa: E402
 
@@ -29,7 +30,7 @@ def on_hosts(tmp_path, monkeypatch):
         def rank(world):
             body(regrouped(world, tmp_path, nodes=nodes, sites=sites))
 
-        return well(run_forked(len(nodes), rank, timeout=120), set(lost))
+        return run_group(len(nodes), rank, timeout=120, killed=lost)
 
     return run
 

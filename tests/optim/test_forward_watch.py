@@ -8,7 +8,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.launch import run_forked  # noqa: E402
+from support.launch import run_group  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.modules.module import _global_forward_pre_hooks, register_module_forward_pre_hook  # noqa: E402
 
@@ -35,8 +35,7 @@ def on_ranks(body, ranks=2):
         warnings.filterwarnings("error", ".*global hooks")
         body(comm)
 
-    outcomes = run_forked(ranks, rank, timeout=200)
-    assert [one.code for one in outcomes] == [0] * ranks, "\n".join(one.output for one in outcomes)
+    run_group(ranks, rank, timeout=200)
 
 
 def make(comm, kind=Net):

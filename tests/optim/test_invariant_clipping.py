@@ -8,7 +8,7 @@ pytest.importorskip("torch")
 pytest.importorskip("ml_dtypes")
 
 import torch
-from support.launch import run_forked
+from support.launch import run_group
 from support.sum_order import regrouped
 
 import pycoll
@@ -43,5 +43,4 @@ def test_the_norm_is_right_and_the_same_for_all_cuts(tmp_path):
         with regrouped(comm, tmp_path / "store", invariant=True) as fixed:
             assert clipped(fixed, 4096) == clipped(fixed, 25 << 20)
 
-    ranks = run_forked(2, body, timeout=120)
-    assert [rank.code for rank in ranks] == [0, 0], [rank.output for rank in ranks]
+    run_group(2, body, timeout=120)

@@ -4,7 +4,7 @@ import math
 import warnings
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
@@ -121,8 +121,7 @@ def test_nor_in_the_hook(tmp_path, monkeypatch):
             compare(comm, codec, ddp=True)
         dist.destroy_process_group()
 
-    outcomes = run_forked(2, body)
-    assert [outcome.code for outcome in outcomes] == [0, 0], outcomes
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

@@ -2,14 +2,13 @@
 
 import copy
 import gc
-import subprocess
 import sys
 import warnings
 import weakref
 from contextlib import suppress
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_group
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -23,16 +22,6 @@ import pycoll.torch  # noqa: E402
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 
 KINDS = [pycoll.DistributedOptimizer, pycoll.ShardedOptimizer, pycoll.DiLoCo, pycoll.LocalSGD]
-
-
-def in_group(size, folder, body):
-    def rank(comm):
-        dist.init_process_group("pycoll", f"file://{folder}/store", rank=comm.rank, world_size=size)
-        body(comm)
-        dist.destroy_process_group()
-
-    outcomes = run_forked(size, rank, timeout=120, op_timeout=60)
-    assert [outcome.code for outcome in outcomes] == [0] * size, "".join(outcome.output for outcome in outcomes)
 
 
 def said(kind, comm, wrap, before=False, late=False):
@@ -55,7 +44,7 @@ def said(kind, comm, wrap, before=False, late=False):
     return [str(w.message) for w in caught if w.category is UserWarning and kind.__name__ in str(w.message)]
 
 
-def test_a_wrapped_model_is_named_once(tmp_path):
+def test_a_wrapped_model_is_named_once():
     class Derived(DistributedDataParallel):
         pass
 
@@ -72,7 +61,7 @@ def test_a_wrapped_model_is_named_once(tmp_path):
             (text,) = said(kind, comm, fully_shard)
             assert "fully_shard" in text
 
-    in_group(2, tmp_path, body)
+    run_group(2, body, 120, 60, backend="pycoll")
 
 
 def frozen(model):
@@ -93,7 +82,7 @@ def frozen(model):
     ],
     ids=["frozen", "after freezing", "nested", "compiled", "compiled inside", "copied"],
 )
-def test_ddp_is_found_in_a_frozen_heap(tmp_path, wrap):
+def test_ddp_is_found_in_a_frozen_heap(wrap):
     def body(comm):
         marker = frozen([])
         for before, late in ((0, 0), (1, 0), (0, 1)):
@@ -101,15 +90,15 @@ def test_ddp_is_found_in_a_frozen_heap(tmp_path, wrap):
             assert "DistributedDataParallel" in text
         assert not any(each is marker for each in gc.get_objects())
 
-    in_group(2, tmp_path, body)
+    run_group(2, body, 120, 60, backend="pycoll")
 
 
-def test_fully_shard_is_found_in_a_frozen_heap(tmp_path):
+def test_fully_shard_is_found_in_a_frozen_heap():
     def body(comm):
         (text,) = said(pycoll.LocalSGD, comm, lambda net: frozen(fully_shard(net)))
         assert "fully_shard" in text
 
-    in_group(2, tmp_path, body)
+    run_group(2, body, 120, 60, backend="pycoll")
 
 
 BEFORE_IMPORT = """
@@ -134,11 +123,11 @@ pycoll.loopback.run(2, body)
 @pytest.mark.slow
 @pytest.mark.cold
 def test_ddp_is_found_that_was_frozen_before_the_import():
-    done = subprocess.run([sys.executable, "-c", BEFORE_IMPORT], capture_output=True, text=True, timeout=300)
+    done = run_command([sys.executable, "-c", BEFORE_IMPORT], 300)
     assert done.stderr.count("the model is in DistributedDataParallel") == 1, done.stderr
 
 
-def test_a_deleted_ddp_is_freed_and_not_reported(tmp_path):
+def test_a_deleted_ddp_is_freed_and_not_reported():
     def wrap_and_delete(net):
         model = DistributedDataParallel(net)
         model(torch.ones(4)).sum().backward()
@@ -151,16 +140,16 @@ def test_a_deleted_ddp_is_freed_and_not_reported(tmp_path):
     def body(comm):
         assert said(pycoll.LocalSGD, comm, wrap_and_delete, before=True) == []
 
-    in_group(2, tmp_path, body)
+    run_group(2, body, 120, 60, backend="pycoll")
 
 
-def test_islands_of_ddp_are_no_mistake(tmp_path):
+def test_islands_of_ddp_are_no_mistake():
     def body(comm):
         island, _ = dist.new_subgroups(2)
         for between in (comm, comm.split(comm.rank % 2)):
             assert said(pycoll.DiLoCo, between, lambda net: DistributedDataParallel(net, process_group=island)) == []
 
-    in_group(4, tmp_path, body)
+    run_group(4, body, 120, 60, backend="pycoll")
 
 
 def test_no_hook_outlasts_the_first_gradient():

@@ -6,7 +6,7 @@ import weakref
 from functools import partial
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # A process's first optimizer imports it, for seconds: here once for all ranks.
@@ -97,11 +97,6 @@ def check(comm, wrap, clip, scaled=False, of_means=True, idle=()):
     assert all(norm is None or norm > NORM for norm in norms), "nothing was clipped"
 
 
-def on_ranks(body):
-    ranks = run_forked(RANKS, body)
-    assert [rank.code for rank in ranks] == [0] * RANKS, "\n".join(rank.output for rank in ranks)
-
-
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", [*OF_MEANS, *OF_OWN])
 def test_the_same_loop_trains_with_every_optimizer(kind):
@@ -110,7 +105,7 @@ def test_the_same_loop_trains_with_every_optimizer(kind):
             for scaled in (False, True):
                 check(comm, (OF_MEANS | OF_OWN)[kind], clip, scaled, kind in OF_MEANS)
 
-    on_ranks(body)
+    run_group(RANKS, body)
 
 
 def test_a_rank_without_a_backward_pass_clips_as_the_others_do():
@@ -119,7 +114,7 @@ def test_a_rank_without_a_backward_pass_clips_as_the_others_do():
             for clip in CLIPS.values():
                 check(comm, wrap, clip, idle=[1])
 
-    on_ranks(body)
+    run_group(RANKS, body)
 
 
 def test_sharded_gradients_are_clipped_by_the_method_alone():
@@ -129,7 +124,7 @@ def test_sharded_gradients_are_clipped_by_the_method_alone():
         with pytest.raises(pycoll.InvalidArgument, match=r"to clip, call .*clip_grad_norm_\(\)"):
             check(comm, wrap, CLIPS["torch"])
 
-    on_ranks(body)
+    run_group(RANKS, body)
 
 
 def test_torch_clips_own_gradients_where_no_average_has_begun():
@@ -147,7 +142,7 @@ def test_torch_clips_own_gradients_where_no_average_has_begun():
             assert 0 < clip_grad_norm_(model.parameters(), math.inf) <= NORM
         comm.barrier()
 
-    on_ranks(body)
+    run_group(RANKS, body)
 
 
 def test_large_gradients_are_averaged_where_they_are(monkeypatch):
@@ -170,4 +165,4 @@ def test_large_gradients_are_averaged_where_they_are(monkeypatch):
         with pytest.raises(pycoll.Error, match="gradients were changed"):
             optimizer.step()
 
-    on_ranks(body)
+    run_group(RANKS, body)

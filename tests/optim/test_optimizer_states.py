@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 from released import workloads
-from support.launch import run_forked
+from support.launch import run_group
 
 import pycoll
 from pycoll import loopback
@@ -168,5 +168,4 @@ def test_the_hook_checks_its_state(tmp_path):
         hook.load_state_dict(state | {"residuals": {"_orig_mod.module.weight": residual}})
         assert torch.equal(hook.state_dict()["residuals"]["weight"], residual)
 
-    ranks = run_forked(2, body, 120, 60)
-    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+    run_group(2, body, 120, 60)

@@ -3,8 +3,7 @@
 from functools import partial
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("safetensors")
@@ -46,7 +45,7 @@ def test_each_rank_steps_its_own_parameter():
         for wrap, how in cases + [(wrap, "unfrozen") for wrap in LOCAL]:
             assert train(comm, wrap, how) == -STEPS * RATE * (comm.rank + 1), (wrap, how)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_shards_and_servers_do_not_train_it():
@@ -54,7 +53,7 @@ def test_shards_and_servers_do_not_train_it():
         for wrap in (pycoll.ShardedOptimizer, pycoll.PSOptimizer):
             assert train(comm, wrap, "appended") == 0
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("options", [{"delay": 1}, {"mode": "async"}], ids=str)
@@ -71,7 +70,7 @@ def test_a_stale_worker_may_clamp_its_weights(options):
         assert len(caught) == 1 and 1 - comm.size * (STEPS + 1) * RATE <= weight.min() < 1
         optimizer.close()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_a_worker_may_call_eval():
@@ -87,4 +86,4 @@ def test_a_worker_may_call_eval():
             assert (weight < before).all()
         optimizer.close()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)

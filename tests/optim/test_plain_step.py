@@ -7,8 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.launch import run_forked  # noqa: E402
-from support.survivors import well  # noqa: E402
+from support.launch import run_group  # noqa: E402
 
 import pycoll  # noqa: E402
 
@@ -40,4 +39,4 @@ def test_it_runs_code_of_at_most_twelve_files(kind):
         files = files_run_by(step)
         assert "optim/averaging.py" in files and len(files) <= 12, files
 
-    well(run_forked(2, body), set())
+    run_group(2, body)

@@ -12,8 +12,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.launch import run_forked  # noqa: E402
-from support.survivors import well  # noqa: E402
+from support.launch import (  # noqa: E402
+    run_group,
+)
 
 from pycoll import DistributedOptimizer  # noqa: E402
 from pycoll.elastic.random_state import RandomState  # noqa: E402
@@ -86,7 +87,7 @@ def test_replicas_stay_equal_and_resume_exactly():
             GENERATORS.load_state_dict(saved[2])
             assert run.train(4) == result
 
-    well(run_forked(4, body), set())
+    run_group(4, body)
 
 
 def test_a_thread_that_draws_during_a_step_gets_the_numbers_of_its_seed():
@@ -106,7 +107,7 @@ def test_a_thread_that_draws_during_a_step_gets_the_numbers_of_its_seed():
             for draws in (float, *(each for each in DRAWS.values() if each is not loads)):
                 check(comm, loads, draws)
 
-    well(run_forked(4, body), set())
+    run_group(4, body)
 
 
 def test_one_seed_gives_the_numbers_of_a_plain_optimizer_without_a_broadcast():
@@ -121,7 +122,7 @@ def test_one_seed_gives_the_numbers_of_a_plain_optimizer_without_a_broadcast():
         GENERATORS.seed(5)
         assert drawn == [draw() for _ in range(3) for draw in DRAWS.values()]
 
-    well(run_forked(4, body), set())
+    run_group(4, body)
 
 
 def test_weights_are_not_read_unless_all_ranks_draw():
@@ -129,7 +130,7 @@ def test_weights_are_not_read_unless_all_ranks_draw():
         with mock.patch.object(shared_random, "block_digest", side_effect=AssertionError):
             Run(comm, lambda *_: comm.rank % 2 and random.random(), comm.rank).train(3)
 
-    well(run_forked(4, body), set())
+    run_group(4, body)
 
 
 def test_a_digest_depends_on_values_and_not_on_layouts():
@@ -150,5 +151,5 @@ def test_survivors_stay_equal_if_rank_0_dies_in_its_step(tmp_path):
         run = Run(comm, extra, comm.rank, on_failure="continue")
         (tmp_path / str(comm.rank)).write_text(repr((run.train(2), run.train(1))))
 
-    well(run_forked(4, body), {0})
+    run_group(4, body, killed={0})
     assert len({(tmp_path / rank).read_text() for rank in "123"}) == 1

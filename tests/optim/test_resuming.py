@@ -12,8 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 from torch.utils.data import DataLoader  # noqa: E402
@@ -74,7 +73,7 @@ def test_a_run_resumes_to_the_bit(tmp_path: Path, ranks: int, options: dict[str,
             train(tmp_path / "cut", steps, options, passes)
         assert torch.equal(train(tmp_path / "cut", 9, options, passes), train(tmp_path / "whole", 9, options, passes))
 
-    well(run_forked(ranks, body), set())
+    run_group(ranks, body)
 
 
 def save(path: Path, *steps: int) -> None:
@@ -167,7 +166,7 @@ def test_a_rank_that_does_not_save_is_named(tmp_path: Path) -> None:
                 taken.wait()
         comm.barrier()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_float8_is_saved_and_meta_is_refused(tmp_path: Path) -> None:

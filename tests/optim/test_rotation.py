@@ -11,9 +11,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, and forked ranks would each do so again.
-from support.launch import run_forked  # noqa: E402
+from support.launch import run_group  # noqa: E402
 from support.sum_order import regrouped  # noqa: E402
-from support.survivors import well  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll import _core, loopback  # noqa: E402
@@ -143,7 +142,7 @@ def test_nothing_is_lost_when_rotations_change(nodes, tmp_path):
         assert (weights.detach() - (1 - 1e-3 * total / comm.size)).abs().max() < 1e-5
         optimizer.close()
 
-    well(run_forked(len(nodes), body, timeout=120), set())
+    run_group(len(nodes), body, timeout=120)
 
 
 @pytest.mark.parametrize(("start", "since"), [(1.0, 0), (1.0, 5), (0.0, 0)])
@@ -255,7 +254,7 @@ def test_the_hook_rotates(dtype, tmp_path):
             assert are_equal(comm, ours.grad) and (ours.grad - wanted.grad).norm() < 0.1 * wanted.grad.norm()
         dist.destroy_process_group()
 
-    well(run_forked(2, body, timeout=120), set())
+    run_group(2, body, timeout=120)
 
 
 def test_survivors_go_on_with_their_rotations():
@@ -269,4 +268,4 @@ def test_survivors_go_on_with_their_rotations():
         assert (weights.grad - exact).norm() < 0.1 * exact.norm()
         optimizer.close()
 
-    well(run_forked(3, body, timeout=120), {2})
+    run_group(3, body, timeout=120, killed={2})

@@ -1,7 +1,7 @@
 """PowerSGD's factors and the hook's buckets are optional in a state dict, but are refused if damaged."""
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
@@ -39,5 +39,4 @@ def test_optional_keys(kind, tmp_path):
             assert run.held_out() < before
             assert len(set(comm.allgather_object(run.held_out()))) == 1
 
-    outcomes = run_forked(2, body, timeout=300, op_timeout=60)
-    assert [outcome.code for outcome in outcomes] == [0, 0], "\n".join(outcome.output for outcome in outcomes)
+    run_group(2, body, timeout=300, op_timeout=60)

@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
@@ -65,7 +64,7 @@ def on_ranks(size: int, body: Any, lost: Any = ()) -> list[str]:
         torch.set_num_threads(1)
         body(comm)
 
-    return well(run_forked(size, rank, 120), set(lost))
+    return run_group(size, rank, 120, killed=lost)
 
 
 @pytest.mark.parametrize("size", [1, 3])

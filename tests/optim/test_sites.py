@@ -5,8 +5,7 @@ import warnings
 from functools import partial
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 pytest.importorskip("torch")
 import torch._dynamo  # It is imported once for all forked ranks.
@@ -194,4 +193,4 @@ def test_two_sites_of_two_ranks(tmp_path):
         an_earlier_layout_loads(tmp_path / "earlier")
         dist.barrier()
 
-    well(run_forked(4, body, 240, 120), set())
+    run_group(4, body, 240, 120)

@@ -5,9 +5,7 @@ from functools import partial
 
 import torch
 import torch._dynamo  # a process's first optimizer imports it, for seconds: once for all forks
-import torch.distributed as dist
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from torch.nn.parallel import DistributedDataParallel
 
 import pycoll
@@ -62,16 +60,13 @@ def test_optimizers_warn_once_at_the_programs_line():
                 assert each.filename == __file__ and each.category is UserWarning
                 assert all(word in str(each.message) for word in ("int8", "int4", "error_reset=True"))
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
-def test_the_hook_warns_once(tmp_path):
+def test_the_hook_warns_once():
     def body(comm):
-        torch.set_num_threads(1)
-        dist.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         model = DistributedDataParallel(torch.nn.Linear(64, 64))
         model.register_comm_hook(pycoll.torch.state("topk:0.1"), pycoll.torch.compress_hook)
         assert len(said(lambda: train(model, torch.optim.SGD(model.parameters(), 0.01)))) == (comm.rank == 0)
-        dist.destroy_process_group()
 
-    well(run_forked(2, body), set())
+    run_group(2, body, backend="pycoll")

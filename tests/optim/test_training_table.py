@@ -5,7 +5,7 @@ import json
 
 import pytest
 from support.effort import QUICK
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
@@ -53,8 +53,7 @@ def row(request, tmp_path_factory):
         if kind == "hook":
             dist.destroy_process_group()
 
-    outcomes = run_forked(2, body, timeout=600, op_timeout=60)
-    assert [outcome.code for outcome in outcomes] == [0, 0], "\n".join(outcome.output for outcome in outcomes)
+    run_group(2, body, timeout=600, op_timeout=60)
     return kind, [json.loads((folder / f"{rank}.json").read_text()) for rank in range(2)]
 
 

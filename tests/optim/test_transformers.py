@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from released import folders_with
-from support.launch import run_forked, run_ranks
+from support.launch import run_group, run_ranks
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -61,8 +61,7 @@ def on_ranks(size, body, folder, backend="gloo"):
         body(comm)
         comm.barrier()
 
-    ranks = run_forked(size, rank, timeout=300, op_timeout=120, heartbeat=30)
-    assert [one.code for one in ranks] == [0] * size, "\n".join(one.output for one in ranks)
+    run_group(size, rank, timeout=300, op_timeout=120, heartbeat=30)
 
 
 @pytest.mark.parametrize("name", RUNS)
@@ -287,8 +286,7 @@ def test_ranks_that_trainer_does_not_know_of_are_refused(runs, tmp_path):
         with pytest.raises(pycoll.InvalidArgument, match="use_cpu=True"):
             runs.trainer(tmp_path, {}).train()
 
-    ranks = run_forked(2, body, heartbeat=30)
-    assert [one.code for one in ranks] == [0, 0], "\n".join(one.output for one in ranks)
+    run_group(2, body, heartbeat=30)
 
 
 def test_pycoll_does_not_import_transformers():

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 from support.counting_server import PUSHES, SIZE, counting
-from support.launch import run_forked
+from support.launch import run_group
 from support.stops import resume, stop
-from support.survivors import die_within, well
+from support.survivors import die_within
 from support.waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
@@ -59,7 +59,7 @@ def test_no_push_is_lost(how: str, lost: int) -> None:
                 counts = sorted({count for _, p in ps.named_parameters for count in p.tolist()})
         print(json.dumps(counts))
 
-    left = [json.loads(output) for output in well(run_forked(4, body, 60, NEVER), {lost}) if output]
+    left = [json.loads(output) for output in run_group(4, body, 60, NEVER, killed={lost}) if output]
     assert len(left) == len(workers) - (lost in workers), left
     others = PUSHES if how != "sync" and lost in workers else 0  # of which each shard may have seen another number
     assert all(least <= count <= least + others for counts in left for count in counts), left
@@ -78,7 +78,7 @@ def test_both_holders_are_lost() -> None:
             while True:
                 ps.push_pull({"a": torch.ones(SIZE)})
 
-    well(run_forked(4, body, 60), {0, 1})
+    run_group(4, body, 60, killed={0, 1})
 
 
 def test_a_rank_that_is_left_out_between_pushes_raises() -> None:
@@ -106,4 +106,4 @@ def test_a_rank_that_is_left_out_between_pushes_raises() -> None:
             push(comm)
         pushed.set(comm.rank)
 
-    well(run_forked(3, body, 30, heartbeat=0.25), set())
+    run_group(3, body, 30, heartbeat=0.25)

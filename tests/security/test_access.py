@@ -12,10 +12,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_group
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.ports import listening
-from support.survivors import well
 from support.waiting import Flags, until
 
 import pycoll
@@ -121,7 +120,7 @@ pycoll.init(float(sys.argv[2])).barrier()
 def joins(address, user=None, seconds=60, **variables):
     line = [sys.executable, "-c", NEWCOMER, str(os.geteuid() if user is None else user), str(seconds)]
     variables |= {"PYCOLL_JOIN": address}
-    done = subprocess.run(line, env=os.environ | variables, capture_output=True, text=True, timeout=90)
+    done = run_command(line, 90, env=os.environ | variables)
     assert done.returncode == 0 or "could not join the job" in done.stderr, done
     assert "@" not in done.stderr.splitlines()[-1] if done.returncode else True
     return done.returncode == 0
@@ -159,7 +158,7 @@ def test_a_launched_job_admits_its_user_and_who_has_its_key(key_by):
 def test_a_wrong_setting_of_rank_0_is_named_by_all():
     program = "import os, pycoll\nos.environ['PYCOLL_ALGO'] = '' if int(os.environ['RANK']) else 'x'\npycoll.init(60)"
     line = [*RUN, "--launcher", "env", "-n", "2", sys.executable, "-c", program]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=90)
+    done = run_command(line, 90)
     assert done.stderr.count('InvalidArgument: algo is "x"') >= 2 and "another key" not in done.stderr, done
 
 
@@ -252,7 +251,7 @@ def test_a_message_is_not_received_once_close_has_ended_its_send(monkeypatch):
             flags.set(1)
             assert isinstance(work.exception(), pycoll.Error)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.slow
@@ -266,4 +265,4 @@ def test_a_rank_has_as_many_descriptors_as_documented(transport, each):
         comm.barrier()
 
     inherited = len(os.listdir("/proc/self/fd"))
-    well(run_forked(32, body, transport=transport, heartbeat=30), set())
+    run_group(32, body, transport=transport, heartbeat=30)

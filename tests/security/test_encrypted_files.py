@@ -13,8 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from released import workloads
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 from pycoll import _records, cli, loopback, mapreduce
@@ -195,7 +194,7 @@ def test_spills_show_nothing_and_give_the_same_results(tmp_path: Path) -> None:
         with pytest.raises(pycoll.MismatchError, match="encrypt is True on rank 1, but False on rank 0"):
             mapreduce.run([], pairs, "count", encrypt=comm.rank == 1)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_an_altered_spill_is_refused(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from support.company import certified, leaf, write_identity
 from support.effort import QUICK
 from support.federations import NAMES, Deployment, Waves
+from support.launch import run_command
 from support.secure_jobs import command, ends, keys, last_words, parties, well
 from support.waiting import DEADLINE, Flags, until
 
@@ -95,7 +96,7 @@ def is_revoked(guard, who=PEER):
 
 def openssl_revokes(folder):
     words = "openssl verify -partial_chain -CAfile ca.pem -CRLfile crl.pem -crl_check cert.pem"
-    done = subprocess.run(words.split(), cwd=folder, capture_output=True, text=True, timeout=DEADLINE)
+    done = run_command(words.split(), DEADLINE, cwd=folder)
     assert done.returncode == 0 or "certificate revoked" in done.stderr + done.stdout, done
     return done.returncode != 0
 

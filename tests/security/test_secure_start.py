@@ -2,7 +2,6 @@
 
 import logging
 import os
-import subprocess
 import sys
 from contextlib import closing
 from datetime import datetime
@@ -11,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from cryptography import x509
-from support.launch import FileRendezvous
+from support.launch import FileRendezvous, run_command
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.secure_jobs import SECRET, command, ends, events, forks, keys, last_words, parties, well
 from support.waiting import DEADLINE
@@ -282,5 +281,5 @@ def test_a_refused_start_does_not_spoil_the_audit_log(tmp_path):
 @pytest.mark.parametrize("option", [["--secure"], ["--env", "PYCOLL_SECURE=1"], ["--env", "PYCOLL_IDENTITY=own"]])
 def test_a_secure_job_is_not_left_to_mpirun(option):
     line = [sys.executable, "-m", "pycoll.cli", "run", "--dry-run", "--hosts", "localhost:2,127.0.0.1:2", "-n", "3"]
-    said = subprocess.run([*line, *option, str(WORKER)], capture_output=True, text=True, timeout=60).stdout
+    said = run_command([*line, *option, str(WORKER)]).stdout
     assert "PYCOLL_SECURE=1" in said and "mpirun" not in said

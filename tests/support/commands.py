@@ -5,9 +5,11 @@ import sys
 
 import pytest
 
+from support.launch import run_command
+
 PYCOLL = [sys.executable, "-m", "pycoll.cli"]
 LAUNCHERS = [pytest.param("mpi", marks=pytest.mark.mpi), "env"]
 
 
 def run(*words: str, timeout: float = 60) -> subprocess.CompletedProcess:
-    return subprocess.run([*PYCOLL, "run", *words], capture_output=True, text=True, timeout=timeout)
+    return run_command([*PYCOLL, "run", *words], timeout)

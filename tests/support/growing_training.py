@@ -10,8 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from support.launch import OVER, patience, run_forked
-from support.survivors import well
+from support.launch import OVER, patience, run_group
 
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
@@ -45,7 +44,7 @@ def run(
         addresses = [each for each in everybody.allgather_object(part.join_address if part else None) if each]
         body(part if part else outside(addresses, transport), everybody.rank, everybody)
 
-    return well(run_forked(old + new, rank, 60, transport=transport, **options), set(lost))
+    return run_group(old + new, rank, 60, transport=transport, **options, killed=lost)
 
 
 class Program:

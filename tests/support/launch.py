@@ -1,9 +1,9 @@
 """Starts ranks, with a hard time limit and no process left behind.
 
-run_ranks() starts a script by a launcher, as users do: each rank imports what it needs, which takes seconds where it is
-torch. run_forked() calls a function in children of the test process: a group over shared memory or TCP in milliseconds.
-What ranks do in shared memory does not depend on who started them, so that is the way for all that is not about
-launchers or MPI. cases.py has tests whose cases share one start.
+run_group() calls a function in children of the test process, which make a group over shared memory or TCP in
+milliseconds, and checks how they end. It is the way for all that is not about launchers or MPI. run_forked() leaves
+that check to its caller. run_ranks() starts a script by a launcher, as users do, and check_command() runs any other
+program. cases.py has tests whose cases share one start.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import tempfile
 import time
 import traceback
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -128,6 +128,18 @@ def run_ranks(
         seconds = time.monotonic() - begin
         texts = [_text(file) for file in (out, err)]
     return Run(command, process.returncode, *texts, seconds, timed_out, [] if timed_out else leftovers)
+
+
+def run_command(command: Sequence[object], timeout: float = 60, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Captures its output as text. The options are those of subprocess.run()."""
+    return subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=timeout, **options)
+
+
+def check_command(command: Sequence[object], timeout: float = 60, **options: Any) -> subprocess.CompletedProcess[str]:
+    """run_command() of a program that must exit with 0."""
+    done = run_command(command, timeout, **options)
+    assert done.returncode == 0, f"{command} exited with {done.returncode}\n{done.stdout}\n{done.stderr}"
+    return done
 
 
 def command_for(launcher: str, n: int, *, survive: bool = False) -> list[str]:
@@ -290,6 +302,32 @@ def run_forked(
                     os.kill(pids[rank], signal.SIGKILL)
             time.sleep(0.01 if left else 0)
         return [Outcome(codes[rank], (folder / f"output.{rank}").read_text()) for rank in range(size)]
+
+
+def run_group(
+    size: int, body: Any, *limits: Any, killed: Collection[int] = (), backend: str = "", **options: Any
+) -> list[str]:
+    """run_forked() and check_ranks(). backend: of torch's default process group, which exists during body(comm)."""
+    with tempfile.TemporaryDirectory(prefix="pycoll-test-") as folder:
+        rank = functools.partial(_in_process_group, backend, folder, body) if backend else body
+        return check_ranks(run_forked(size, rank, *limits, **options), killed)
+
+
+def check_ranks(outcomes: list[Outcome], killed: Collection[int] = ()) -> list[str]:
+    """What the other ranks printed. They must have exited with 0, and those of `killed` have died of SIGKILL."""
+    text = "\n".join(f"rank {rank}: {each.code}\n{each.output}" for rank, each in enumerate(outcomes))
+    assert all(each.code == (-signal.SIGKILL if rank in killed else 0) for rank, each in enumerate(outcomes)), text
+    return [each.output for rank, each in enumerate(outcomes) if rank not in killed]
+
+
+def _in_process_group(backend: str, folder: str, body: Any, comm: pycoll.Communicator) -> None:
+    import torch.distributed
+
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    torch.set_num_threads(1)
+    torch.distributed.init_process_group(backend, f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
+    body(comm)
+    torch.distributed.destroy_process_group()
 
 
 def _stopped(pid: int) -> bool:

@@ -13,7 +13,7 @@ import torch
 
 import pycoll
 from pycoll.elastic.snapshot.manifest import MANIFEST, File, Manifest
-from support.launch import run_forked
+from support.launch import run_group
 
 KEY = bytes(range(32))
 KINDS = ("one byte", "swapped ranges", "swapped files", "cut")
@@ -69,8 +69,7 @@ def sweep(folder: Path, cases: int, seed: int) -> tuple[Counter[str], list[str]]
             snapshot.save(weights.step)
         snapshot.close()
 
-    ranks = run_forked(2, save)
-    assert not any(rank.code for rank in ranks), "".join(rank.output for rank in ranks)
+    run_group(2, save)
     genuine = {path: path.read_bytes() for path in sorted(folder.glob("snapshots/*/*"))}
     older, newer = sorted(folder.glob("snapshots/*"))
     shutil.rmtree(older)  # So there is nothing to fall back to.

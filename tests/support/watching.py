@@ -11,6 +11,7 @@ import pytest
 
 from pycoll.cli.top.job import running_jobs
 from pycoll.cli.top.view import views
+from support.launch import run_command
 from support.waiting import until
 
 PYCOLL = [sys.executable, "-m", "pycoll.cli"]
@@ -19,7 +20,7 @@ SCREENSHOTS = Path(__file__).parents[2] / "out" / "screenshots"
 
 
 def command(*words, timeout=120):
-    return subprocess.run([*PYCOLL, *map(str, words)], capture_output=True, text=True, timeout=timeout)
+    return run_command([*PYCOLL, *map(str, words)], timeout)
 
 
 @contextmanager

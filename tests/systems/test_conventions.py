@@ -9,9 +9,7 @@ from functools import partial
 import pytest
 import torch
 import torch._dynamo  # a process's first optimizer imports it, for seconds: once for all forks
-import torch.distributed as dist
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 
@@ -70,7 +68,7 @@ def test_the_old_order_works_and_warns():
         with pytest.deprecated_call(match="Gossip: comm"):
             assert pycoll.gossip.Gossip(comm, pycoll.gossip.Ring(), codec="int8").codec == pycoll.Int8()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.sweep
@@ -96,7 +94,7 @@ def test_a_full_state_goes_on_to_the_bit(kind):
         optimizer.close()
         assert torch.equal(again.weight, model.weight)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 @pytest.mark.parametrize("kind", ["distributed", "distributed by broadcast", "diloco", "server"])
@@ -116,7 +114,7 @@ def test_a_state_of_rank_0_alone_warns(kind):
         optimizer.close()
         assert sum("without the residuals of rank 1" in str(each.message) for each in caught) == comm.rank
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_the_full_state_of_gossip_over_an_array():
@@ -130,12 +128,11 @@ def test_the_full_state_of_gossip_over_an_array():
         second.mix(y)
         assert torch.equal(x, y)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
-def test_the_full_state_of_a_hook(tmp_path):
+def test_the_full_state_of_a_hook():
     def body(comm):
-        dist.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 32))
         first, second = (pycoll.torch.state("topk:0.1", named_parameters=model.named_parameters()) for _ in range(2))
         model.register_comm_hook(first, pycoll.torch.compress_hook)
@@ -143,4 +140,4 @@ def test_the_full_state_of_a_hook(tmp_path):
         second.load_state_dict(by_file(comm, first.full_state_dict()))
         assert torch.equal(*(each.state_dict()["residuals"]["module.weight"] for each in (first, second)))
 
-    well(run_forked(2, body), set())
+    run_group(2, body, backend="pycoll")

@@ -5,13 +5,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 ROOT = Path(__file__).resolve().parents[2]
 CHECK = ROOT / "tools" / "check_layers.py"
 
 
 def check(csrc: Path) -> subprocess.CompletedProcess:
-    return subprocess.run([sys.executable, CHECK, csrc], capture_output=True, text=True, timeout=60)
+    return run_command([sys.executable, CHECK, csrc])
 
 
 def test_the_house_keeps_its_rules():
@@ -77,7 +78,7 @@ PROTOCOL = {"messages/communicator.py": "class Communicator(Protocol):\n    def 
 
 
 def check_python(package: Path) -> subprocess.CompletedProcess:
-    return subprocess.run([sys.executable, PYTHON_CHECK, package], capture_output=True, text=True, timeout=60)
+    return run_command([sys.executable, PYTHON_CHECK, package])
 
 
 def write(package: Path, files: dict[str, str]) -> None:

@@ -5,13 +5,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 def check(folder: Path) -> subprocess.CompletedProcess:
     command = [sys.executable, ROOT / "tools" / "check_links.py", folder]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60)
+    return run_command(command)
 
 
 def test_the_documentation_is_whole():

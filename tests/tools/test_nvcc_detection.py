@@ -2,11 +2,11 @@
 
 import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 MODULE = Path(__file__).parents[2] / "cmake" / "PycollNvcc.cmake"
 CMAKE = shutil.which("cmake", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
@@ -31,6 +31,6 @@ def test_only_auto_builds_without_a_working_nvcc(script, reason, tmp_path):
     (tmp_path / "CMakeLists.txt").write_text(project)
     for mode, code, words in (("AUTO", 0, "building without"), ("ON", 1, "Install a CUDA Toolkit")):
         line = [CMAKE, "-S", tmp_path, "-B", tmp_path / "build", f"-DPYCOLL_CUDA={mode}"]
-        done = subprocess.run(line, env=os.environ | {"CUDACXX": str(nvcc)}, capture_output=True, text=True, timeout=60)
+        done = run_command(line, env=os.environ | {"CUDACXX": str(nvcc)})
         said = " ".join((done.stdout + done.stderr).split())
         assert done.returncode == code and reason in said and words in said, said

@@ -8,6 +8,7 @@ import venv
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 ROOT = Path(__file__).parents[2]
 
@@ -19,7 +20,7 @@ def make_setup(folder, **variables):
         (folder / "requirements" / f"{name}.txt").write_text("pip\n")
     env = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PYTHONPATH"))}
     line = ["make", ".venv/.stamps/setup", f"PYTHON={sys.executable}", "CMAKE_IS_THERE=yes"]
-    return subprocess.run(line, cwd=folder, env=env | variables, capture_output=True, text=True, timeout=300)
+    return run_command(line, 300, cwd=folder, env=env | variables)
 
 
 def test_each_missing_prerequisite_is_named(tmp_path):

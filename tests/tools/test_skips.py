@@ -1,11 +1,11 @@
 """--strict-skips fails a run in which a test or a whole file is skipped for a reason that is not listed."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 PASSES = "def test_passes(): pass\n"
 SKIPS = "def test_skips(): pytest.skip({!r})\n"
@@ -27,6 +27,6 @@ def test_unlisted_skips_fail(text, options, code, tmp_path):
     (tmp_path / "test_b.py").write_text(f"import pytest\n{text}")
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     line = [sys.executable, "-m", "pytest", "-p", "skips", *options]
-    done = subprocess.run(line, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120)
+    done = run_command(line, 120, cwd=tmp_path, env=env)
     assert done.returncode == code and "1 passed, 1 skipped" in done.stdout, done.stdout + done.stderr
     assert ("test_b.py" in done.stdout.partition("FAILED")[2]) == bool(code)

@@ -1,11 +1,11 @@
 """tools/check_spills.py fails on a kernel that spills registers, and only on that."""
 
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 CHECK = [sys.executable, str(Path(__file__).parents[2] / "tools" / "check_spills.py")]
 LOG = """\
@@ -29,7 +29,7 @@ __global__ void greedy(const float* in, float* out) {
 
 
 def run(*arguments):
-    return subprocess.run([*CHECK, *map(str, arguments)], capture_output=True, text=True, timeout=120)
+    return run_command([*CHECK, *map(str, arguments)], 120)
 
 
 @pytest.mark.parametrize(("stores", "loads", "code"), [(0, 0, 0), (4, 0, 1), (0, 8, 1)])

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 ROOT = Path(__file__).parents[2]
 PTX = """\
@@ -21,9 +22,7 @@ PTX = """\
 
 
 def check(path):
-    return subprocess.run(
-        [sys.executable, str(ROOT / "tools" / "check_stores.py"), str(path)], capture_output=True, text=True, timeout=60
-    )
+    return run_command([sys.executable, str(ROOT / "tools" / "check_stores.py"), str(path)])
 
 
 @pytest.mark.parametrize("vectors", [0, 3, 4])

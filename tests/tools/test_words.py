@@ -5,14 +5,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.launch import run_command
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 def check(root: Path) -> subprocess.CompletedProcess:
-    return subprocess.run(
-        [sys.executable, ROOT / "tools" / "check_words.py", root], capture_output=True, text=True, timeout=60
-    )
+    return run_command([sys.executable, ROOT / "tools" / "check_words.py", root])
 
 
 @pytest.mark.slow

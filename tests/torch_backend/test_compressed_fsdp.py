@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from support import torch_ranks
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch", "2.9")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
@@ -113,19 +113,15 @@ def test_it_trains_as_plain_fsdp_does() -> None:
 
 
 @pytest.mark.slow
-def test_replicas_and_smaller_meshes_over_gloo(tmp_path: Any) -> None:
+def test_replicas_and_smaller_meshes_over_gloo() -> None:
     def body(comm: pycoll.Communicator) -> None:
-        torch.set_num_threads(1)
-        dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=comm.size)
         assert 0 < off((), reshard_after_forward=2) < INT4
         assert off(("f32", "f32"), shape=(2, 2), change=freeze) == 0
         assert 0 < off((), shape=(2, 2)) < INT4
         assert len(set(comm.allgather_object(Run(shape=(2, 2)).train().numpy().tobytes()))) == 1
         comm.barrier()
-        dist.destroy_process_group()
 
-    ranks = run_forked(4, body, timeout=120, op_timeout=60)
-    assert [rank.code for rank in ranks] == [0] * 4, "\n".join(rank.output for rank in ranks)
+    run_group(4, body, timeout=120, op_timeout=60, backend="gloo")
 
 
 @pytest.mark.slow
@@ -179,7 +175,7 @@ def test_a_codec_between_replicas(tmp_path: Any) -> None:
         with pytest.raises(pycoll.Error, match="closed"):
             closed.loss(0).backward()
 
-    torch_ranks.run(4, body, ends=(0,) * 4)
+    torch_ranks.run(4, body)
 
 
 def test_it_sends_less_than_half_of_what_bfloat16_does() -> None:

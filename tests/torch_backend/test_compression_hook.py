@@ -5,7 +5,7 @@ import inspect
 import math
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
@@ -19,15 +19,8 @@ import pycoll.torch  # noqa: E402
 STEPS = 5
 
 
-def in_group(folder, body):
-    def rank(comm):
-        torch.set_num_threads(1)
-        dist.init_process_group("pycoll", f"file://{folder}/store", rank=comm.rank, world_size=2)
-        body()
-        dist.destroy_process_group()
-
-    outcomes = run_forked(2, rank, timeout=300, op_timeout=60)
-    assert [outcome.code for outcome in outcomes] == [0, 0], "\n".join(outcome.output for outcome in outcomes)
+def in_group(body):
+    run_group(2, lambda _: body(), 300, 60, backend="pycoll")
 
 
 class Net(torch.nn.Module):
@@ -103,10 +96,10 @@ def test_resuming_is_exact_after_any_step(codec, options, tmp_path):
         resumed = train(codec, options, range(2, STEPS), (again[0][0], loaded["hook"]))
         torch.testing.assert_close(resumed[-1][0], whole[-1][0], rtol=0, atol=0, msg="resumed twice")
 
-    in_group(tmp_path, body)
+    in_group(body)
 
 
-def test_two_optimizers_of_one_scaler(tmp_path):
+def test_two_optimizers_of_one_scaler():
     def body():
         model, state = hooked(pycoll.TopK(0.1), bucket_cap_mb=0.002)
         layers = model.module.layers
@@ -138,10 +131,10 @@ def test_two_optimizers_of_one_scaler(tmp_path):
         scaler.update()
         torch.testing.assert_close(now(), between, rtol=0, atol=0)
 
-    in_group(tmp_path, body)
+    in_group(body)
 
 
-def test_the_first_pass_of_a_static_graph_is_taken_back(tmp_path):
+def test_the_first_pass_of_a_static_graph_is_taken_back():
     def body():
         model, state = hooked(pycoll.TopK(0.1), torch.bfloat16, static_graph=True)  # a bucket for each type
         torch.amp.GradScaler("cpu").scale(model(batch(0)) * math.inf).backward()
@@ -149,10 +142,10 @@ def test_the_first_pass_of_a_static_graph_is_taken_back(tmp_path):
         assert (saved["step"], saved["passes"], len(saved["residuals"])) == (0, 1, 4)
         assert not any(residual.any() for residual in saved["residuals"].values())
 
-    in_group(tmp_path, body)
+    in_group(body)
 
 
-def test_a_codec_that_compresses_nothing_says_so_once(tmp_path):
+def test_a_codec_that_compresses_nothing_says_so_once():
     def body():
         model, _ = hooked(pycoll.PowerSGD(32), bucket_cap_mb=0.002, find_unused_parameters=True)
         with pytest.warns(UserWarning, match="compress_hook: .* compresses no parameter, since no matrix") as caught:
@@ -160,4 +153,4 @@ def test_a_codec_that_compresses_nothing_says_so_once(tmp_path):
                 model(batch(step)).backward()
         assert sum("compresses no" in str(warning.message) for warning in caught) == 1
 
-    in_group(tmp_path, body)
+    in_group(body)

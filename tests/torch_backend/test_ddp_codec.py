@@ -1,7 +1,6 @@
 """PYCOLL_DDP_CODEC: an unchanged DistributedDataParallel gets pycoll's hook, unless it has one."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -10,8 +9,10 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # DDP imports it, which each forked rank would do anew.
 import torch.distributed as dist  # noqa: E402
-from support.launch import run_forked  # noqa: E402
-from support.survivors import well  # noqa: E402
+from support.launch import (  # noqa: E402
+    run_command,
+    run_group,
+)
 from torch import nn  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook  # noqa: E402
 
@@ -28,7 +29,7 @@ def said(tmp_path, body, codec="int8"):
         body(comm.rank)
         dist.destroy_process_group()
 
-    first, second = well(run_forked(2, run), set())
+    first, second = run_group(2, run)
     assert "DistributedDataParallel" not in second
     return first
 
@@ -94,7 +95,5 @@ def test_the_option_of_pycoll_run_reaches_a_script_that_never_imports_pycoll(tmp
         "torch.distributed.destroy_process_group()\n"
     )
     command = [Path(sys.executable).with_name("pycoll"), "run", "-q", "--ddp-codec", "int4", "-n", "2", program]
-    done = subprocess.run(
-        command, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"}, capture_output=True, text=True, timeout=200
-    )
+    done = run_command(command, 200, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
     assert done.returncode == 0 and "is int4: DistributedDataParallel compresses" in done.stderr, done.stderr

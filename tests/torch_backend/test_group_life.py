@@ -3,7 +3,6 @@
 import gc
 import os
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -15,7 +14,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
-from support.launch import run_forked  # noqa: E402
+from support.launch import run_command, run_forked  # noqa: E402
 from support.waiting import until  # noqa: E402
 
 import pycoll.torch  # noqa: E402
@@ -249,7 +248,7 @@ if __name__ == "__main__":
 def test_all_exit_handlers_can_use_a_group(tmp_path):
     """In a main process and in a spawned one, and whether the group was destroyed or not."""
     (program := tmp_path / "exiting.py").write_text(EXITING)
-    done = subprocess.run([sys.executable, program, tmp_path / "store"], capture_output=True, text=True, timeout=120)
+    done = run_command([sys.executable, program, tmp_path / "store"], 120)
     assert sorted(done.stdout.split()) == sorted(["early=2", "finalizer=2", "late=2"] * 2), done.stderr
     assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
 

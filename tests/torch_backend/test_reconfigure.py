@@ -8,8 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 from pycoll.torch.reconfigurable import ReconfigurableGroup
@@ -54,7 +53,7 @@ def test_groups_part_and_merge(tmp_path):
         member.go_with(2, {0, 1, 2})
         assert (member.group.rank(), member.total()) == (member.me, 111)
 
-    well(run_forked(3, body), set())
+    run_group(3, body)
 
 
 def test_after_a_death(tmp_path):
@@ -69,7 +68,7 @@ def test_after_a_death(tmp_path):
         member.go_with(2, [1, 2])
         assert member.total() == 110
 
-    well(run_forked(3, body), {0})
+    run_group(3, body, killed={0})
 
 
 def test_what_is_refused_changes_nothing(tmp_path):
@@ -86,4 +85,4 @@ def test_what_is_refused_changes_nothing(tmp_path):
             member.go_with(2, [me, other], 0.2)
         assert member.total() == 111
 
-    well(run_forked(3, body), set())
+    run_group(3, body)

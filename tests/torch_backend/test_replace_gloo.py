@@ -1,12 +1,11 @@
 """PYCOLL_REPLACE_GLOO: which groups become pycoll's, which stay, and what is said about it."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_forked
 
 pytest.importorskip("torch")
 import torch._dynamo
@@ -146,5 +145,5 @@ dist.all_reduce(x := torch.ones(1))
 assert x == 2 and dist.group.WORLD.communicator.transport == "shm"
 """)
     command = [Path(sys.executable).with_name("pycoll"), "run", "-q", "--replace-gloo", "-n", "2", program]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    done = run_command(command, 120)
     assert done.returncode == 0 and done.stderr.splitlines() == [ON], done.stderr

@@ -1,10 +1,9 @@
 """torch.distributed over pycoll: every way to start, every collective, and what happens when a rank fails."""
 
-import subprocess
 import sys
 
 import pytest
-from support.launch import Start, over_ranks, run_ranks
+from support.launch import Start, over_ranks, run_command, run_ranks
 
 from pycoll.control.sockets import free_port
 
@@ -46,7 +45,7 @@ if __name__ == "__main__":
     mp.spawn(main, nprocs=2)
     print("spawned ok")
 """)
-    done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=90)
+    done = run_command([sys.executable, program], 90)
     assert done.stdout == "spawned ok\n" and done.returncode == 0, done.stderr
 
 

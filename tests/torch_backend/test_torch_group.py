@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import signal
 import threading
 from datetime import timedelta
 
@@ -146,12 +147,12 @@ def test_a_backward_pass_raises_errors_as_they_are():
         model(ones(4)).sum().backward()
         loss = model(ones(4)).sum()
         if group.rank() == 1:
-            os._exit(5)
+            os.kill(os.getpid(), signal.SIGKILL)
         with pytest.raises(pycoll.PeerFailed, match="rank 1 on host") as raised:
             loss.backward()
         assert raised.value.rank == 1
 
-    run(2, body, (0, 5))
+    run(2, body, killed={1})
 
 
 def test_a_tensor_given_other_memory():

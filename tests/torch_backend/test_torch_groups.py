@@ -8,7 +8,7 @@ import warnings
 from datetime import timedelta
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_forked, run_group
 
 torch = pytest.importorskip("torch")
 
@@ -27,10 +27,6 @@ def summed(group=None):
     return x.item()
 
 
-def check(outcomes, codes=0):
-    assert all(outcome.code == codes for outcome in outcomes), "\n".join(outcome.output for outcome in outcomes)
-
-
 def test_groups_made_again_with_other_members(tmp_path):
     def body(comm):
         store = dist.FileStore(str(tmp_path / "store"), comm.size)  # one for both times
@@ -42,7 +38,7 @@ def test_groups_made_again_with_other_members(tmp_path):
             assert summed() == 3
             dist.destroy_process_group()
 
-    check(run_forked(3, body))
+    run_group(3, body)
 
 
 def test_a_file_left_by_a_crash(tmp_path):
@@ -55,9 +51,9 @@ def test_a_file_left_by_a_crash(tmp_path):
         begin(comm, tmp_path / "store")
         assert summed() == 1
 
-    check(run_forked(2, crash), codes=3)
+    assert [rank.code for rank in run_forked(2, crash)] == [3, 3]
     assert (tmp_path / "store").exists()
-    check(run_forked(2, go_on))
+    run_group(2, go_on)
 
 
 def test_a_monitored_barrier_does_not_take_old_news(tmp_path):
@@ -75,7 +71,7 @@ def test_a_monitored_barrier_does_not_take_old_news(tmp_path):
             comm.barrier()
             dist.destroy_process_group()
 
-    check(run_forked(2, body))
+    run_group(2, body)
 
 
 @pytest.mark.quick
@@ -88,7 +84,7 @@ def test_new_group_with_lists_that_differ(tmp_path):
             dist.new_group(mine)
         assert summed() == 3  # the group of all can be used on
 
-    check(run_forked(3, body))
+    run_group(3, body)
 
 
 @pytest.mark.parametrize("world", ["pycoll", "gloo"])
@@ -100,7 +96,7 @@ def test_groups_without_a_rank_in_common_are_made_at_once(tmp_path, world):
         group = dist.new_group([0, 3] if comm.rank in (0, 3) else [1, 2], backend="pycoll")
         assert summed(group) == 3
 
-    check(run_forked(4, body))
+    run_group(4, body)
 
 
 def test_messages_name_ranks_of_the_world(tmp_path):
@@ -111,7 +107,7 @@ def test_messages_name_ranks_of_the_world(tmp_path):
             with pytest.raises(pycoll.MismatchError, match=r"rank 1 called .* rank 2 called"):
                 dist.all_reduce(torch.zeros(comm.rank), group=group)
 
-    check(run_forked(3, body))
+    run_group(3, body)
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="here there is CUDA")
@@ -130,7 +126,7 @@ def test_sharded_tensors_are_gathered_where_there_is_no_cuda(tmp_path):
         tensor.gather(0, whole)
         assert whole is None or whole.tolist() == [0, 0, 1, 1]
 
-    check(run_forked(2, body))
+    run_group(2, body)
 
 
 def test_calls_without_tensors_are_refused(tmp_path):
@@ -165,4 +161,4 @@ def test_calls_without_tensors_are_refused(tmp_path):
                 call()
         assert summed() == 1
 
-    check(run_forked(2, body))
+    run_group(2, body)

@@ -1,11 +1,11 @@
 """Some of PyTorch's own tests of a backend; tests/torch_suite.py (make torch-suite) runs them all, beside Gloo."""
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.launch import check_command
 
 pytest.importorskip("torch")
 
@@ -35,7 +35,6 @@ def test_suite_of_pytorch(tmp_path):
     results = tmp_path / "results.json"
     command = [sys.executable, SUITE, "-b", "pycoll", "-n", "2", "--json", results]
     command += ["-k", f"^test_({'|'.join(TELLING)})$"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=200)
-    assert done.returncode == 0, done.stdout + done.stderr
+    check_command(command, 200)
     tests = json.loads(results.read_text())["pycoll"]
     assert {name: test["outcome"] for name, test in tests.items()} == {f"test_{name}": "passed" for name in TELLING}

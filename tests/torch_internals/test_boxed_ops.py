@@ -1,7 +1,7 @@
 """The cache of boxed reduce ops is bounded, and no factor of PREMUL_SUM is lost."""
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -30,5 +30,4 @@ def test_many_factors():
         with pytest.raises(pycoll.Error, match="factor"):
             factor_of(evicted)
 
-    (outcome,) = run_forked(1, body, timeout=120)
-    assert outcome.code == 0, outcome.output
+    run_group(1, body, timeout=120)

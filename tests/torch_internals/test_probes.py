@@ -6,7 +6,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 from torch.distributed import distributed_c10d as c10d  # noqa: E402
@@ -59,8 +59,7 @@ def in_fork(body):
         dynamo.frame_skipper.cache_clear()
         body()
 
-    (outcome,) = run_forked(1, rank, timeout=120)
-    assert outcome.code == 0, outcome.output
+    run_group(1, rank, timeout=120)
 
 
 CHANGES = {

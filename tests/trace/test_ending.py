@@ -10,8 +10,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import DEADLINE, NEVER, until
 
 from pycoll.cli.run.outputs import last_lines
@@ -29,7 +28,7 @@ def forked(body):
         comm.barrier()  # A timeline has events.
         body()
 
-    well(run_forked(1, rank, 2 * DEADLINE), set())
+    run_group(1, rank, 2 * DEADLINE)
 
 
 class Job:

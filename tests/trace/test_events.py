@@ -3,7 +3,6 @@
 import json
 import multiprocessing
 import os
-import subprocess
 import sys
 import threading
 import time
@@ -15,8 +14,7 @@ import pytest
 import torch
 import torch._dynamo  # a process's first optimizer imports it, for seconds: once for all forks
 from prometheus_client.parser import text_string_to_metric_families
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_command, run_group
 from support.waiting import Flags
 
 import pycoll
@@ -52,7 +50,7 @@ def test_events_say_what_was_done(transport):
             assert sum(event["phases"].values()) == pytest.approx(event["ended"] - event["started"], abs=1e-7)
         assert sum(event["wire_bytes"] for event in comm.events()) == comm.stats()["wire_bytes"]
 
-    well(run_forked(3, body, transport=transport), set())
+    run_group(3, body, transport=transport)
 
 
 @TRANSPORTS
@@ -71,7 +69,7 @@ def test_who_came_last_is_named(transport):
             event = comm.events()[-1]
             assert comm.rank == 2 or (event["late"] == 2 and event["phases"]["meet"] > 0.1), event
 
-    well(run_forked(4, body, transport=transport), set())
+    run_group(4, body, transport=transport)
 
 
 def test_messages_have_one_number_at_both_ends():
@@ -156,7 +154,7 @@ def test_training_is_measured_without_a_line(name, options, value):
         assert metrics["values"][value] > 0 or value == "staleness"
         optimizer.close()
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
 
 
 def test_steps_are_counted_after_a_fork_and_after_an_optimizer_is_replaced():
@@ -176,7 +174,7 @@ def test_steps_are_counted_after_a_fork_and_after_an_optimizer_is_replaced():
     of_parent = stepped()
     for _ in range(9):
         of_parent.step()
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 def test_prometheus_is_served(monkeypatch):
@@ -238,7 +236,7 @@ def test_every_metric_is_documented():
 def test_json_logs_have_a_line_an_event():
     program = "import numpy, pycoll; comm = pycoll.init(); comm.allreduce(numpy.ones(4)); comm.barrier()"
     env = os.environ | {"PYCOLL_LOG": "debug", "PYCOLL_LOG_FORMAT": "json"}
-    done = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, text=True, timeout=60)
+    done = run_command([sys.executable, "-c", program], env=env)
     lines = [json.loads(line) for line in done.stderr.splitlines()]
     assert all(list(line)[:2] == ["rank", "generation"] for line in lines)
     assert [(line["operation"], line["bytes"]) for line in lines if "comm" in line] == [

@@ -10,6 +10,7 @@ import time
 
 import numpy as np
 import pytest
+from support.launch import run_command
 from support.waiting import Flags, until
 from support.watching import CULPRIT, command, faulty_job, view_with
 
@@ -98,7 +99,7 @@ def test_fr_trace_finds_the_mismatch(tmp_path, monkeypatch):
     monkeypatch.setenv("PYCOLL_FLIGHT_PREFIX", "nccl")
     fail("mismatch", tmp_path)
     line = [sys.executable, "-m", "torch.distributed.flight_recorder.fr_trace", tmp_path]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=120)
+    done = run_command(line, 120)
     assert done.returncode == 0 and "SIZE_OR_SYNTAX_MISMATCH" in done.stderr and "nccl:all_reduce" in done.stderr, done
 
 

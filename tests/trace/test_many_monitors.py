@@ -11,8 +11,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import DEADLINE
 
 from pycoll.cli.top import job as top
@@ -29,7 +28,7 @@ SIZE = 40
 
 
 def forked(body: Any) -> None:
-    well(run_forked(1, lambda _: body(), 2 * DEADLINE), set())
+    run_group(1, lambda _: body(), 2 * DEADLINE)
 
 
 class Job:

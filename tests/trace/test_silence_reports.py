@@ -10,9 +10,8 @@ import threading
 from contextlib import ExitStack
 
 import pytest
-from support.launch import run_forked
+from support.launch import run_command, run_group
 from support.namespaces import Hosts, missing
-from support.survivors import well
 from support.waiting import DEADLINE, until
 from support.watching import PYCOLL
 
@@ -100,7 +99,7 @@ def test_the_warning_does_not_wait_for_the_flight_recorder(lines):
         own._ringer.send(b"q")
         assert "rank 2 on host node0 has been silent" in until(lines)[0]
 
-    well(run_forked(1, body), set())
+    run_group(1, body)
 
 
 def start_rank(hosts, rank, log):
@@ -125,7 +124,7 @@ def test_an_outage_between_hosts(tmp_path):
 
     def top(*options):
         line = hosts.on(0, [*PYCOLL, "top", "--once", "--interval", "0.01", *options])
-        return subprocess.run(line, capture_output=True, text=True, timeout=DEADLINE).stdout
+        return run_command(line, DEADLINE).stdout
 
     def view_of_the_outage():
         view = json.loads(top("--json") or "{}")

@@ -12,9 +12,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from support.launch import run_forked
+from support.launch import check_command, run_command, run_group
 from support.namespaces import missing
-from support.survivors import well
 from support.watching import CULPRIT, browser_page, command
 
 import pycoll
@@ -128,7 +127,7 @@ def test_on_demand_with_a_profile(tmp_path):
                 comm.timeline(**wrong)
         assert (comm.timeline(tmp_path / "t.json", profile=profile) is None) == bool(comm.rank)
 
-    well(run_forked(2, body), set())
+    run_group(2, body)
     first = {event["name"]: event for event in reversed(read(tmp_path / "t.json")["traceEvents"]) if event["pid"] == 1}
     assert first["aten::mm"]["cat"] == "cpu_op"
     assert -1000 < first["allreduce"]["ts"] - first["around"]["ts"] < first["around"]["dur"] + 1000
@@ -167,8 +166,7 @@ from hta.trace_analysis import TraceAnalysis
 whole = TraceAnalysis(trace_dir="{job[0].parent}").t
 print((whole.get_trace(0)["name"] == whole.symbol_table.get_sym_id_map()["allreduce"]).sum())
 print(TraceAnalysis(trace_dir="{tmp_path}").get_temporal_breakdown(False).set_index("rank")["compute_time(us)"][2])"""
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=300)
-    assert done.returncode == 0, done.stderr
+    done = check_command([sys.executable, "-c", program], 300)
     count, compute = map(float, done.stdout.split()[-2:])
     assert count == 4 * STEPS
     assert compute / 1e6 == pytest.approx(summarize(read(job[0]))["ranks"][2]["compute_seconds"], rel=0.01)
@@ -199,5 +197,5 @@ def test_perfetto_reads_it(job, tmp_path):
 def test_fr_trace_reads_its_flight_record(job):
     line = [sys.executable, "-m", "torch.distributed.flight_recorder.fr_trace", job[0].with_name("flight"), "-j"]
     for words, listed in ((line, True), (line[:-1], False)):  # its entries; its complaints
-        done = subprocess.run(words, capture_output=True, text=True, timeout=120)
+        done = run_command(words, 120)
         assert done.returncode == 0 and ("all_reduce" in done.stderr + done.stdout) == listed, done

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import FileRendezvous, run_forked
+from support.launch import FileRendezvous, run_forked, run_group
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.secure_jobs import parties
 
@@ -94,8 +94,7 @@ def test_ranks_of_one_machine_listen_on_loopback_only():
     def body(comm):
         assert bound_addresses(comm._roster.tcp_link.port) == ["tcp 127.0.0.1", "udp 127.0.0.1"]
 
-    outcomes = run_forked(2, body, transport="tcp")
-    assert [outcome.code for outcome in outcomes] == [0, 0], [outcome.output for outcome in outcomes]
+    run_group(2, body, transport="tcp")
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")

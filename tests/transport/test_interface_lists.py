@@ -1,11 +1,11 @@
 """A list of interfaces: which of them carry data, and where a rank listens."""
 
 import os
-import subprocess
 from pathlib import Path
 
 import numpy as np
 import pytest
+from support.launch import check_command
 from support.namespaces import Forks, Hosts, missing
 from support.waiting import DEADLINE
 
@@ -34,7 +34,7 @@ def sent():
 
 
 def words_of(*command):
-    lines = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE).stdout.splitlines()
+    lines = check_command(command, DEADLINE).stdout.splitlines()
     return [line.split() for line in lines]
 
 

@@ -10,8 +10,7 @@ import sys
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 from support.waiting import DEADLINE, NEVER, Flags, is_stopped, until
 
 import pycoll
@@ -22,7 +21,7 @@ MANY = 18
 
 
 def forked(size: int, body, lost: frozenset[int] = frozenset()) -> None:
-    well(run_forked(size, body, 3 * DEADLINE, DEADLINE, transport="shm"), set(lost))
+    run_group(size, body, 3 * DEADLINE, DEADLINE, transport="shm", killed=lost)
 
 
 def test_the_segment_grows_as_the_ranks_do() -> None:

@@ -1,13 +1,12 @@
 """A rank that has made its last call and ends does not make its peers fail; bench/last_calls.py tries thousands."""
 
-import subprocess
 import sys
 import time
 from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import command_for, mpi_kind, run_forked
+from support.launch import command_for, mpi_kind, run_command, run_group
 from support.namespaces import Forks, Hosts, missing
 from support.waiting import DEADLINE
 
@@ -59,7 +58,7 @@ def test_a_farewell_in_shared_memory_does_not_overtake_a_slow_loopback(call, pla
 def test_each_call_as_the_last_without_a_close(end):
     one_of_each = ["--jobs", "11", "--setups", "mixed", "--ends", end, "--networks", "calm"]
     command = [sys.executable, BENCH, *one_of_each, "--waits", "only the root waits", "--mpi-jobs", "0"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    done = run_command(command, 300)
     assert done.returncode == 0 and "0 of 11 jobs failed" in done.stdout, done
 
 
@@ -92,5 +91,4 @@ def test_at_exit_operations_get_their_time_while_data_move():
         lifetime.close_all(None)
         assert arrays[:12].all() and len(works) == 13
 
-    outcomes = run_forked(2, body, 90, 60, transport="tcp")
-    assert [outcome.code for outcome in outcomes] == [0, 0], [outcome.output for outcome in outcomes]
+    run_group(2, body, 90, 60, transport="tcp")

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 from pycoll.membership.confirmation import confirm
@@ -57,7 +56,7 @@ def test_a_rank_of_64_holds_and_sends_by_the_logarithm():
         assert len(descriptors()) - inherited < 63
         comm.barrier()
 
-    well(run_forked(64, body, timeout=240, op_timeout=120, transport="tcp"), set())
+    run_group(64, body, timeout=240, op_timeout=120, transport="tcp")
 
 
 @pytest.mark.slow
@@ -84,4 +83,4 @@ def test_survivors_go_on_twice(transport, how):
                     comm = comm.shrink()
             assert set(comm.members) == members
 
-    well(run_forked(19, body, 240, 120, transport, heartbeat=0.5), {0, 5, 6, 7})
+    run_group(19, body, 240, 120, transport, heartbeat=0.5, killed={0, 5, 6, 7})

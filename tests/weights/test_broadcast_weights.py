@@ -6,8 +6,7 @@ import signal
 
 import numpy as np
 import pytest
-from support.launch import run_forked
-from support.survivors import well
+from support.launch import run_group
 
 import pycoll
 from pycoll import _core, broadcast_weights, loopback
@@ -231,4 +230,4 @@ def test_survivors_continue_until_the_root_is_lost(transport):
         assert np.array_equal(x, version(1))
         sync(comm, x, version(3))
 
-    well(run_forked(5, body, transport=transport), {0, 1, 2})
+    run_group(5, body, transport=transport, killed={0, 1, 2})
