@@ -41,10 +41,17 @@ step = mkdir -p build; echo "$(2) ..."; { $(3); } 2>&1 | tee build/$(1).log | { 
     if ((SECONDS >= next)); then echo "  $(2): $$count$$SECONDS s"; next=$$((SECONDS + 20)); fi; \
   done; } || { cat build/$(1).log; exit 1; }
 
-.PHONY: help demo demo-build check test test-build extended-test slow-test release-checks message-programs campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test slurm-test pythons-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+HASHES := \#\#
+.PHONY: $(shell sed -nE 's/^([a-z-]+):.*$(HASHES) .*/\1/p' Makefile) demo-build test-build py-test
 
-help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+# $(call describe,PATTERN,FORMAT) prints the description of each target whose name matches.
+describe = awk -F ':.*$(HASHES) ' '/^($(1)):.*$(HASHES) / {printf "make %-$(2) %s\n", $$1, $$2}' Makefile
+help: ## the targets for every day
+	@$(call describe,demo|test|check|lint|bench|site|wheels|clean,7s)
+	@echo "\`make help-all\` also lists the long tests and the other benchmarks."
+
+help-all: ## this list
+	@$(call describe,[a-z-]+,20s)
 
 # The first result comes before torch is installed, which may take longer than all the rest.
 demo: demo-build ## ring, tree and codecs beside mpi4py; torch's calls beside Gloo; training on real digits; out/*.png
@@ -113,21 +120,6 @@ slow-test: test-build ## all that test leaves out, except campaigns: other syste
 	$(call run_ctest,cpp,,-j $(JOBS) -R '$(EXTENDED_CPP)')
 	$(call python_tests,(slow or extended) and not campaign)
 
-release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; root
-	$(MAKE) slow-test
-	$(MAKE) keras-test PYCOLL_TEST_QUICK=1
-	$(MAKE) released-test
-	$(MAKE) asan tsan
-	$(MAKE) message-programs
-	$(MAKE) slurm-test
-
-message-programs: $(OPENMPI)/build $(OPENMPI)/test ## 2,000 random programs of messages, none of which may stall; root
-	cd tests && ../.venv/bin/python -m message_programs
-
-campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
-	PYCOLL_TEST_QUICK=0 $(MAKE) test MARKERS=
-	$(MAKE) asan
-
 # The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
 $(OPENMPI)/proxy: | $(OPENMPI)/setup
 	if command -v tinyproxy || { timeout 120 tools/fetch_packages.sh .venv/tinyproxy tinyproxy-bin && install .venv/tinyproxy/usr/bin/tinyproxy .venv/bin; }; then touch $@; \
@@ -144,54 +136,8 @@ $(OPENMPI)/cupy: requirements/cupy.txt | $(OPENMPI)/setup
 	if $(call INSTALL,.venv) --no-deps --only-binary :all: --target .venv/cupy -r $<; then touch $@; \
 	  else echo "$<: not installed, its tests are skipped"; fi
 
-DEVICE_DIFFERENTIAL ?=
-device-differential: $(addprefix $(OPENMPI)/,demo test cupy) stand-in ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
-	cd tests && ../.venv/bin/python -m device_differential $(DEVICE_DIFFERENTIAL)
-
-# Which test misses each wait and event of the code for CUDA; for developers.
-mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in ## what the tests of CUDA find if it is taken away; ONLY="staging lead" for some
-	mkdir -p out
-	.venv/bin/python tests/cuda_stand_in/mutations.py $(ONLY) | tee out/mutations.txt
-
 py-test: $(PY_TEST_NEEDS)
 	$(call PYTEST,.venv) $(PYTEST_ARGS)
-
-mpich-test: $(OPENMPI)/build $(OPENMPI)/test ## the tests that start ranks by MPI or send over it, under MPICH
-	$(call PYTEST,.venv-mpich) -m mpi $(UNDER_MPICH) $(PYTEST_ARGS)
-
-# pycoll's MPI modules are linked to no MPI, so these environments share the one build. Their Python is conda-forge's,
-# because MVAPICH needs a newer OpenSSL than the system's Python may have loaded.
-MPIS := $(patsubst requirements/mpis/%.txt,.venv-mpis/%/pycoll.stamp,$(wildcard requirements/mpis/*.txt))
-INTEL_MPI := impi-rt==2021.19.0
-.venv-mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup
-	@command -v micromamba >/dev/null || { echo "make mpi-test needs micromamba in PATH" >&2; exit 1; }
-	rm -rf $(@D)
-	micromamba create -qy -p "$(CURDIR)/$(@D)" --override-channels -c conda-forge -f $< \
-	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
-	$(if $(filter intel,$*),$(call INSTALL,$(@D)) --no-deps --root-user-action ignore $(INTEL_MPI))
-	$(call layer_on_venv,$(@D))
-	touch $@
-
-mpi-test: $(MPIS) $(OPENMPI)/build $(OPENMPI)/test ## Open MPI 4 and 5, MPICH 4 and 5, MVAPICH, Intel MPI, and beside PETSc; needs micromamba
-	.venv/bin/pytest tests/other_mpis.py $(PYTEST_ARGS)
-
-slurm-test: $(addprefix $(OPENMPI)/,build demo test slurm) ## sbatch, salloc and srun on a real Slurm of two nodes; root, Debian or Ubuntu
-	.venv/bin/pytest tests/slurm/check_slurm.py $(PYTEST_ARGS)
-
-$(OPENMPI)/slurm: | $(OPENMPI)/setup
-	tools/fetch_packages.sh .venv/slurm slurmctld slurmd slurm-client slurm-wlm-basic-plugins libpmix2
-	touch $@
-
-PARTS ?=
-pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
-	PYTEST_ARGS="$(PYTEST_ARGS)" tools/test_pythons.sh $(PARTS)
-
-# Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
-ENCRYPTED = $(if $(SECURE),PYCOLL_SECURE=1 PYCOLL_SECRET=of-the-tests-alone)
-tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
-	$(ENCRYPTED) PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives.py or test_compressed or test_optim or \
-	  test_torch_backend or test_torch_group or test_torch_training or test_sharded or test_local or test_federated or \
-	  test_gossip or test_parameter_server or test_server or test_pool or test_mapreduce or test_failures"
 
 # ---- C++ tests, plain and under sanitizers: $(call cpp_tests,NAME,SANITIZERS,ENVIRONMENT,WHICH,TARGETS)
 define configure
@@ -217,172 +163,9 @@ build/core: $(OPENMPI)/setup $(filter csrc/% cmake/% CMakeLists.txt,$(SOURCES)) 
 cpp-test: build/core ## the C++ tests
 	$(call cpp_tests,cpp,,,-j $(JOBS))
 
-# test_selection would take minutes here, for algorithms that the other tests run too.
-# ASAN_TESTS names some of the programs of tests/cpp/CMakeLists.txt; by default all run.
-# UNSANITIZED names tests that both sanitizers leave out, with | between them.
-UNSANITIZED ?= none
-asan: $(OPENMPI)/setup | build ## the C++ tests under the address and undefined-behaviour sanitizers
-	$(call cpp_tests,asan,address$(comma)undefined,PYCOLL_TEST_QUICK=1 \
-	  ASAN_OPTIONS=detect_stack_use_after_return=1 UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1,-j $(JOBS) -E "^test_(selection|$(UNSANITIZED))$$" \
-	  $(if $(ASAN_TESTS),-L "$(subst $() ,|,$(ASAN_TESTS))"),$(ASAN_TESTS))
-
-# Only the tests that have threads. Without address randomization: the thread sanitizer of older compilers cannot map its
-# shadow on some kernels otherwise.
-tsan: $(OPENMPI)/setup | build ## the C++ tests under the thread sanitizer
-	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-L thread_tests -E "^test_($(UNSANITIZED))$$",thread_tests)
-NO_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 comma := ,
-
-# All of the core is compiled, and its arithmetic is run. qemu-user keeps the host's memory order, so tests of threads and
-# shared memory would show nothing new.
-ARM_MISSING := $(strip $(foreach tool,aarch64-linux-gnu-g++ qemu-aarch64,$(if $(shell command -v $(tool)),,$(tool))))
-arm-test: $(if $(ARM_MISSING),,$(OPENMPI)/setup) | build ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
-ifeq ($(ARM_MISSING),)
-	$(call cpp_tests,arm,,PYCOLL_TEST_QUICK=1,-j $(JOBS) -L kernel_tests,kernel_tests)
-else
-	@echo "arm-test is skipped: PATH has no $(subst $() , and no ,$(ARM_MISSING)) (Debian: apt-get install g++-aarch64-linux-gnu qemu-user)."
-endif
-
-# ---- The rest
-torch-suite: $(OPENMPI)/build $(OPENMPI)/demo ## PyTorch's own distributed tests over pycoll, and over Gloo
-	mkdir -p out
-	.venv/bin/python tests/torch_suite.py --json out/torch-suite.json
-
-RELEASED ?=
-# Tests of old releases dial made-up hosts. Root can keep them in a network that has nothing but loopback.
-LOOPBACK_ONLY = $(if $(shell unshare --net ip link set lo up 2>/dev/null && echo yes),unshare --net sh -c 'ip link set lo up && exec "$$@"' -)
-released-test: $(PY_TEST_NEEDS) ## each release's own examples, snippets and tests against this build; RELEASED="--help" says what it takes
-	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m released_programs $(RELEASED)
-
-DIFFERENTIAL ?=
-differential: $(OPENMPI)/build $(OPENMPI)/test ## 30,000 random torch.distributed programs over pycoll and Gloo
-	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) ../.venv/bin/python -m differential $(DIFFERENTIAL)
-
-APPS ?=
-apps-test: $(OPENMPI)/build .venv-apps/.stamps/setup .venv-oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
-	cd tests && ../.venv-apps/bin/python -m applications --oldest ../.venv-oldest-torch/bin/python $(APPS)
-	$(if $(APPS),,$(MAKE) ignite-suite)
-
-IGNITE ?=
-ignite-suite: $(addprefix $(OPENMPI)/,build demo test frameworks) build/applications/ignite/.stamp ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
-	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m applications.ignite_suite $(IGNITE)
-
-build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
-	rm -rf $(@D)
-	$(call PIP,.venv) download --no-deps -d $(@D) -r $<
-	tar -xzf $(@D)/*.tar.gz -C $(@D) --strip-components=1
-	touch $@
-
-optimizers-test: $(OPENMPI)/build .venv-optimizers/.stamps/setup ## every optimizer of timm and pytorch-optimizer through every wrapper; 3 minutes
-	.venv/bin/pycoll run -q -n 2 .venv-optimizers/bin/python tests/other_optimizers.py
-
-# PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
-keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
-	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(PYTEST_ARGS)
-ifneq ($(PYCOLL_TEST_QUICK),1)
-	.venv-keras/bin/python bench/keras_steps.py --json out/keras-steps.json
-	.venv-keras/bin/python bench/jax_collectives.py --json out/jax-collectives.json
-endif
-
-.venv-keras/.stamps/oldest: .venv-keras/.stamps/setup
-	$(call INSTALL,.venv-keras) --no-deps --upgrade --target .venv-keras/oldest keras==3.10.0
-	touch $@
-
-# conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
-OLDEST_TORCH := 2.8.0
-.venv-oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
-	rm -rf .venv-oldest-torch
-ifneq ($(shell command -v micromamba),)
-	micromamba create -qy -p "$(CURDIR)/.venv-oldest-torch" --override-channels -c conda-forge 'pytorch=$(OLDEST_TORCH)=cpu_generic*' \
-	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
-else
-	.venv/bin/python -m venv .venv-oldest-torch
-	$(call INSTALL,.venv-oldest-torch) torch==$(OLDEST_TORCH)
-endif
-	$(call layer_on_venv,.venv-oldest-torch)
-	mkdir -p $(@D) && touch $@
-
 bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 8 minutes; out/ordinary.json and .png
 	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
-
-BENCH_APPS ?=
-bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## whole workloads beside Gloo and two bounds; 22 minutes; out/apps.json and .png
-	.venv/bin/python bench/apps.py --plot out/apps.png $(BENCH_APPS)
-
-bench-peers: $(OPENMPI)/build $(OPENMPI)/demo ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
-	.venv/bin/python bench/peers.py
-
-bench-codec: $(OPENMPI)/build $(OPENMPI)/demo ## codecs beside memory bandwidth and torch; allreduce with each of them
-	mkdir -p out
-	.venv/bin/python bench/codec.py --elements 10M,100M --pages huge --json out/codec.json
-	.venv/bin/python bench/codec_topk.py --json out/codec-topk.json
-	.venv/bin/pycoll run -n 2 bench/compressed.py --elements 10M --json out/compressed.json
-
-bench-accuracy: $(OPENMPI)/build $(OPENMPI)/demo ## seconds to 97 % test accuracy over slow links, beside DDP on Gloo; root, an hour
-	mkdir -p out
-	.venv/bin/python bench/time_to_accuracy.py --json out/accuracy.json --plot out/accuracy.png
-
-bench-language: $(OPENMPI)/build $(OPENMPI)/demo ## a small GPT's loss against bytes and seconds, beside DDP on Gloo; root, an hour
-	.venv/bin/python bench/language_model.py --json out/language-model.json --plots out
-
-bench-training: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## error reset and SparseLoCo on twelve tasks, beside three baselines; root, an hour
-	.venv/bin/python bench/training_suite.py --json out/training-suite.json
-
-bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## allreduce between hosts beside Open MPI and MPICH; root
-	mkdir -p out
-	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
-
-bench-federated: $(OPENMPI)/build $(OPENMPI)/demo .venv-flower/.stamps/setup ## deployed rounds and Fashion-MNIST beside Flower; root, half an hour
-	mkdir -p out
-	.venv/bin/python bench/federated_rounds.py --json out/federated-rounds.json
-	.venv/bin/python bench/federated_accuracy.py --json out/federated-accuracy.json --plot out/federated-accuracy.png
-
-bench-mapreduce: $(OPENMPI)/build $(OPENMPI)/test .venv-spark/.stamps/setup ## word count and index of 2 GiB beside PySpark; Java, half an hour
-	mkdir -p out
-	.venv/bin/python bench/mapreduce.py --spark .venv-spark/bin/python --json out/mapreduce.json
-
-bench-pool: $(OPENMPI)/build ## tiny tasks a second by TaskPool, beside mpi4py.futures
-	mkdir -p out
-	.venv/bin/pycoll run --launcher mpi -n 3 bench/task_pool.py --json out/task-pool.json
-
-bench-trace: $(OPENMPI)/build $(OPENMPI)/torch ## what events and pycoll top cost, clocks, 500 culprits; root, 20 minutes
-	.venv/bin/pycoll run -q -n 2 bench/trace_cost.py --json out/trace-cost.json
-	.venv/bin/pycoll run -q -n 16 bench/top_cost.py --json out/top-cost.json
-	.venv/bin/python bench/clocks.py --json out/clocks.json
-	.venv/bin/python bench/culprits.py --json out/culprits.json
-
-# It needs none of the environments above: an image with nvcc and Python is enough.
-GPU_SECONDS ?=
-GPU_OPTIONS ?=
-gpu: ## on a machine with a GPU: build, tests, speeds beside targets and peers, in 8 minutes on 16 cores; bench/results/DATE-gpu.md
-	"$(PYTHON)" bench/gpu $(GPU_SECONDS:%=--seconds %) $(GPU_OPTIONS)
-
-GPU_PACKAGE ?=
-gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" says what it takes
-	PYTHONPATH=bench:tests "$(PYTHON)" -m gpu.package out/pycoll-gpu.tar.xz $(GPU_PACKAGE)
-
-.venv-spark/.stamps/setup .venv-flower/.stamps/setup: .venv-%/.stamps/setup: requirements/%.txt
-	test -x .venv-$*/bin/python || "$(PYTHON)" -m venv .venv-$*
-	$(call INSTALL,.venv-$*) -r $<
-	mkdir -p $(@D) && touch $@
-
-SIMULATE ?=
-simulate: build/core ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, planted mistakes; or SIMULATE="--help"
-	$(CMAKE) --build build/cpp -j $(JOBS) --target simulate
-	build/cpp/tests/cpp/simulate $(SIMULATE)
-	$(if $(SIMULATE),,build/cpp/tests/cpp/simulate --first 3 --seeds 1 --ranks 1024)
-	$(if $(SIMULATE),,.venv/bin/python tests/cpp/simulation/mutations.py)
-
-model-check: ## how ranks agree on who goes on, by Spin
-	tools/model_check.sh
-
-SIMGRID_PYTHON ?= /usr/bin/python3
-simgrid: $(OPENMPI)/build $(OPENMPI)/torch ## the predictions of pycoll advise beside SimGrid at 1,024 ranks; needs Debian's python3-simgrid
-	.venv/bin/python bench/predictions_simgrid.py --python "$(SIMGRID_PYTHON)" --json out/predictions-simgrid.json
-
-FAULTS ?= --transport shm network 2x4-tcp 2x4-mpi
-faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, drawn by a seed; FAULTS="--help" says what it takes
-	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
 
 # These modules only have to be right, and compile in half the time without optimization.
 wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows README and the first tutorial
@@ -416,10 +199,10 @@ format: $(OPENMPI)/lint ## rewrite the sources as the linters want them
 docs: $(OPENMPI)/build $(OPENMPI)/demo ## draw the pictures of docs/
 	.venv/bin/python tools/draw_algorithms.py
 
-clean: ## what was built
+clean: ## remove what was built
 	rm -rf build out dist .pytest_cache .mypy_cache .ruff_cache .hypothesis $(OPENMPI)/build $(OPENMPI)/build-without-cuda
 
-distclean: clean ## and the environments
+distclean: clean ## remove the environments too
 	rm -rf .venv .venv-mpich .venv-mpis .venv-spark .venv-flower .venv-gpu .venv-apps .venv-oldest-torch .venv-optimizers .venv-keras
 
 build:
@@ -515,3 +298,47 @@ $(patsubst %,.venv-%/.stamps/setup,mpich keras apps optimizers): %/.stamps/setup
 .venv-apps/.stamps/setup: requirements/applications.txt | $(OPENMPI)/frameworks
 .venv-apps/.stamps/setup: export DS_ACCELERATOR = cpu
 .venv-optimizers/.stamps/setup: requirements/optimizers-no-deps.txt | $(OPENMPI)/demo
+
+# ---- The recipes of these targets are in make/tests.mk.
+release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; root
+message-programs: ## 2,000 random programs of messages, none of which may stall; root
+campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
+device-differential: ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
+mutations: ## what the tests of CUDA find if it is taken away; ONLY="staging lead" for some
+mpich-test: ## the tests that start ranks by MPI or send over it, under MPICH
+mpi-test: ## Open MPI 4 and 5, MPICH 4 and 5, MVAPICH, Intel MPI, and beside PETSc; needs micromamba
+slurm-test: ## sbatch, salloc and srun on a real Slurm of two nodes; root, Debian or Ubuntu
+pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
+tcp-test: ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
+asan: ## the C++ tests under the address and undefined-behaviour sanitizers
+tsan: ## the C++ tests under the thread sanitizer
+arm-test: ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
+torch-suite: ## PyTorch's own distributed tests over pycoll, and over Gloo
+released-test: ## each release's own examples, snippets and tests against this build; RELEASED="--help" says what it takes
+differential: ## 30,000 random torch.distributed programs over pycoll and Gloo
+apps-test: ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
+ignite-suite: ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
+optimizers-test: ## every optimizer of timm and pytorch-optimizer through every wrapper; 3 minutes
+keras-test: ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
+simulate: ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, planted mistakes; or SIMULATE="--help"
+model-check: ## how ranks agree on who goes on, by Spin
+faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, drawn by a seed; FAULTS="--help" says what it takes
+
+# ---- The recipes of these targets are in make/benchmarks.mk.
+bench-readme: ## every figure and the plot of the README, on a clean commit; root, 12 minutes
+bench-apps: ## whole workloads beside Gloo and two bounds; 22 minutes; out/apps.json and .png
+bench-peers: ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
+bench-codec: ## codecs beside memory bandwidth and torch; allreduce with each of them
+bench-accuracy: ## seconds to 97 % test accuracy over slow links, beside DDP on Gloo; root, an hour
+bench-language: ## a small GPT's loss against bytes and seconds, beside DDP on Gloo; root, an hour
+bench-training: ## error reset and SparseLoCo on twelve tasks, beside three baselines; root, an hour
+bench-hosts: ## allreduce between hosts beside Open MPI and MPICH; root
+bench-federated: ## deployed rounds and Fashion-MNIST beside Flower; root, half an hour
+bench-mapreduce: ## word count and index of 2 GiB beside PySpark; Java, half an hour
+bench-pool: ## tiny tasks a second by TaskPool, beside mpi4py.futures
+bench-trace: ## what events and pycoll top cost, clocks, 500 culprits; root, 20 minutes
+gpu: ## on a machine with a GPU: build, tests, speeds beside targets and peers, in 8 minutes on 16 cores; bench/results/DATE-gpu.md
+gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" says what it takes
+simgrid: ## the predictions of pycoll advise beside SimGrid at 1,024 ranks; needs Debian's python3-simgrid
+
+include $(wildcard make/*.mk)

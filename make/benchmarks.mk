@@ -1,0 +1,69 @@
+# The benchmarks that go beyond `make bench`. bench/README.md explains them.
+
+bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks)
+	.venv/bin/python bench/readme.py
+
+BENCH_APPS ?=
+bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks
+	.venv/bin/python bench/apps.py --plot out/apps.png $(BENCH_APPS)
+
+bench-peers: $(OPENMPI)/build $(OPENMPI)/demo
+	.venv/bin/python bench/peers.py
+
+bench-codec: $(OPENMPI)/build $(OPENMPI)/demo
+	mkdir -p out
+	.venv/bin/python bench/codec.py --elements 10M,100M --pages huge --json out/codec.json
+	.venv/bin/python bench/codec_topk.py --json out/codec-topk.json
+	.venv/bin/pycoll run -n 2 bench/compressed.py --elements 10M --json out/compressed.json
+
+bench-accuracy: $(OPENMPI)/build $(OPENMPI)/demo
+	mkdir -p out
+	.venv/bin/python bench/time_to_accuracy.py --json out/accuracy.json --plot out/accuracy.png
+
+bench-language: $(OPENMPI)/build $(OPENMPI)/demo
+	.venv/bin/python bench/language_model.py --json out/language-model.json --plots out
+
+bench-training: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks
+	.venv/bin/python bench/training_suite.py --json out/training-suite.json
+
+bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup
+	mkdir -p out
+	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
+
+bench-federated: $(OPENMPI)/build $(OPENMPI)/demo .venv-flower/.stamps/setup
+	mkdir -p out
+	.venv/bin/python bench/federated_rounds.py --json out/federated-rounds.json
+	.venv/bin/python bench/federated_accuracy.py --json out/federated-accuracy.json --plot out/federated-accuracy.png
+
+bench-mapreduce: $(OPENMPI)/build $(OPENMPI)/test .venv-spark/.stamps/setup
+	mkdir -p out
+	.venv/bin/python bench/mapreduce.py --spark .venv-spark/bin/python --json out/mapreduce.json
+
+bench-pool: $(OPENMPI)/build
+	mkdir -p out
+	.venv/bin/pycoll run --launcher mpi -n 3 bench/task_pool.py --json out/task-pool.json
+
+bench-trace: $(OPENMPI)/build $(OPENMPI)/torch
+	.venv/bin/pycoll run -q -n 2 bench/trace_cost.py --json out/trace-cost.json
+	.venv/bin/pycoll run -q -n 16 bench/top_cost.py --json out/top-cost.json
+	.venv/bin/python bench/clocks.py --json out/clocks.json
+	.venv/bin/python bench/culprits.py --json out/culprits.json
+
+# It needs none of the environments above: an image with nvcc and Python is enough.
+GPU_SECONDS ?=
+GPU_OPTIONS ?=
+gpu:
+	"$(PYTHON)" bench/gpu $(GPU_SECONDS:%=--seconds %) $(GPU_OPTIONS)
+
+GPU_PACKAGE ?=
+gpu-package:
+	PYTHONPATH=bench:tests "$(PYTHON)" -m gpu.package out/pycoll-gpu.tar.xz $(GPU_PACKAGE)
+
+.venv-spark/.stamps/setup .venv-flower/.stamps/setup: .venv-%/.stamps/setup: requirements/%.txt
+	test -x .venv-$*/bin/python || "$(PYTHON)" -m venv .venv-$*
+	$(call INSTALL,.venv-$*) -r $<
+	mkdir -p $(@D) && touch $@
+
+SIMGRID_PYTHON ?= /usr/bin/python3
+simgrid: $(OPENMPI)/build $(OPENMPI)/torch
+	.venv/bin/python bench/predictions_simgrid.py --python "$(SIMGRID_PYTHON)" --json out/predictions-simgrid.json

@@ -1,0 +1,159 @@
+# The tests that go beyond `make test`. docs/testing.md explains them.
+
+release-checks:
+	$(MAKE) slow-test
+	$(MAKE) keras-test PYCOLL_TEST_QUICK=1
+	$(MAKE) released-test
+	$(MAKE) asan tsan
+	$(MAKE) message-programs
+	$(MAKE) slurm-test
+
+message-programs: $(OPENMPI)/build $(OPENMPI)/test
+	cd tests && ../.venv/bin/python -m message_programs
+
+campaigns:
+	PYCOLL_TEST_QUICK=0 $(MAKE) test MARKERS=
+	$(MAKE) asan
+
+DEVICE_DIFFERENTIAL ?=
+device-differential: $(addprefix $(OPENMPI)/,demo test cupy) stand-in
+	cd tests && ../.venv/bin/python -m device_differential $(DEVICE_DIFFERENTIAL)
+
+# Which test misses each wait and event of the code for CUDA; for developers.
+mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in
+	mkdir -p out
+	.venv/bin/python tests/cuda_stand_in/mutations.py $(ONLY) | tee out/mutations.txt
+
+mpich-test: $(OPENMPI)/build $(OPENMPI)/test
+	$(call PYTEST,.venv-mpich) -m mpi $(UNDER_MPICH) $(PYTEST_ARGS)
+
+# pycoll's MPI modules are linked to no MPI, so these environments share the one build. Their Python is conda-forge's,
+# because MVAPICH needs a newer OpenSSL than the system's Python may have loaded.
+MPIS := $(patsubst requirements/mpis/%.txt,.venv-mpis/%/pycoll.stamp,$(wildcard requirements/mpis/*.txt))
+INTEL_MPI := impi-rt==2021.19.0
+.venv-mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup
+	@command -v micromamba >/dev/null || { echo "make mpi-test needs micromamba in PATH" >&2; exit 1; }
+	rm -rf $(@D)
+	micromamba create -qy -p "$(CURDIR)/$(@D)" --override-channels -c conda-forge -f $< \
+	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
+	$(if $(filter intel,$*),$(call INSTALL,$(@D)) --no-deps --root-user-action ignore $(INTEL_MPI))
+	$(call layer_on_venv,$(@D))
+	touch $@
+
+mpi-test: $(MPIS) $(OPENMPI)/build $(OPENMPI)/test
+	.venv/bin/pytest tests/other_mpis.py $(PYTEST_ARGS)
+
+slurm-test: $(addprefix $(OPENMPI)/,build demo test slurm)
+	.venv/bin/pytest tests/slurm/check_slurm.py $(PYTEST_ARGS)
+
+$(OPENMPI)/slurm: | $(OPENMPI)/setup
+	tools/fetch_packages.sh .venv/slurm slurmctld slurmd slurm-client slurm-wlm-basic-plugins libpmix2
+	touch $@
+
+PARTS ?=
+pythons-test:
+	PYTEST_ARGS="$(PYTEST_ARGS)" tools/test_pythons.sh $(PARTS)
+
+# Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
+ENCRYPTED = $(if $(SECURE),PYCOLL_SECURE=1 PYCOLL_SECRET=of-the-tests-alone)
+tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test
+	$(ENCRYPTED) PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives.py or test_compressed or test_optim or \
+	  test_torch_backend or test_torch_group or test_torch_training or test_sharded or test_local or test_federated or \
+	  test_gossip or test_parameter_server or test_server or test_pool or test_mapreduce or test_failures"
+
+# test_selection would take minutes here, for algorithms that the other tests run too.
+# ASAN_TESTS names some of the programs of tests/cpp/CMakeLists.txt; by default all run.
+# UNSANITIZED names tests that both sanitizers leave out, with | between them.
+UNSANITIZED ?= none
+asan: $(OPENMPI)/setup | build
+	$(call cpp_tests,asan,address$(comma)undefined,PYCOLL_TEST_QUICK=1 \
+	  ASAN_OPTIONS=detect_stack_use_after_return=1 UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1,-j $(JOBS) -E "^test_(selection|$(UNSANITIZED))$$" \
+	  $(if $(ASAN_TESTS),-L "$(subst $() ,|,$(ASAN_TESTS))"),$(ASAN_TESTS))
+
+# Only the tests that have threads. Without address randomization: the thread sanitizer of older compilers cannot map its
+# shadow on some kernels otherwise.
+tsan: $(OPENMPI)/setup | build
+	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-L thread_tests -E "^test_($(UNSANITIZED))$$",thread_tests)
+NO_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
+
+# All of the core is compiled, and its arithmetic is run. qemu-user keeps the host's memory order, so tests of threads and
+# shared memory would show nothing new.
+ARM_MISSING := $(strip $(foreach tool,aarch64-linux-gnu-g++ qemu-aarch64,$(if $(shell command -v $(tool)),,$(tool))))
+arm-test: $(if $(ARM_MISSING),,$(OPENMPI)/setup) | build
+ifeq ($(ARM_MISSING),)
+	$(call cpp_tests,arm,,PYCOLL_TEST_QUICK=1,-j $(JOBS) -L kernel_tests,kernel_tests)
+else
+	@echo "arm-test is skipped: PATH has no $(subst $() , and no ,$(ARM_MISSING)) (Debian: apt-get install g++-aarch64-linux-gnu qemu-user)."
+endif
+
+torch-suite: $(OPENMPI)/build $(OPENMPI)/demo
+	mkdir -p out
+	.venv/bin/python tests/torch_suite.py --json out/torch-suite.json
+
+RELEASED ?=
+# Tests of old releases dial made-up hosts. Root can keep them in a network that has nothing but loopback.
+LOOPBACK_ONLY = $(if $(shell unshare --net ip link set lo up 2>/dev/null && echo yes),unshare --net sh -c 'ip link set lo up && exec "$$@"' -)
+released-test: $(PY_TEST_NEEDS)
+	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m released_programs $(RELEASED)
+
+DIFFERENTIAL ?=
+differential: $(OPENMPI)/build $(OPENMPI)/test
+	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) ../.venv/bin/python -m differential $(DIFFERENTIAL)
+
+APPS ?=
+apps-test: $(OPENMPI)/build .venv-apps/.stamps/setup .venv-oldest-torch/.stamps/setup
+	cd tests && ../.venv-apps/bin/python -m applications --oldest ../.venv-oldest-torch/bin/python $(APPS)
+	$(if $(APPS),,$(MAKE) ignite-suite)
+
+IGNITE ?=
+ignite-suite: $(addprefix $(OPENMPI)/,build demo test frameworks) build/applications/ignite/.stamp
+	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m applications.ignite_suite $(IGNITE)
+
+build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
+	rm -rf $(@D)
+	$(call PIP,.venv) download --no-deps -d $(@D) -r $<
+	tar -xzf $(@D)/*.tar.gz -C $(@D) --strip-components=1
+	touch $@
+
+optimizers-test: $(OPENMPI)/build .venv-optimizers/.stamps/setup
+	.venv/bin/pycoll run -q -n 2 .venv-optimizers/bin/python tests/other_optimizers.py
+
+# PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
+keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest
+	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(PYTEST_ARGS)
+ifneq ($(PYCOLL_TEST_QUICK),1)
+	.venv-keras/bin/python bench/keras_steps.py --json out/keras-steps.json
+	.venv-keras/bin/python bench/jax_collectives.py --json out/jax-collectives.json
+endif
+
+.venv-keras/.stamps/oldest: .venv-keras/.stamps/setup
+	$(call INSTALL,.venv-keras) --no-deps --upgrade --target .venv-keras/oldest keras==3.10.0
+	touch $@
+
+# conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
+OLDEST_TORCH := 2.8.0
+.venv-oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
+	rm -rf .venv-oldest-torch
+ifneq ($(shell command -v micromamba),)
+	micromamba create -qy -p "$(CURDIR)/.venv-oldest-torch" --override-channels -c conda-forge 'pytorch=$(OLDEST_TORCH)=cpu_generic*' \
+	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
+else
+	.venv/bin/python -m venv .venv-oldest-torch
+	$(call INSTALL,.venv-oldest-torch) torch==$(OLDEST_TORCH)
+endif
+	$(call layer_on_venv,.venv-oldest-torch)
+	mkdir -p $(@D) && touch $@
+
+SIMULATE ?=
+simulate: build/core
+	$(CMAKE) --build build/cpp -j $(JOBS) --target simulate
+	build/cpp/tests/cpp/simulate $(SIMULATE)
+	$(if $(SIMULATE),,build/cpp/tests/cpp/simulate --first 3 --seeds 1 --ranks 1024)
+	$(if $(SIMULATE),,.venv/bin/python tests/cpp/simulation/mutations.py)
+
+model-check:
+	tools/model_check.sh
+
+FAULTS ?= --transport shm network 2x4-tcp 2x4-mpi
+faults: $(OPENMPI)/build $(OPENMPI)/test
+	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
