@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from harness import machine
 from mpi4py import MPI
 
 import pycoll
@@ -117,6 +118,7 @@ def main() -> None:
     os.environ["PYCOLL_TRANSPORT"] = "mpi"
     comm, bound = pycoll.init(), compile_bound()
     lines = [f"{MPI.Get_library_version().split(',')[0]}, zero copy {'on' if ZERO_COPY else 'off'}"]
+    lines.append("{machine}, commit {commit}".format_map(machine.summary()))
     ratios = []
     for size in sizes:
         count = max(size // 8, 1) * 2

@@ -97,7 +97,6 @@ def main() -> None:
 
     program = native("codec_blocks")
     environment = {
-        "machine": platform.processor() or platform.machine(),
         "python": platform.python_version(),
         "pycoll": _build_info.VERSION,
         "simd": _core.simd(),

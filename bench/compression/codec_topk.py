@@ -19,7 +19,6 @@ from __future__ import annotations
 import json
 import math
 import os
-import platform
 import statistics
 import subprocess
 import time
@@ -108,7 +107,6 @@ def main() -> None:
             results.append(row)
     if options.json:
         environment = {
-            "machine": platform.processor() or platform.machine(),
             "torch": torch.__version__,
             "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         }

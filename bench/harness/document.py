@@ -13,9 +13,9 @@ DIGITS = 6  # that count, of each number
 
 
 def save(path: Path | None, schema: str, environment: dict[str, Any] | None = None, **parts: Any) -> None:
-    """Writes a result file if --json has named one. By default the environment is the machine's summary."""
+    """Writes a result file if --json has named one. It always names the processor and the commit."""
     if path:
-        write(path, {"schema": schema, "environment": environment or machine.summary(), **parts})
+        write(path, {"schema": schema, "environment": machine.summary() | (environment or {}), **parts})
 
 
 def settings_of(arguments: argparse.Namespace, *omitted: str) -> dict[str, Any]:

@@ -105,14 +105,16 @@ def train(task: Task, method: str, rank: int) -> dict[str, Any]:
 def plot(curves: dict[str, Curve], rate: str, path: Path) -> None:
     from matplotlib.figure import Figure
 
-    figure = Figure((7, 3.6), dpi=110, layout="constrained")
+    figure = Figure((8, 4), dpi=110, layout="constrained")
     axes = figure.subplots()
     for method, curve in curves.items():
         label = f"{method}: {curve[-1][1]:.3f} after {curve[-1][0]:.1f} s"
-        axes.plot(*zip(*curve, strict=True), label=label, linewidth=2.5 if CODECS.get(method) == "auto" else 1.2)
-    axes.set(xlabel="seconds of training", ylabel="held-out loss", xlim=(0, None), ylim=(0.2, 0.7))
+        axes.plot(*zip(*curve, strict=True), "--" if "Gloo" in method else "-", label=label, linewidth=1.5)
+    # On a linear axis, the fast methods would hide each other.
+    axes.set(xlabel="seconds of training (log scale)", ylabel="held-out loss", xscale="log", ylim=(0.2, 0.7))
+    axes.set_xticks([1, 2, 5, 10, 20, 50], ["1", "2", "5", "10", "20", "50"])
     axes.set_title(f"A small diffusion model with AdamW on two hosts, link: {rate}")
-    axes.legend()
+    axes.legend(fontsize=8)
     axes.grid(alpha=0.3)
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path)
