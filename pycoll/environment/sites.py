@@ -13,7 +13,6 @@ from itertools import chain
 from .. import _core
 from ..errors import InvalidArgument
 from ..logger import log
-from .hostlist import parse_hosts
 
 Listed = tuple[tuple[str, ...], ...]
 
@@ -31,6 +30,8 @@ def listed_sites(text: str) -> Listed:
 
 def _entries(site: str) -> tuple[str, ...]:
     """What is no host list stays as it is written, so that the warning can quote it."""
+    from .hostlist import parse_hosts  # Most jobs list no sites, and start sooner without it.
+
     if not re.search(r"(^|,)\s*\d+[\s:]+\d+\s*(,|$)", site):  # The parser would take a second rank for slots.
         with suppress(InvalidArgument):
             return tuple(host.address for host in parse_hosts("PYCOLL_SITES", site))

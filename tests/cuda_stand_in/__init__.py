@@ -69,6 +69,7 @@ class _TorchFinder:
             return None
         sys.meta_path.remove(cls)
         spec = find_spec(name)
+        sys.meta_path.insert(0, cls)  # A program may only ask whether torch is there, and import it later.
         if spec is None or spec.loader is None:
             return None
         ctypes.CDLL(str(TENSORS))
