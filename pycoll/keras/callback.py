@@ -32,7 +32,7 @@ class SyncCallback(keras.callbacks.Callback):
         _watch_callback_lists()
         self._listed: list[Any] = []  # all callbacks of the call
         self._last = keras.callbacks.LambdaCallback(
-            on_epoch_end=self._stop_together, on_train_end=self._restore_together
+            on_epoch_end=self._agree_on_stop, on_train_end=self._share_best_weights
         )
         self._has_started = self._is_due = self._is_alone = False
         self._results: metrics.Results = {}
@@ -175,12 +175,12 @@ class SyncCallback(keras.callbacks.Callback):
         if logs:
             logs.update({name: self._logs[name] for name in logs.keys() & self._logs.keys()})
 
-    def _stop_together(self, epoch: int, logs: Any) -> None:
+    def _agree_on_stop(self, epoch: int, logs: Any) -> None:
         """Follows the other callbacks, and so also keeps ranks from reading a file that another is still writing."""
         with self._replicas.explaining("at the end of an epoch"):
             self.model.stop_training = any(self._comm.allgather_object(self.model.stop_training))
 
-    def _restore_together(self, logs: Any) -> None:
+    def _share_best_weights(self, logs: Any) -> None:
         restores = any(getattr(each, "restore_best_weights", False) for each in self._listed)
         with self._replicas.explaining("at the end of training"):
             if any(every := self._comm.allgather_object(restores)) and not all(every):

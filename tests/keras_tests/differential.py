@@ -110,6 +110,8 @@ class Program:
         weights = test[2] if self.is_weighted else None
         results = model.evaluate(*test[:2], sample_weight=weights, verbose=0, return_dict=True, callbacks=sync)
         found = {f"history {name}": values for name, values in history.items()}
+        if self.validates and keras.backend.backend() == "torch":  # Keras overwrites it with the validation's count.
+            found.pop("history TruePositives", None)
         found |= {f"evaluation {name}": value for name, value in results.items()}
         found |= {f"weight {i}": x for i, x in enumerate(model.get_weights())}
         found["predictions"] = model(self.share(0, self.test_sizes)[0])
