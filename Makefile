@@ -168,7 +168,7 @@ bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary
 	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
 
 # These modules only have to be right, and compile in half the time without optimization.
-wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows README and the first tutorial
+wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows the first tutorial
 	rm -rf build/wheel
 	$(call PIP,.venv) wheel . --no-deps --no-build-isolation -w build/wheel -C build-dir=build/plain \
 	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" -C cmake.define.PYCOLL_CUDA=OFF -C cmake.define.CMAKE_CXX_FLAGS_RELEASE=-O0

@@ -177,7 +177,7 @@ def test_who_fails_is_named_and_ended_and_the_others_go_on(monkeypatch: pytest.M
     def impossible(ranks: int) -> list[str]:
         raise NotToBeHad("there is no such package")
 
-    monkeypatch.setattr("contest.rounds.BLOCK_SECONDS", 1.0)
+    monkeypatch.setattr("collectives.contest.rounds.BLOCK_SECONDS", 1.0)
     said: list[str] = []
     absent = Contestant("absent", "absent", "peer", "C", impossible)
     with Field(2, [0], Probe([0]), said.append, []) as field:

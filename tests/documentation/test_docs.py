@@ -165,6 +165,6 @@ def test_a_release_has_absolute_links(tmp_path):
     assert subprocess.run([*tool, "v0.0.0", tmp_path], timeout=30).returncode == 1
     subprocess.run([*tool, f"v{__version__}", tmp_path], check=True, timeout=30)
     links = re.findall(r"\]\(([^)]+)\)", (tmp_path / "README.md").read_text())
-    assert f"https://example.org/r/raw/v{__version__}/docs/images/apps.png" in links
+    assert f"https://example.org/r/raw/v{__version__}/docs/images/slow-link.png" in links
     assert all(link.startswith("https://") for link in links)
     assert '[project.urls]\nSource = "https://example.org/r"' in (tmp_path / "pyproject.toml").read_text()

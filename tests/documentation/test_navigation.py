@@ -1,10 +1,12 @@
 """A reader on a code host finds every page, every public name, and the usual term of each question in questions.txt."""
 
 import ast
+import contextlib
 import importlib
 import inspect
 import pkgutil
 import re
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -57,3 +59,22 @@ def test_the_tables_of_calls_match_the_signatures():
         call = ast.parse(text, mode="eval").body
         signature = inspect.signature(getattr(pycoll.Communicator, call.func.id))
         signature.bind("comm", *call.args, **{keyword.arg: keyword.value for keyword in call.keywords})
+
+
+def signatures():
+    """Those of the top level and of Communicator, without annotations."""
+    found = {f"pycoll.{name}": getattr(pycoll, name) for name in dir(pycoll) if name not in ("Communicator", "Work")}
+    found |= {f"comm.{name}": call for name, call in inspect.getmembers(pycoll.Communicator) if name[0] != "_"}
+    for name, call in found.items():
+        if inspect.isclass(call) and issubclass(call, Exception):
+            continue
+        with contextlib.suppress(TypeError, ValueError):  # Properties and some compiled methods have no signature.
+            given = [each for each in inspect.signature(call).parameters.values() if each.name != "self"]
+            text = f"{name}{inspect.Signature([each.replace(annotation=each.empty) for each in given])}"
+            yield textwrap.fill(re.sub("<class '(.*?)'>", r"\1", text).replace("'", '"'), 110, subsequent_indent="    ")
+
+
+def test_the_api_page_has_the_signatures():
+    pytest.importorskip("torch")
+    wanted = "\n".join(signatures())
+    assert f"```text\n{wanted}\n```" in (DOCS / "api.md").read_text(), f"docs/api.md needs this block:\n{wanted}"

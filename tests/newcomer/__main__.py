@@ -1,4 +1,4 @@
-"""A newcomer with a fresh environment follows README and the first tutorial word for word, takes the doctor's advice,
+"""A newcomer with a fresh environment installs a wheel and follows the first tutorial, takes the doctor's advice,
 and looks at the site: python -m newcomer FOLDER_OF_WHEELS
 """
 
@@ -34,7 +34,7 @@ class Newcomer:
         return {check["name"]: check for check in json.loads(self.types("pycoll doctor --json"))}
 
     def installs(self) -> None:
-        (block,) = (each for each in blocks_of(ROOT / "README.md") if each.remark == "run by the newcomer")
+        (block,) = (each for each in blocks_of(ROOT / "docs" / "install.md") if each.remark == "run by the newcomer")
         assert "allreduce: 4 ranks, transport shm" in follow([block], self.folder, self.env)
         self.advice = self.asks_doctor()
         assert self.advice["torch"]["status"] == "warn", self.advice

@@ -1,4 +1,4 @@
-"""What releases offered and stored, a folder for each. `python -m released` adds one: see CONTRIBUTING.md."""
+"""What releases offered and stored, a folder for each. `python -m released` adds one: see docs/testing.md."""
 
 from pathlib import Path
 

@@ -1,0 +1,23 @@
+"""The stored results say where they come from, and the README shows them as they are."""
+
+import json
+import re
+
+import pytest
+import readme
+from harness import BENCH, ROOT
+
+pytestmark = pytest.mark.quick
+FILES = sorted((BENCH / "results").rglob("*.json"))
+
+
+def test_every_result_names_its_commit_and_processor():
+    places = {file.name: json.loads(file.read_text())["environment"] for file in FILES}
+    assert not [name for name, place in places.items() if not re.match(r"[0-9a-f]{7}", place.get("commit") or "")]
+    assert not [name for name, place in places.items() if place.get("machine") in (None, "x86_64", "aarch64")]
+
+
+def test_the_readme_has_the_stored_results_of_one_clean_commit():
+    assert readme.TABLE.search((ROOT / "README.md").read_text())[0] == readme.table()
+    places = [json.loads(file.read_text())["environment"] for file in readme.RESULTS.glob("*.json")]
+    assert len({place["commit"][:7] for place in places}) == 1 and not any(place.get("changed") for place in places)
