@@ -1,5 +1,5 @@
 /* One rank of a contestant: sleeps in read() until bench/peers.py orders a block, runs it, answers, sleeps again, so
- * that nobody spins while another is measured. Compiles as C and as C++; bench/collectives/contest/rank.py does the same in Python.
+ * that nobody spins while another is measured. Compiles as C and as C++; contest/rank.py is its Python twin.
  *
  * In the folder PEERS_FOLDER rank r reads FIFO order.r and writes FIFO answer.r, a line at a time:
  *   answer: "ready PID VERSION"                                        once

@@ -36,8 +36,9 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     return {name: (own[name], value) for name, value in _results(model).items()}
 
 
-def _overwriting(metrics: list[Any]) -> list[Any]:
+def _overwriting(held: Any) -> list[Any]:
     """Those that assign and never add, such as a maximum or a last value. Keras declares their variables sums, too."""
+    metrics = [each for each in keras.tree.flatten(held) if isinstance(each, keras.Metric)]
     found = [inner for metric in metrics for inner in _overwriting(getattr(metric, "metrics", []))]
     for metric in metrics:
         code = dis.get_instructions(inspect.unwrap(type(metric).update_state))

@@ -412,11 +412,11 @@ def only_metrics_that_add_are_summed():
             self.value.assign(self.value + keras.ops.sum(keras.ops.ones_like(y)))
 
         def result(self):
-            return self.value
+            return keras.ops.convert_to_tensor(self.value)
 
     class Largest(Count):
         def update_state(self, y, _, sample_weight=None):
-            self.value.assign(keras.ops.maximum(self.value, keras.ops.max(y)))
+            self.value.assign(keras.ops.maximum(self.result(), keras.ops.max(y)))
 
     model = model_of(DistributedOptimizer(sgd()), metrics=[Count(), Largest()])
     with pytest.warns(RuntimeWarning, match="the metric largest does not add up"):
