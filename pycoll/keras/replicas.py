@@ -57,14 +57,14 @@ class Replicas:
             raise
 
     def all_evaluate(self) -> bool:
-        """Whether all ranks begin an evaluation. Programs also evaluate on one rank, with their usual callbacks."""
+        """Whether all ranks begin an evaluation. Programs also evaluate on one rank, even after the others' exit."""
         seconds = min(_EVALUATION_TIMEOUT, self.comm.timeout / 4)
         try:
             for _ in range(2):  # Only the second one fails on a rank that comes just after the others' timeout.
                 self._evaluating.barrier(timeout=seconds)
-        except Error:
+        except Error as error:
             self._evaluating.close()
-            warn(f"not all ranks called evaluate() within {seconds:g} s, so from now on it gives a rank's own metrics")
+            warn(f"not all ranks called evaluate(), so from now on it gives a rank's own metrics: {error}")
             return False
         return True
 

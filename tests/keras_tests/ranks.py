@@ -463,9 +463,12 @@ def the_replica_check_names_the_tensor():
 
 def a_dead_rank_is_named():
     """It comes last."""
+    fit(trained := model_of(DistributedOptimizer(sgd())), 1)
     die = keras.callbacks.LambdaCallback(on_epoch_begin=lambda epoch, _: epoch and RANK == 1 and os._exit(0))
     with pytest.raises(Exception, match=r"DistributedOptimizer: rank \d was .*rank 1 on host .* exited or was killed"):
         fit(model_of(DistributedOptimizer(sgd())), callbacks=[die])
+    with pytest.warns(match="a rank's own metrics: .*rank 1 on host .* exited or was killed"):
+        trained.evaluate(TOKENS[0, RANK], TARGETS[0, RANK], verbose=0, callbacks=[SyncCallback()])
 
 
 if __name__ == "__main__":
