@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from support.launch import RUN_CASES
+from support.starts import RUN_CASES
 
 from pycoll.cli.run.mpirun import AS_ROOT
 

@@ -22,13 +22,12 @@ JSON: {"schema": "pycoll-algorithms/1", "environment", "settings", "results": [{
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
 from harness.command import fail, parser_with_json, say, sizes
 from harness.document import resume, save
-from harness.hosts import Forks, Hosts, bits, output_of, require_hosts
+from harness.hosts import bits, require_hosts, run_forks
 from harness.targets import Targets
 
 from collectives import algorithms_rank
@@ -76,11 +75,8 @@ def parse() -> argparse.Namespace:
 def measure(count: int, lengths: list[int], args: argparse.Namespace) -> list[Row]:
     require_hosts()
     limit = sum(120 + 2 * args.seconds + 200 * 8 * nbytes / min(bits(args.rate), 1e9) for nbytes in lengths)
-    with (
-        Hosts(count, args.rate, args.delay) as hosts,
-        Forks(hosts, range(count), lambda _: algorithms_rank.run(lengths, args.seconds)) as ranks,
-    ):
-        return [json.loads(line) for line in output_of("the ranks", ranks.wait(limit)).splitlines()]
+    ranks = run_forks(range(count), lambda _: algorithms_rank.run(lengths, args.seconds), limit, args.rate, args.delay)
+    return ranks[0]
 
 
 def rows_of(rows: list[Row], network: Row) -> list[Row]:

@@ -176,4 +176,4 @@ def show(row: dict[str, Any]) -> None:
     cells = "  ".join(f"{name} {us / 1e3:.3f}{share[name]}" for name, us in times.items())
     print(f"{what:27}{row['bytes']:>9} B  bound {row['bound_us'] / 1e3:.3f}  {cells}", flush=True)
     if row["wrong"]:
-        print(f"{what}: {row['wrong']} wrong elements", flush=True)
+        print(f"{what}: {row['wrong']} wrong results", flush=True)

@@ -9,22 +9,21 @@ PYCOLL_MPI_ZERO_COPY=1 applies to both.
 
 from __future__ import annotations
 
-import argparse
 import ctypes
+import itertools
 import os
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 from harness import machine
+from harness.buffers import allocate
+from harness.calls import Checked
+from harness.command import parser_of
+from harness.libraries import Call, Mpi4py, Pycoll
 from mpi4py import MPI
 
 import pycoll
@@ -33,17 +32,9 @@ WORLD = MPI.COMM_WORLD
 PIECES = (60 << 10, 256 << 10, 2 << 20, 16 << 20)  # bytes
 TURNS = 11
 ZERO_COPY = os.environ.get("PYCOLL_MPI_ZERO_COPY") == "1"
-Call = Callable[[], object]
-
-
-@dataclass
-class Case:
-    mpi4py: Call
-    pycoll: Call
-    bare: tuple[int, ...]  # values of `Call` in the C file
-    source: np.ndarray[Any, Any]
-    result: np.ndarray[Any, Any]
-    expected: Any
+#: The values of `Call` in the C file that do each collective.
+BARE = {"allreduce": (0, 1), "reduce_scatter": (2,), "allgather": (3,), "alltoall": (4,), "broadcast": (5,)}
+BARE["sendrecv"] = (6,)
 
 
 def compile_bound() -> ctypes.CDLL:
@@ -57,60 +48,41 @@ def compile_bound() -> ctypes.CDLL:
     return bound
 
 
-def cases_of(comm: pycoll.Communicator, count: int) -> dict[str, Case]:
-    x, y, half = (np.zeros(n, np.float32) for n in (count, count, count // 2))
-    peer, both, w = 1 - comm.rank, np.repeat([1, 2], count // 2), WORLD
-    return {
-        "allreduce": Case(lambda: w.Allreduce(MPI.IN_PLACE, x), lambda: comm.allreduce(x), (0, 1), x, x, 3),
-        "reduce_scatter": Case(
-            lambda: w.Reduce_scatter_block(x, half), lambda: comm.reduce_scatter(x, out=half), (2,), x, half, 3
-        ),
-        "allgather": Case(lambda: w.Allgather(half, y), lambda: comm.allgather(half, out=y), (3,), half, y, both),
-        "alltoall": Case(lambda: w.Alltoall(x, y), lambda: comm.alltoall(x, out=y), (4,), x, y, both),
-        "broadcast": Case(lambda: w.Bcast(x, 0), lambda: comm.broadcast(x, root=0), (5,), x, x, 1),
-        "sendrecv": Case(
-            lambda: w.Sendrecv(x, peer, 0, y, peer), lambda: comm.sendrecv(x, peer, y, peer), (6,), x, y, peer + 1
-        ),
-    }
-
-
-def seconds_of(case: Case, call: Call, barrier: Call) -> float:
+def seconds_of(case: Checked, call: Call, barrier: Call) -> float:
     """The slower rank's mean over a few calls, without the first."""
-    calls = 40 if case.source.nbytes <= 64 << 10 else 6 if case.source.nbytes <= 1 << 20 else 2
-    case.result[:] = 0
-    times = []
-    for _ in range(calls + 1):
-        case.source[:] = WORLD.rank + 1
+    nbytes, times = case.x.bits.nbytes, []
+    for _ in range(41 if nbytes <= 64 << 10 else 7 if nbytes <= 1 << 20 else 3):
+        case.write()
         barrier()
         start = time.perf_counter()
         call()
         times.append(time.perf_counter() - start)
-    if not (case.result == case.expected).all():
-        raise SystemExit(f"rank {WORLD.rank} got a wrong result for {case.source.nbytes} bytes")
+    if not case.is_right():
+        raise SystemExit(f"rank {WORLD.rank} got a wrong result for {nbytes} bytes")
     return float(WORLD.allreduce(statistics.fmean(times[1:]), MPI.MAX))
 
 
-def measure(comm: pycoll.Communicator, bound: ctypes.CDLL, case: Case, count: int) -> list[float]:
+def measure(comm: pycoll.Communicator, bound: ctypes.CDLL, name: str, count: int) -> list[float]:
     """The medians of mpi4py, pycoll and the bound. The bound's way is chosen in turns that do not count."""
+    x, out = (allocate("numpy-float32", count, None) for _ in range(2))
+    theirs, ours = (Checked(library, name, x, out) for library in (Mpi4py(), Pycoll(comm)))
+    result = x if name in ("allreduce", "broadcast") else out
 
     def bare(way: tuple[int, int]) -> float:
-        bound.prepare(way[0], ZERO_COPY, case.source.ctypes.data, case.result.ctypes.data, count, way[1] // 4)
-        return seconds_of(case, bound.run, WORLD.Barrier)
+        bound.prepare(way[0], ZERO_COPY, x.bits.ctypes.data, result.bits.ctypes.data, count, way[1] // 4)
+        return seconds_of(theirs, bound.run, WORLD.Barrier)
 
-    pieces = sorted({min(piece, 4 * count) for piece in PIECES})
-    ways = [(call, piece) for call in case.bare for piece in pieces]
+    ways = itertools.product(BARE[name], sorted({min(piece, 4 * count) for piece in PIECES}))
     best = min(ways, key=lambda way: statistics.median(bare(way) for _ in range(3)))
-    sides = (
-        partial(seconds_of, case, case.mpi4py, WORLD.Barrier),
-        partial(seconds_of, case, case.pycoll, comm.barrier),
-        partial(bare, best),
-    )
-    turns = [[side() for side in sides] for _ in range(TURNS)]
+    turns = [
+        (seconds_of(theirs, theirs.call, WORLD.Barrier), seconds_of(ours, ours.call, comm.barrier), bare(best))
+        for _ in range(TURNS)
+    ]
     return [statistics.median(times) for times in zip(*turns, strict=True)]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = parser_of(__doc__)
     parser.add_argument("sizes", type=lambda text: [int(size) for size in text.split(",")], help="bytes, with commas")
     sizes = parser.parse_args().sizes
     if WORLD.size != 2:
@@ -121,9 +93,8 @@ def main() -> None:
     lines.append("{machine}, commit {commit}".format_map(machine.summary()))
     ratios = []
     for size in sizes:
-        count = max(size // 8, 1) * 2
-        for name, case in cases_of(comm, count).items():
-            theirs, ours, least = measure(comm, bound, case, count)
+        for name in BARE:
+            theirs, ours, least = measure(comm, bound, name, max(size // 8, 1) * 2)
             ratios.append((theirs / ours, theirs / least))
             figures = f"pycoll {theirs / ours:5.2f}  bound {theirs / least:5.2f}"
             lines.append(f"{name:15}{size:>10} B  mpi4py {1e6 * theirs:9.1f} us  {figures}")

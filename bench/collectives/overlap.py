@@ -13,12 +13,11 @@ import os
 import random
 import time
 from collections.abc import Callable
-from functools import partial
 
 import numpy as np
 from harness.command import parser_of
 from harness.targets import Targets
-from harness.turns import seconds_after_barrier, take_turns
+from harness.turns import slowest_in_turns
 
 import pycoll
 
@@ -30,8 +29,7 @@ ROUND_TRIPS = 150
 def slowest(comm: pycoll.Communicator, *acts: Callable[[], object]) -> list[float]:
     """Seconds that the slowest rank needs for each: the least of turns in which all come once. Other work on the
     machine only adds to it, and where it takes a core, none is free."""
-    seconds = take_turns(acts, TURNS, partial(seconds_after_barrier, comm))
-    return comm.allreduce(seconds, "max").min(axis=0).tolist()
+    return [min(times) for times in slowest_in_turns(comm, dict(enumerate(acts)), TURNS).values()]
 
 
 def resting(seconds: float) -> Callable[[], None]:

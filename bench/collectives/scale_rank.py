@@ -6,13 +6,10 @@ import fcntl
 import json
 import os
 import signal
-import socket
-import stat
 import statistics
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -97,25 +94,15 @@ def be_pycoll(rank: int, size: int, port: int) -> Row:
     return row | {"processor": time.process_time() - before}
 
 
-def connections(ports: list[int]) -> set[tuple[int, int]]:
-    """The local and remote port of this process's TCP connections that have one of these at either end."""
-    found = set()
-    for fd in (int(path.name) for path in Path("/proc/self/fd").iterdir()):
-        with suppress(OSError):  # It may be closed by now, or not be connected.
-            if stat.S_ISSOCK(os.fstat(fd).st_mode):
-                with socket.socket(fileno=os.dup(fd)) as own:
-                    if own.family != socket.AF_UNIX and own.type == socket.SOCK_STREAM:
-                        found.add((own.getsockname()[1], own.getpeername()[1]))
-    return {ends for ends in found if ends[0] in ports or ends[1] in ports}
-
-
 def be_secure(rank: int, size: int, port: int, address: Path) -> Row:
     """The last rank joins the others, at the address that they write into the file."""
+    from support.ports import connections_at
+
     import pycoll
 
     def sum_and_look() -> set[tuple[int, int]]:
         want(bool((comm.allreduce(np.ones(1 << 14)) == comm.size).all()), "a sum is wrong")
-        found = connections(comm.allgather(np.array([comm._roster.tcp_link.port])).tolist())
+        found = connections_at(comm.allgather(np.array([comm._roster.tcp_link.port])).tolist())
         comm.barrier()
         return found
 

@@ -115,16 +115,8 @@ def main() -> None:
         prices["8 hosts at 1 Gbit/s"] = (result := start(flat, "invariant"))["seconds"]
     targets.want(f"8 hosts at 1 Gbit/s are {result['found']}", result["found"] == "0" * 8)
     with Hosts(1) as one:
-        command = [
-            *PYCOLL,
-            "run",
-            "-q",
-            "--launcher",
-            "env",
-            "-n",
-            "4",
-            *rank_command("collectives/sum_order_rank.py", "invariant"),
-        ]
+        rank = rank_command("collectives/sum_order_rank.py", "invariant")
+        command = [*PYCOLL, "run", "-q", "--launcher", "env", "-n", "4", *rank]
         output = output_of("invariant", run_on_each(one, [command], 300, {"ADDRESS": "127.0.0.1:29500"}))
         prices["4 ranks in shared memory"] = json.loads(output)["seconds"]
     for where, cells in prices.items():

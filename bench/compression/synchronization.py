@@ -14,6 +14,7 @@ from pathlib import Path
 
 import torch
 from harness.command import fail, parser_of
+from harness.machine import peak_resident_kib
 
 import pycoll
 
@@ -39,7 +40,7 @@ def measure(comm: pycoll.Communicator, sizes: list[int], rounds: int) -> tuple[f
     matrix = torch.nn.Parameter(torch.zeros(sizes))
     matrix.grad = torch.randn(sizes)
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
-    before, seconds = peak_bytes(), []
+    before, seconds = peak_resident_kib(), []
     optimizer = pycoll.SparseLoCo(torch.optim.SGD([matrix]), comm=comm)
     for _ in range(rounds):
         optimizer.step()
@@ -47,16 +48,12 @@ def measure(comm: pycoll.Communicator, sizes: list[int], rounds: int) -> tuple[f
         start = time.process_time()
         optimizer.synchronize()
         seconds.append(time.process_time() - start)
-    peak = (peak_bytes() - before) / matrix.numel()
+    peak = 1024 * (peak_resident_kib() - before) / matrix.numel()
     optimizer.close()
     values = matrix.detach().flatten()
     if len(set(comm.allgather_object(float(values.sum())))) > 1 or not values.dot(matrix.grad.flatten()) < 0:
         fail("the ranks differ, or the matrix has not moved against its gradient")
     return statistics.median(seconds), peak
-
-
-def peak_bytes() -> int:
-    return 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
 
 
 def shape(text: str) -> list[int]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import copy
 import json
-import re
 import sys
 import time
 from collections.abc import Callable
@@ -17,6 +16,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from harness.hosts import bytes_sent
+from harness.machine import peak_resident_kib
 
 import pycoll
 
@@ -29,10 +29,6 @@ def measure(comm: pycoll.Communicator, call: Callable[[], object]) -> tuple[floa
     call()
     seconds = comm.allreduce(np.array([time.perf_counter() - begin]), "max")[0]
     return seconds, bytes_sent() - sent
-
-
-def peak_memory() -> int:
-    return 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0])
 
 
 def flattened(state: State) -> torch.Tensor:
@@ -54,7 +50,7 @@ def main(path: str, turns: int) -> None:
         for case, (before, after) in cases.items()
     }
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
-    start = peak_memory()
+    start = peak_resident_kib()
 
     def broadcast(version: State, case: str) -> tuple[float, int, int]:
         for name, tensor in weights.items():
@@ -75,7 +71,7 @@ def main(path: str, turns: int) -> None:
             samples["pycoll"].append((seconds, sent))
             samples["gloo"].append(measure(comm, lambda: dist.broadcast(flat, 0)))
         row = {"case": case, "changed": changed[case], "wrong": sum(comm.allgather_object(wrong))}
-        row["memory"] = comm.allgather_object((peak_memory() - start) / flat.nbytes)
+        row["memory"] = comm.allgather_object(1024 * (peak_resident_kib() - start) / flat.nbytes)
         for who, pairs in samples.items():
             row[who] = dict(zip(("seconds", "bytes"), np.median(pairs, axis=0), strict=True))
         if comm.rank == 0:

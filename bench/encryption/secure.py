@@ -12,23 +12,23 @@ JSON: {"schema": "pycoll-secure/1", "environment", "results": [{"rate", "bytes",
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import socket
 import ssl
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from harness import machine
-from harness.command import fail, parser_with_json
+from harness.calls import Blocks
+from harness.command import parser_with_json
 from harness.document import save
-from harness.hosts import Forks, Hosts, failure_of, require_hosts
+from harness.hosts import Hosts, require_hosts, run_forks
 from harness.targets import Targets
 from tabulate import tabulate
 
@@ -49,16 +49,16 @@ CONFIGURATION = f"openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nC
 Exchange = Callable[[np.ndarray], np.ndarray]
 
 
-def bare_exchange(comm: pycoll.Communicator, hosts: Hosts, identity: Path) -> Exchange:
+def bare_exchange(comm: pycoll.Communicator, identity: Path) -> Exchange:
     """Gives the other rank's array."""
     listening, both = socket.create_server(("", 0)), []
-    ports = comm.allgather_object(listening.getsockname()[1])
+    addresses = comm.allgather_object((Hosts.address(comm.rank), listening.getsockname()[1]))
     for callee in range(2):
         is_callee = comm.rank == callee
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_callee else ssl.PROTOCOL_TLS_CLIENT)
         context.load_cert_chain(identity / "cert.pem", identity / "key.pem")
         context.load_verify_locations(identity / "ca.pem")
-        plain = listening.accept()[0] if is_callee else socket.create_connection((hosts.address(callee), ports[callee]))
+        plain = listening.accept()[0] if is_callee else socket.create_connection(addresses[callee])
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         both.append(context.wrap_socket(plain, is_callee, server_hostname=None if is_callee else "pycoll"))
     incoming, outgoing, sender = both[comm.rank], both[1 - comm.rank], ThreadPoolExecutor(1)
@@ -75,38 +75,23 @@ def bare_exchange(comm: pycoll.Communicator, hosts: Hosts, identity: Path) -> Ex
     return exchange
 
 
-def seconds_of(comm: pycoll.Communicator, exchange: Exchange, x: np.ndarray, calls: int) -> float:
-    comm.barrier()
-    begin = time.perf_counter()
-    for _ in range(calls):
-        exchange(x)
-    return comm.allreduce(np.array([time.perf_counter() - begin]), "max")[0] / calls
-
-
-def run_rank(hosts: Hosts, identity: Path) -> None:
+def run_rank(rate: str, identity: Path, _: int) -> list[dict[str, Any]]:
     clear = pycoll.init()
     os.environ["PYCOLL_IDENTITY"] = str(identity)
     secure = pycoll.Communicator(make_group(GroupRendezvous(clear, range(2)), Settings.from_environment()))
     assert any(secure._roster.tcp_link.certificates()) and not any(clear._roster.tcp_link.certificates())
-    contestants = {"clear": clear.allreduce, "secure": secure.allreduce, "bare": bare_exchange(clear, hosts, identity)}
-    for nbytes in SIZES[hosts.rate]:
-        x, calls = np.zeros(nbytes // 4, np.float32), {}
+    contestants = {"clear": clear.allreduce, "secure": secure.allreduce, "bare": bare_exchange(clear, identity)}
+    results = []
+    for nbytes in SIZES[rate]:
+        x = np.zeros(nbytes // 4, np.float32)
         taking_part = {name: each for name, each in contestants.items() if name != "bare" or nbytes >= MIB}
         for name, exchange in taking_part.items():
             assert (exchange(x + clear.rank + 1) == (2 - clear.rank if name == "bare" else 3)).all(), name
-            calls[name] = max(1, int(TURN_SECONDS / seconds_of(clear, exchange, x, 2)))
-        turns = [[seconds_of(clear, each, x, calls[name]) for name, each in taking_part.items()] for _ in range(TURNS)]
-        us = dict(zip(taking_part, (1e6 * np.median(turns, axis=0)).round(1).tolist(), strict=True))
-        print(json.dumps({"rate": hosts.rate, "bytes": nbytes, "us": us}))
+        blocks = Blocks(clear, {name: partial(each, x) for name, each in taking_part.items()}, TURN_SECONDS)
+        blocks.run([*taking_part] * TURNS)
+        results.append({"rate": rate, "bytes": nbytes, "us": blocks.microseconds()})
     clear.barrier()
-
-
-def measure(rate: str, identity: Path) -> list[dict[str, Any]]:
-    with Hosts(2, rate) as hosts, Forks(hosts, range(2), lambda _: run_rank(hosts, identity)) as ranks:
-        ends = ranks.wait(300)
-    if failure := failure_of(ends):
-        fail(f"a rank failed: {failure}")
-    return [json.loads(line) for line in ends[0].stdout.splitlines()]
+    return results
 
 
 def check(results: list[dict[str, Any]], targets: Targets) -> None:
@@ -131,7 +116,8 @@ def main() -> None:
             sys.exit(os.spawnve(os.P_WAIT, sys.executable, [sys.executable, *sys.argv, "--folder", folder], env))
     cli.main(["keys", "ca", str(args.folder / "ca")])
     cli.main(["keys", "issue", str(args.folder / "own"), "--party", "bench", "--ca", str(args.folder / "ca")])
-    results = [result for rate in SIZES for result in measure(rate, args.folder / "own")]
+    own = args.folder / "own"
+    results = [result for rate in SIZES for result in run_forks(range(2), partial(run_rank, rate, own), 300, rate)[0]]
     print(f"\n{openssl_version()}, {CIPHER}; microseconds")
     print(tabulate([{"rate": each["rate"], "bytes": each["bytes"], **each["us"]} for each in results], "keys"))
     check(results, targets)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from math import inf
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 from forks import Forks as Forks
 from hosts import LAUNCHER as LAUNCHER
@@ -86,6 +87,19 @@ def run_on_each(
             if process.status_within(deadline - time.monotonic()) != 0:
                 break
         return [Result(process.poll(), _text(out), _text(err)) for process, out, err in started]
+
+
+class RunFailed(SystemExit):
+    """The ranks ended with an error, or not in time. It ends a benchmark that does not catch it."""
+
+
+def run_forks(places: Sequence[int], body: Callable[[int], Any], timeout: float, *link: str) -> list[Any]:
+    """Calls body(rank) in a fork on the host places[rank], and returns the JSON results. link: its rate and delay."""
+    with Hosts(max(places) + 1, *link) as hosts, Forks(hosts, places, lambda i: print(json.dumps(body(i)))) as forks:
+        ends = forks.wait(timeout)
+    if failure := failure_of(ends):
+        raise RunFailed(f"a run failed: {failure}")
+    return [json.loads(end.stdout.splitlines()[-1]) for end in ends]
 
 
 def mpirun(hosts: Hosts, command: Sequence[str], timeout: float, variables: Mapping[str, str] | None = None) -> Result:

@@ -13,25 +13,14 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
-from .hosts import Forks, Hosts, failure_of
-
-
-class RunFailed(SystemExit):
-    """The ranks ended with an error, or not in time. It ends a benchmark that does not catch it."""
+from .hosts import RunFailed, run_forks
 
 
 def run(places: Sequence[int], body: Callable[[int], Any], timeout: float, rate: str = "none", delay: str = "") -> Any:
-    """Calls body(rank) in a fork on the host places[rank], with one thread. Returns the list of their JSON results."""
+    """run_forks() of ranks that use torch with one thread."""
     torch.set_num_threads(1)
     torch.optim.SGD([torch.zeros(1)])  # The first optimizer imports for seconds, which the forks are spared.
-    with (
-        Hosts(max(places) + 1, rate, delay) as hosts,
-        Forks(hosts, places, lambda rank: print(json.dumps(body(rank)))) as forks,
-    ):
-        ends = forks.wait(timeout)
-    if failure := failure_of(ends):
-        raise RunFailed(f"a run failed: {failure}")
-    return [json.loads(end.stdout.splitlines()[-1]) for end in ends]
+    return run_forks(places, body, timeout, rate, delay)
 
 
 def start_process_group(backend: str) -> None:

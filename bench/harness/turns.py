@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
@@ -31,9 +31,16 @@ def take_turns(
     return samples[warmup:]
 
 
-def seconds_after_barrier(comm: Communicator, call: Callable[[], object]) -> float:
-    """This rank's time for a call that all ranks begin at once."""
-    comm.barrier()
-    begin = time.perf_counter()
-    call()
-    return time.perf_counter() - begin
+def slowest_in_turns(
+    comm: Communicator, acts: Mapping[T, Callable[[], object]], rounds: int, *, rotate: bool = False, warmup: int = 0
+) -> dict[T, np.ndarray]:
+    """For each act, the slowest rank's seconds in each round. All ranks begin an act at once."""
+
+    def sample(act: Callable[[], object]) -> float:
+        comm.barrier()
+        begin = time.perf_counter()
+        act()
+        return time.perf_counter() - begin
+
+    seconds = take_turns(list(acts.values()), rounds, sample, rotate=rotate, warmup=warmup)
+    return dict(zip(acts, comm.allreduce(seconds, "max").T, strict=True))

@@ -19,7 +19,8 @@ import numpy as np
 import torch
 from harness.command import parser_with_json
 from harness.document import save, settings_of
-from harness.turns import seconds_after_barrier, take_turns
+from harness.steps import training_step
+from harness.turns import slowest_in_turns
 
 import pycoll
 from pycoll.comm.continuing import ContinuingCommunicator
@@ -33,19 +34,7 @@ def training(comm: pycoll.Communicator, kind: Any, width: int, samples: int, on_
     inner = torch.optim.AdamW(model.parameters(), 0.01)
     optimizer = kind(inner, model.named_parameters(), comm, on_failure=on_failure)
     x = torch.randn(samples, width)
-
-    def step() -> None:
-        optimizer.zero_grad()
-        model(x).square().mean().backward()
-        optimizer.step()
-
-    return step
-
-
-def compare(comm: pycoll.Communicator, plain: Callable[[], object], other: Callable[[], object], turns: int) -> Any:
-    """Milliseconds of both, turn by turn, of the slowest rank."""
-    seconds = take_turns((plain, other), turns, partial(seconds_after_barrier, comm), rotate=True, warmup=3)
-    return 1e3 * comm.allreduce(seconds, "max")
+    return training_step(optimizer, lambda: model(x).square().mean().backward())
 
 
 def main() -> None:
@@ -66,16 +55,13 @@ def main() -> None:
         }
         for count in (2, 1 << 20):
             x = np.zeros(count, np.float32)
-            acts[f"allreduce of {4 * count} bytes"] = (
-                lambda x=x: comm.allreduce(x),  # type: ignore[misc]
-                lambda x=x: going.allreduce(x),  # type: ignore[misc]
-            )
+            acts[f"allreduce of {4 * count} bytes"] = partial(comm.allreduce, x), partial(going.allreduce, x)
         results = []
-        for what, (plain, other) in acts.items():
-            ms = compare(comm, plain, other, args.turns)
-            (before, after), ratio = np.median(ms, axis=0), np.median(ms[:, 1] / ms[:, 0])
+        for what, both in acts.items():
+            plain, other = slowest_in_turns(comm, dict(enumerate(both)), args.turns, rotate=True, warmup=3).values()
+            before, after, ratio = np.median([1e3 * plain, 1e3 * other, other / plain], axis=1)
             reach = min(0.5, 0.98 / args.turns**0.5)
-            low, high = np.quantile(ms[:, 1] / ms[:, 0], [0.5 - reach, 0.5 + reach])
+            low, high = np.quantile(other / plain, [0.5 - reach, 0.5 + reach])
             results.append({"what": what, "plain_ms": before, "ms": after, "ratio": ratio, "interval": [low, high]})
             if comm.rank == 0:
                 print(

@@ -14,21 +14,24 @@ anything for ten seconds), "wrong", "ms": [...], "sum_ms": [...]}]}
 
 from __future__ import annotations
 
-import json
+import argparse
 import os
+import random
 import sys
-from collections import defaultdict
+import time
+from functools import partial
 from typing import Any
 
 import numpy as np
 from harness.command import parser_with_json
+from harness.deaths import times_of
 from harness.document import save, settings_of
-from harness.hosts import Hosts, output_of, require_hosts, run_on_each
-from harness.launch import rank_command
+from harness.hosts import Forks, Hosts, require_hosts, run_forks
 from harness.targets import Targets
 
-from recovery.hosts_lost_rank import KINDS, LIMIT
+from recovery.hosts_lost_rank import LIMIT, false_alarm, sum_until_loss
 
+KINDS = ("killed", "stopped", "cut off")
 TARGETS = {"killed": 100, "stopped": 600, "cut off": 600}  # milliseconds until all know, p99; else the exit code is 1
 
 
@@ -45,16 +48,13 @@ def main() -> None:
     args = parser.parse_args()
     require_hosts()
     os.environ.setdefault("PYCOLL_HEARTBEAT", "0.25")  # By default a silent rank is waited for until the timeout.
+    if args.calm:
+        ends = run_forks(range(args.hosts), partial(false_alarm, args.calm), args.calm + 60, args.rate)
+        alarms = list(filter(None, ends))
+        print(f"{args.calm:g} s, {args.hosts} hosts: {len(alarms)} false alarms", *alarms)
+        sys.exit(bool(alarms))
     with Hosts(args.hosts, args.rate) as hosts:
-        if args.calm:
-            rows = start(hosts, args.calm, "calm", str(args.calm))
-            alarms = [row["what"] for row in rows if row["what"] != "calm"]
-            print(f"{args.calm:g} s, {args.hosts} hosts: {len(alarms)} false alarms", *alarms)
-            sys.exit(bool(alarms))
-        os.environ["LOSSES"] = ",".join(args.kinds)
-        times = args.count * len(args.kinds)
-        rows = start(hosts, times * 3 * LIMIT, str(times), str(args.seed))
-    results = [summary(kind, rows) for kind in args.kinds]
+        results = [measure(hosts, kind, args) for kind in args.kinds]
     targets = Targets()
     for row in results:
         ms = row["ms"]
@@ -67,34 +67,32 @@ def main() -> None:
         median, late = np.percentile(row["sum_ms"], [50, 99]) if row["sum_ms"] else (0.0, 0.0)
         print(f"{'':8} their next sum after {median:.1f} ms (median), {late:.1f} (p99)")
     save(args.json, "pycoll-hosts-lost/1", settings=settings_of(args), results=results)
-    wrong = any(row["silent"] or row["wrong"] or row["count"] != args.count for row in results)
+    wrong = any(row["silent"] or row["wrong"] for row in results)
     targets.want("every loss is noticed, and every sum is right", not wrong)
     targets.exit()
 
 
-def start(hosts: Hosts, seconds: float, *how: str) -> list[dict[str, Any]]:
-    """Runs the ranks, which should take at most `seconds`, and returns the events that they print."""
-    commands = [rank_command("recovery/hosts_lost_rank.py", *how, host, *hosts.names) for host in range(hosts.count)]
-    return [json.loads(line) for line in output_of("a host", run_on_each(hosts, commands, seconds + 60)).splitlines()]
-
-
-def summary(kind: str, rows: list[dict[str, Any]]) -> dict[str, Any]:
-    """Of each time: the moment of the loss, and what the others said."""
-    lost = {row["time"]: row for row in rows if row["what"] == kind}
-    others = defaultdict(list)
-    for row in rows:
-        if row["time"] in lost and row["what"] != kind:
-            others[row["time"]].append(row)
-    result: dict[str, Any] = {"kind": kind, "count": len(lost), "silent": 0, "wrong": 0, "ms": [], "sum_ms": []}
-    for time, victim in lost.items():
-        said = [row for row in others[time] if row["what"] == f"PeerFailed {victim['rank']}"]
-        summed = [row for row in others[time] if row["what"] == "went on"]
-        result["silent"] += any(row["what"] == "silent" for row in others[time])
-        result["wrong"] += any(row["what"] != "silent" and row not in said + summed for row in others[time])
-        if said:
-            result["ms"].append(1e3 * (max(row["clock"] for row in said) - victim["clock"]))
-        if len(summed) == len(said):
-            result["sum_ms"].append(1e3 * (max(row["clock"] for row in summed) - victim["clock"]))
-        else:
-            result["wrong"] += 1
+def measure(hosts: Hosts, kind: str, args: argparse.Namespace) -> dict[str, Any]:
+    result: dict[str, Any] = {"kind": kind, "count": args.count, "silent": 0, "wrong": 0, "ms": [], "sum_ms": []}
+    for number in range(args.count):
+        times = trial(hosts, kind, random.Random(f"{args.seed}:{kind}:{number}"))
+        if "wrong" in times or "fault" not in times or len(times.get("recovered", ())) < hosts.count - 1:
+            result["silent" if "silent" in times else "wrong"] += 1
+            continue
+        for name, event in (("ms", "raised"), ("sum_ms", "recovered")):
+            result[name].append(1e3 * (max(times[event]) - times["fault"][0]))
     return result
+
+
+def trial(hosts: Hosts, kind: str, draw: random.Random) -> dict[str, list[float]]:
+    """When the ranks wrote each event."""
+    victim, deadline, death = draw.randrange(hosts.count), time.monotonic() + 3 * LIMIT, {}
+    with Forks(hosts, range(hosts.count), partial(sum_until_loss, kind, victim, draw)) as ranks:
+        # A kill counts from when the connections are closed. The victim's own timeouts limit this wait.
+        if kind == "killed":
+            os.waitid(os.P_PID, ranks.pids[victim], os.WEXITED | os.WNOWAIT)
+            death["fault"] = [time.monotonic()]
+        while ranks.running() > (kind == "stopped") and time.monotonic() < deadline:
+            time.sleep(0.02)
+        times = times_of("".join(end.stdout for end in ranks.wait(0)))
+    return times | death if "fault" in times else times

@@ -16,9 +16,9 @@ from functools import partial
 import torch
 import torch.distributed as dist
 from harness import machine
-from harness.command import fail, parser_with_json
+from harness.command import parser_with_json
 from harness.document import save
-from harness.hosts import Forks, Hosts, require_hosts
+from harness.hosts import require_hosts, run_forks
 from harness.targets import Targets
 
 import pycoll
@@ -26,7 +26,7 @@ import pycoll
 SETTLE = 2.0  # seconds before and after the measurement, in which other ranks may still be busy
 
 
-def be_rank(library: str, ranks: int, seconds: float, rank: int) -> None:
+def be_rank(library: str, ranks: int, seconds: float, rank: int) -> float:
     if library == "gloo":
         os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
         dist.init_process_group("gloo")
@@ -43,16 +43,8 @@ def be_rank(library: str, ranks: int, seconds: float, rank: int) -> None:
     allreduce(x)
     if x.item() != ranks**2:
         raise AssertionError(f"rank {rank} got the sum {x.item()}, wanted {ranks**2}")
-    print(100 * used / seconds)
     time.sleep(SETTLE)
-
-
-def percent_of_core(library: str, ranks: int, seconds: float) -> float:
-    with Hosts(ranks) as hosts, Forks(hosts, range(ranks), partial(be_rank, library, ranks, seconds)) as job:
-        ends = job.wait(seconds + 120)
-    if failed := [end for end in ends if end.returncode != 0]:
-        fail(f"a rank of {library} failed: {failed[0].stderr[-500:]}")
-    return statistics.mean(float(end.stdout.split()[-1]) for end in ends)
+    return 100 * used / seconds
 
 
 def main() -> None:
@@ -65,7 +57,8 @@ def main() -> None:
     turns: dict[str, list[float]] = {"pycoll": [], "gloo": []}
     for _ in range(args.turns):
         for library, found in turns.items():
-            found.append(percent_of_core(library, args.ranks, args.seconds))
+            body = partial(be_rank, library, args.ranks, args.seconds)
+            found.append(statistics.mean(run_forks(range(args.ranks), body, args.seconds + 120)))
             print(f"{library}: {found[-1]:.3f} % of a core", flush=True)
     if args.json:
         environment = machine.summary() | {"torch": torch.__version__}

@@ -21,13 +21,11 @@ import time
 from typing import Any
 
 import torch
-from harness.deaths import measure, parser_of_deaths
+from harness.deaths import COUNT, LIMIT, measure, parser_of_deaths
 from harness.launch import free_address
 from harness.processes import FORK, forked
 
 import pycoll
-
-COUNT, LIMIT = 1 << 20, 20  # of parameters; seconds that one time may take
 
 
 def rank(number: int, size: int, address: str, victim: int, after: float, said: Any) -> None:

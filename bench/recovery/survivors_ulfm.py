@@ -12,24 +12,19 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import subprocess
 import sys
-import threading
-import time
 from pathlib import Path
 
 import numpy as np
-from harness.deaths import measure, parser_of_deaths
+from harness.deaths import COUNT, LIMIT, die_after, measure, note, parser_of_deaths, recovery_ms, sum_until_loss
 from harness.launch import AS_ROOT, OPEN_MPI_OPTIONS
 from harness.processes import ProcessTree
 
-COUNT, LIMIT = 1 << 20, 20  # of the array; seconds that one time may take
 LINE = "mpirun --with-ft ulfm --mca coll basic,libnbc,self,inter,sync,ftagree"
 
 
 def rank(victim: int, after: float) -> None:
-    """Prints the clock when it dies, and when it has the first right sum of fewer."""
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
@@ -37,7 +32,7 @@ def rank(victim: int, after: float) -> None:
     number, size, all_of_them = comm.rank, comm.size, sum(range(1, comm.size + 1))
     x, total = np.full(COUNT, number + 1, np.float32), np.empty(COUNT, np.float32)
     if number == victim:
-        threading.Timer(after, die).start()
+        die_after(number, after)
     while True:
         try:
             comm.Allreduce(x, total)
@@ -46,10 +41,10 @@ def rank(victim: int, after: float) -> None:
             comm = comm.Shrink()
             continue
         if (total == all_of_them - (victim + 1)).all() and comm.size == size - 1:
-            say(time.monotonic())
+            note(number, "recovered")
             break
         if not (total == all_of_them).all():
-            say("wrong")
+            note(number, "wrong")
             break
     os._exit(0)
 
@@ -57,28 +52,8 @@ def rank(victim: int, after: float) -> None:
 def pycoll_rank(victim: int, after: float) -> None:
     import pycoll
 
-    comm = pycoll.init(LIMIT / 2, "mpi", on_failure="continue")
-    x, total = np.full(COUNT, comm.rank + 1, np.float32), np.empty(COUNT, np.float32)
-    if comm.rank == victim:
-        threading.Timer(after, die).start()
-    while True:
-        members = comm.allreduce(x, out=total, wait=False).members
-        if not (total == sum(members) + len(members)).all():
-            say("wrong")
-        if victim not in members:
-            break
-    say(time.monotonic())
-    comm.barrier()
+    sum_until_loss(pycoll.init(LIMIT / 2, "mpi", on_failure="continue"), victim, after)
     os._exit(0)
-
-
-def die() -> None:
-    say(time.monotonic())
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
-def say(what: object) -> None:
-    os.write(1, f"{what}\n".encode())
 
 
 def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
@@ -87,13 +62,9 @@ def once(args: argparse.Namespace, size: int, victim: int, after: float) -> floa
     line = [*LINE.split(), *OPEN_MPI_OPTIONS, "-n", str(size), *script]
     with ProcessTree(line, AS_ROOT | {"PATH": path}, stdout=subprocess.PIPE, text=True) as job:
         try:
-            said = job.communicate(timeout=LIMIT)[0].split()
+            return recovery_ms(job.communicate(timeout=LIMIT)[0], size)
         except subprocess.TimeoutExpired:
             return "hung"
-    if "wrong" in said:
-        return "wrong"
-    clocks = sorted(map(float, said))
-    return 1e3 * (clocks[-1] - clocks[0]) if len(clocks) == size else "hung"
 
 
 def main() -> None:

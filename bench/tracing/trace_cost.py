@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from harness.command import parser_with_json
 from harness.document import save
+from harness.steps import training_step
 from harness.turns import rotated
 
 import pycoll
@@ -53,12 +54,7 @@ def main() -> None:
     layers = [torch.nn.Linear(512, 512) for _ in range(4)]
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers), bucket_cap_mb=1)
     optimizer, batch = torch.optim.SGD(model.parameters(), 1e-4), torch.randn(32, 512)
-
-    def step() -> None:
-        optimizer.zero_grad()
-        model(batch).square().mean().backward()
-        optimizer.step()
-
+    step = training_step(optimizer, lambda: model(batch).square().mean().backward())
     found["DDP step"] = compare(step, 2, 1000)
     assert len(set(comm.allgather_object(layers[0].weight.sum().item()))) == 1
     dist.destroy_process_group()

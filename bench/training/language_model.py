@@ -25,7 +25,7 @@ from harness.command import fail, parser_of
 from harness.document import resume, write
 from harness.hosts import require_hosts
 from harness.targets import Targets
-from harness.training import RunFailed
+from harness.hosts import RunFailed
 
 from .language.plan import LR, PARTS, QUICK
 from .language.report import Report

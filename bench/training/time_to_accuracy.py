@@ -33,7 +33,7 @@ from harness import machine
 from harness.command import parser_of
 from harness.document import resume, save
 from harness.hosts import require_hosts
-from harness.training import RunFailed
+from harness.hosts import RunFailed
 
 from .accuracy import rank
 from .accuracy.contestants import CONTESTANTS, Contestant

@@ -14,6 +14,7 @@ last step all contestants must have the same weights on all ranks: bit for bit, 
 
 # No postponed annotations: DDP compares those of hooks with its own types.
 import copy
+import functools
 import os
 import re
 import sys
@@ -29,7 +30,7 @@ import torch.distributed as dist
 from harness import machine
 from harness.command import parser_with_json
 from harness.document import save
-from harness.turns import rotated
+from harness.turns import slowest_in_turns
 from mpi4py import MPI
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -64,11 +65,9 @@ class Contestant:
             if hook:
                 self.model.register_comm_hook(*hook)
         self.optimizer = torch.optim.SGD(self.net.parameters(), lr=0.01)
-        self.seconds: list[float] = []  # of each round's step, after the warm-up
 
     def step(self, x: torch.Tensor) -> list[float]:
         """The moments between forward, backward and optimizer."""
-        dist.barrier()
         moments = [time.perf_counter()]
         self.optimizer.zero_grad()
         loss = self.model(x).square().mean()
@@ -133,28 +132,19 @@ def check_weights(contestants: list[Contestant]) -> None:
             sys.exit(f"{contestant.name}: weights differ from those of {contestants[2].name}")
 
 
-def measure(contestants: list[Contestant], rounds: int, sequences: int) -> None:
-    for turn in range(WARM_UP + rounds):
-        x = make_batch(turn, sequences)
-        for contestant in rotated(contestants, turn):
-            moments = contestant.step(x)
-            spent = torch.tensor([moments[-1] - moments[0]], dtype=torch.float64)
-            dist.all_reduce(spent, dist.ReduceOp.MAX)
-            if turn >= WARM_UP:
-                contestant.seconds.append(spent.item())
-        if turn == 0:
-            check_gradients(contestants)
+def measure(contestants: list[Contestant], rounds: int, sequences: int) -> list[dict[str, Any]]:
+    batches = [make_batch(turn, sequences) for turn in range(WARM_UP + rounds)]
+    steps = {each.name: functools.partial(next, map(each.step, batches)) for each in contestants}
+    for step in steps.values():
+        step()
+    check_gradients(contestants)
+    seconds = slowest_in_turns(dist.group.WORLD.communicator, steps, rounds, rotate=True, warmup=WARM_UP - 1)
     check_weights(contestants)
-
-
-def figures_of(contestants: list[Contestant]) -> list[dict[str, Any]]:
-    silent = np.array(contestants[1].seconds)
     rows = []
-    for contestant in contestants:
-        spent = np.array(contestant.seconds)
-        row = {"name": contestant.name, "step_ms": float(np.median(spent) * 1e3), "rounds_ms": (spent * 1e3).tolist()}
-        if contestant.name not in (PLAIN, SILENT):
-            quartiles = np.percentile((spent - silent) * 1e3, [25, 50, 75]).tolist()
+    for name, spent in seconds.items():
+        row = {"name": name, "step_ms": float(np.median(spent) * 1e3), "rounds_ms": (spent * 1e3).tolist()}
+        if name not in (PLAIN, SILENT):
+            quartiles = np.percentile((spent - seconds[SILENT]) * 1e3, [25, 50, 75]).tolist()
             row |= {"communication_ms": quartiles[1], "communication_quartiles_ms": [quartiles[0], quartiles[2]]}
         rows.append(row)
     return rows
@@ -180,8 +170,7 @@ def main() -> None:
     torch.set_num_threads(1)
     dist.init_process_group("pycoll", "mpi://")
     contestants = make_contestants(options.contestants, watch=False)
-    measure(contestants, options.rounds, options.sequences)
-    rows = figures_of(contestants)
+    rows = measure(contestants, options.rounds, options.sequences)
     if dist.get_rank() == 0:
         print_table(rows)
         if options.json:

@@ -25,6 +25,7 @@ def record_and_draw(contestants: list[Any], x: torch.Tensor, path: Path) -> None
         steps = []
         for _ in range(STEPS):
             ddp_hooks.noted[contestant.name].clear()
+            dist.barrier()
             moments = contestant.step(x)
             steps.append({"phases": moments, "buckets": [list(s) for s in ddp_hooks.noted[contestant.name]]})
         every: list[Any] = [None] * dist.get_world_size()

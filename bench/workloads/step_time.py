@@ -12,7 +12,6 @@ that `--ddp-codec auto` gives it. The exit code is 1 if a target is missed.
 from __future__ import annotations
 
 import argparse
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -23,8 +22,9 @@ from harness import machine, training
 from harness.command import parser_with_json
 from harness.document import save, settings_of
 from harness.hosts import bits, require_hosts
+from harness.steps import SEQUENCE, WIDTH, encoder, training_step
 from harness.targets import Targets
-from harness.turns import take_turns
+from harness.turns import slowest_in_turns
 from torch import nn
 
 import pycoll
@@ -32,7 +32,7 @@ import pycoll.torch
 from pycoll.optim.checks.divergence import INTERVAL, Checksums
 
 BOUND, CHECK = "no communication", "replica check"
-WIDTH, LENGTH, STEPS = 384, 32, 2  # These are the steps of a turn.
+STEPS = 2  # These are the steps of a turn.
 
 
 def main() -> None:
@@ -65,25 +65,17 @@ def measure(methods: list[str], tokens: int, rounds: int, rank: int) -> dict[str
     steps = {method: step_of(method, model, tokens) for method, model in models.items()}
     steps[CHECK] = partial(Checksums(CHECK).advance, INTERVAL, list(models[BOUND].named_parameters()))
     torch.manual_seed(rank)
-
-    def sample(method: str) -> float:
-        comm.barrier()
-        begin = time.perf_counter()
-        for _ in range(STEPS):
-            steps[method]()
-        return 1e3 * (time.perf_counter() - begin) / STEPS / (INTERVAL if method == CHECK else 1)
-
-    samples = comm.allreduce(take_turns(list(steps), rounds, sample, warmup=2).copy(), op="max")
+    turns = {name: lambda step=step: [step() for _ in range(STEPS)] for name, step in steps.items()}
+    ms = {name: 1e3 * np.median(each) / STEPS for name, each in slowest_in_turns(comm, turns, rounds, warmup=2).items()}
     weights = [parameter for method in methods[1:] for parameter in models[method].parameters()]
     if not all(each.isfinite().all() for each in weights):
         raise RuntimeError("a method has diverged")
-    return dict(zip(steps, np.median(samples, axis=0).tolist(), strict=True), weights=training.checksum(weights))
+    return ms | {CHECK: ms[CHECK] / INTERVAL, "weights": training.checksum(weights)}
 
 
 def transformer() -> nn.Module:
     torch.manual_seed(0)
-    layer = partial(nn.TransformerEncoderLayer, WIDTH, 6, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
-    return nn.Sequential(*(layer() for _ in range(4)))
+    return encoder(4)
 
 
 def step_of(method: str, model: nn.Module, tokens: int) -> Callable[[], None]:
@@ -97,13 +89,11 @@ def step_of(method: str, model: nn.Module, tokens: int) -> Callable[[], None]:
         codec = None if method == "dense" else method
         optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=codec)
 
-    def step() -> None:
-        x = torch.randn(tokens // LENGTH, LENGTH, WIDTH)
-        optimizer.zero_grad()
+    def backward() -> None:
+        x = torch.randn(tokens // SEQUENCE, SEQUENCE, WIDTH)
         nn.functional.mse_loss(model(x), x.roll(1, 1)).backward()
-        optimizer.step()
 
-    return step
+    return training_step(optimizer, backward)
 
 
 def parse() -> argparse.Namespace:

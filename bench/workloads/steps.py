@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import torch
 import torch.distributed as dist
+from harness.steps import SEQUENCE, WIDTH, encoder, training_step
 from torch import nn
 from torch.distributed import pipelining
 from torch.distributed._functional_collectives import all_to_all_single_autograd
@@ -19,7 +20,7 @@ from transformers.distributed import DistributedConfig
 from .plan import MICROBATCHES, NEW_TOKENS, RANKS
 
 Step = Callable[[], torch.Tensor]
-WIDTH, LAYERS, SEQUENCE = 384, 4, 32
+LAYERS = 4
 LLAMA = "llama"  # This folder is in the ranks' working directory.
 
 
@@ -52,8 +53,8 @@ def tp_step(rank: int) -> Step:
 
 
 def ddp_step(rank: int) -> Step:
-    encoder, x = _data_parallel(rank)
-    model = nn.parallel.DistributedDataParallel(encoder)
+    plain, x = _data_parallel(rank)
+    model = nn.parallel.DistributedDataParallel(plain)
     if dist.get_backend() == "fake":  # Its futures hold no tensors.
         model.register_comm_hook(None, noop_hook)
     return _training(model, x)
@@ -73,7 +74,7 @@ def fsdp_bf16_step(rank: int) -> Step:
 
 def pipeline_step(rank: int) -> Step:
     """The 1F1B schedule."""
-    model, x, loss = _encoder(LAYERS // RANKS), _batch(rank, MICROBATCHES), nn.functional.mse_loss
+    model, x, loss = encoder(LAYERS // RANKS), _batch(rank, MICROBATCHES), nn.functional.mse_loss
     if dist.get_backend() == "fake":  # Stages cannot agree on shapes without messages, so each works by itself.
         return _sgd(model, lambda: [loss(model(part), part).backward() for part in x.split(1)])
     shapes = x[:1].clone().requires_grad_(rank > 0), x[:1].clone().requires_grad_()
@@ -105,18 +106,13 @@ def moe_step(rank: int) -> Step:
 def _data_parallel(rank: int) -> tuple[nn.Sequential, torch.Tensor]:
     """A model and its input. Ranks that share cores get few tokens, so that the link limits their step."""
     if dist.get_world_size() == RANKS:
-        return _encoder(LAYERS), _batch(rank)
+        return encoder(LAYERS), _batch(rank)
     # With so few tokens, a rounding that switches one ReLU would change a whole row of the gradient.
-    return _encoder(2, "gelu"), _batch(rank, 1)[:, :2]
+    return encoder(2, "gelu"), _batch(rank, 1)[:, :2]
 
 
 def _mlp() -> nn.Sequential:
     return nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
-
-
-def _encoder(layers: int, activation: str = "relu") -> nn.Sequential:
-    settings = {"dropout": 0.0, "batch_first": True, "norm_first": True, "activation": activation}
-    return nn.Sequential(*(nn.TransformerEncoderLayer(WIDTH, 6, 4 * WIDTH, **settings) for _ in range(layers)))
 
 
 def _batch(rank: int, sequences: int = 4) -> torch.Tensor:
@@ -129,12 +125,10 @@ def _training(model: nn.Module, x: torch.Tensor) -> Step:
 
 def _sgd(model: nn.Module, backward: Callable[[], object]) -> Step:
     """The step returns a row of the first matrix's gradient, which is computed last."""
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    train = training_step(torch.optim.SGD(model.parameters(), lr=0.01), backward)
 
     def step() -> torch.Tensor:
-        optimizer.zero_grad()
-        backward()
-        optimizer.step()
+        train()
         gradient = next(parameter.grad for parameter in model.parameters() if parameter.dim() == 2)
         return (gradient.to_local() if isinstance(gradient, DTensor) else gradient)[0]
 

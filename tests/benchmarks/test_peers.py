@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from collectives.contest.contestants import CONTESTANTS, Contestant
+from collectives.contest.contestants import COLLECTIVES, CONTESTANTS, Contestant
 from collectives.contest.environments import NotToBeHad
 from collectives.contest.group import Answer, Failed, Group, Order, parse_answers
 from collectives.contest.plots import spread
@@ -190,8 +190,18 @@ def test_who_fails_is_named_and_ended_and_the_others_go_on(monkeypatch: pytest.M
     assert "no answer of ranks 1 within 1 s" in reasons["hang"]
     assert "rank 1 ended: error: the fake dies" in reasons["die"]
     assert "no such package" in reasons["absent"]
-    assert "2 elements were wrong" in reasons["wrong"]
+    assert "its result was wrong" in reasons["wrong"]
     assert all(any(name in line for line in said) for name in reasons)
+
+
+@pytest.mark.slow
+def test_the_libraries_that_python_calls_give_right_results() -> None:
+    pytest.importorskip("torch")
+    chosen = [c for c in CONTESTANTS if c.level == "Python" and not c.environment]
+    with Field(2, sorted(os.sched_getaffinity(0)), Probe([0]), print, []) as field:
+        field.start(chosen)
+        blocks = [b for name in COLLECTIVES for turn in field.measure(name, 1024, Effort(1, 1)) for b in turn]
+    assert not field.failures and len(blocks) == 3 * len(COLLECTIVES)
 
 
 @pytest.mark.parametrize("how", ["good", "hang"])

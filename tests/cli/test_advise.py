@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.namespaces import Hosts, missing
 from support.launch import run_command, run_forked
 
 import pycoll
@@ -21,10 +22,6 @@ from pycoll.cli.error import CommandError
 from pycoll.environment.mpi_library import find_mpirun
 
 ROOT = Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
-
 FREE = Link(0.0, 1e9, 1e9)  # no latency, 1 GB/s
 OPENING = 3 * 64  # bytes by which four ranks compare their calls
 MILLION = Bucket(((1_000_000,),))

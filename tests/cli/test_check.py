@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from support.namespaces import Hosts, missing
 from support.launch import run_command, run_forked, run_group
 
 from pycoll.cli.check import check, ranks
@@ -20,10 +21,6 @@ from pycoll.elastic.slowness.links import Link, side_by_side, tournament
 from pycoll.elastic.slowness.odd_links import odd_links
 
 ROOT = Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
-
 MB = 1e6
 WELL = Figures(compute=29e9, core=1.0, copy=8e9, free=16 * 2**30)
 CHECK = [sys.executable, "-m", "pycoll.cli", "check"]

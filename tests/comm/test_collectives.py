@@ -1,7 +1,7 @@
 """Every collective, algorithm, type and operator over real ranks, and all else that a communicator does."""
 
 import pytest
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 pytest.importorskip("torch")
 WORKERS = ("collectives", "communicator", "messages")

@@ -1,7 +1,7 @@
 """Collectives with a codec, over real ranks and over nodes of several ranks: see workers/compressed*.py."""
 
 import pytest
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 pytest.importorskip("torch")
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from faults.kinds import duplicate, no_threads, without_threads
-from support.launch import Start, available, over_ranks, run_forked, run_group, run_ranks
+from support.launch import available, run_forked, run_group, run_ranks
+from support.starts import Start, over_ranks
 from support.waiting import NEVER, Flags, is_stopped, until
 
 import pycoll

@@ -8,7 +8,8 @@ import ml_dtypes
 import numpy as np
 import pytest
 from support.codec_table import CODECS, normal, same_bits
-from support.launch import Start, over_ranks, run_group
+from support.launch import run_group
+from support.starts import Start, over_ranks
 from support.sum_order import regrouped
 from support.waiting import Flags
 

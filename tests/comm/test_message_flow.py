@@ -8,7 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from support.launch import Start, over_ranks, run_group
+from support.launch import run_group
+from support.starts import Start, over_ranks
 from support.sum_order import regrouped
 from support.waiting import NEVER, Flags, until
 

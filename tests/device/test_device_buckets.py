@@ -3,7 +3,7 @@
 import cuda_stand_in
 import pytest
 from support.devices import on_device
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())

@@ -6,7 +6,8 @@ from pathlib import Path
 import cuda_stand_in
 import pytest
 from support.devices import on_device, why_none
-from support.launch import Start, over_ranks, run_ranks
+from support.launch import run_ranks
+from support.starts import Start, over_ranks
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(bool(why_none()), reason=why_none())]
 

@@ -6,7 +6,8 @@ from pathlib import Path
 import cuda_stand_in
 import pytest
 from support.devices import on_device
-from support.launch import Start, over_ranks, run_command
+from support.launch import run_command
+from support.starts import Start, over_ranks
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())

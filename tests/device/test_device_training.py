@@ -5,7 +5,7 @@ import importlib.util
 import cuda_stand_in
 import pytest
 from support.devices import has_cuda_torch, on_device, why_none
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 pytest.importorskip("torch")
 pytestmark = [

@@ -12,7 +12,8 @@ import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from support.devices import on_device
-from support.launch import Start, check_command, over_ranks, run_forked, run_group, run_ranks
+from support.launch import check_command, run_forked, run_group, run_ranks
+from support.starts import Start, over_ranks
 from support.waiting import NEVER, Flags
 
 import pycoll

@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support.launch import Start, over_ranks, run_group
+from support.launch import run_group
+from support.starts import Start, over_ranks
 
 torch = pytest.importorskip("torch")
 from support.snapshot_kills import Values, kills  # noqa: E402

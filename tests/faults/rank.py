@@ -13,7 +13,7 @@ import pycoll
 
 from .events import note
 from .injection import Injection
-from .workload import COUNTS, OPERATIONS, Operation, WrongResult, groups, numbers, prepared, total, want
+from .workload import COUNTS, OPERATIONS, Operation, Prepared, WrongResult, groups, numbers, total, want
 
 MORE = 3  # operations after a fault that ranks survive
 PATIENCE = 30.0  # seconds in which the others must have noticed one that they do not
@@ -28,7 +28,7 @@ def run(comm: pycoll.Communicator, injection: Injection) -> None:
             draw.choice(OPERATIONS)(comm, draw)
         operations = [groups] if injection.moment == "grouping" else OPERATIONS
         if injection.call:
-            operations = [prepared(comm, injection.call, injection.nbytes, draw.randrange(comm.size))]
+            operations = [Prepared(comm, injection.call, injection.nbytes, draw.randrange(comm.size))]
             comm.barrier()  # Otherwise the fault would come while the others still prepare.
         comm.timeout = injection.kind.timeout
         meet(comm, injection, draw)

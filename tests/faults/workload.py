@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 
@@ -119,30 +120,47 @@ def gossip(comm: pycoll.Communicator, draw: random.Random) -> None:
     want("the sum after gossip", comm.allreduce(x), total(comm, count), 0.01)
 
 
-def prepared(comm: pycoll.Communicator, name: str, nbytes: int, root: int) -> Operation:
+class Prepared:
     """One of CALLS. Its input and expected result are made beforehand, so that ranks spend their time inside it."""
-    rank, size, share = comm.rank, comm.size, max(nbytes // 4 // comm.size, 1)
-    every = np.stack([numbers(source, share * size) for source in range(size)])
-    x, summed, mine = every[rank], every.sum(axis=0), slice(rank * share, (rank + 1) * share)
-    call, expected = {
-        "allreduce": (lambda: comm.allreduce(x.copy()), summed),
-        "reduce": (lambda: comm.reduce(x.copy(), root=root), summed if rank == root else None),
-        "reduce_scatter": (lambda: comm.reduce_scatter(x.copy()), summed[mine]),
-        "allgather": (lambda: comm.allgather(x[:share]), every[:, :share].ravel()),
-        "gather": (lambda: comm.gather(x[:share], root=root), every[:, :share].ravel() if rank == root else None),
-        "scatter": (lambda: comm.scatter(x, out=np.zeros_like(x[mine]), root=root), every[root, mine]),
-        "alltoall": (lambda: comm.alltoall(x), every[:, mine].ravel()),
-        "broadcast": (lambda: comm.broadcast(x.copy(), root), every[root]),
-        "barrier": (comm.barrier, None),
-        "sendrecv": (lambda: comm.sendrecv(x, (rank + 1) % size, np.zeros_like(x), (rank - 1) % size), every[rank - 1]),
-    }[name]
 
-    def operation(comm: pycoll.Communicator, draw: random.Random) -> None:
-        result = call()
-        if expected is not None:
-            want(name, result, expected)
+    def __init__(self, comm: pycoll.Communicator, name: str, nbytes: int, root: int) -> None:
+        rank, size, share = comm.rank, comm.size, max(nbytes // 4 // comm.size, 1)
+        every = np.stack([numbers(source, share * size) for source in range(size)])
+        x, summed, mine = every[rank], every.sum(axis=0), slice(rank * share, (rank + 1) * share)
+        gathered, after, before = every[:, :share].ravel(), (rank + 1) % size, (rank - 1) % size
+        is_root = rank == root
+        self._call, self._expected = {
+            "allreduce": (lambda out, **how: comm.allreduce(out, **how), summed),
+            "reduce": (lambda out, **how: comm.reduce(out, root=root, **how), summed if is_root else None),
+            "reduce_scatter": (partial(comm.reduce_scatter, x), summed[mine]),
+            "allgather": (partial(comm.allgather, x[:share]), gathered),
+            "gather": (partial(comm.gather, x[:share], root=root), gathered if is_root else None),
+            "scatter": (partial(comm.scatter, x if is_root else None, root=root), every[root, mine]),
+            "alltoall": (partial(comm.alltoall, x), every[:, mine].ravel()),
+            "broadcast": (lambda out, **how: comm.broadcast(out, root, **how), every[root]),
+            "barrier": (lambda _, **how: comm.barrier(**how), None),
+            "sendrecv": (lambda out, **how: comm.sendrecv(x, after, out, before, **how), every[before]),
+            # One message goes to the root.
+            "send": (lambda out, **how: comm.recv(out, before, **how), every[before])
+            if is_root
+            else (lambda _, **how: comm.send(x, root, **how) if after == root else None, None),
+        }[name]
+        self._name, self._out = name, None
+        self._first = None if self._expected is None else np.full_like(self._expected, -1)
+        self._first = x if name in ("allreduce", "reduce", "broadcast") else self._first
 
-    return operation
+    def start(self, *, wait: bool) -> object:
+        """Returns what the call returns."""
+        self._out = None if self._first is None else self._first.copy()
+        return self._call(self._out, wait=wait)
+
+    def check(self) -> None:
+        if self._expected is not None:
+            want(self._name, self._out, self._expected)
+
+    def __call__(self, comm: pycoll.Communicator, draw: random.Random) -> None:
+        self.start(wait=True)
+        self.check()
 
 
 OPERATIONS: tuple[Operation, ...] = (

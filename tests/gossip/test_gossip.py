@@ -6,7 +6,7 @@ from functools import partial
 
 import numpy as np
 import pytest
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 from support.topologies import BALANCED, exists
 from support.waiting import NEVER, Flags
 

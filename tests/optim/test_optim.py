@@ -1,7 +1,7 @@
 """DistributedOptimizer: over ranks it trains as one process does (workers/optimizer.py), and refuses what is wrong."""
 
 import pytest
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402

@@ -1,7 +1,7 @@
 """DistributedOptimizer with a codec, over ranks: workers/optimizer_codec.py. One start of the ranks runs all cases."""
 
 import pytest
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402

@@ -1,7 +1,7 @@
 """ShardedOptimizer, and both optimizers where a torch optimizer was: workers/sharded.py, workers/drop_in.py."""
 
 import pytest
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402

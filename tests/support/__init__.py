@@ -1,1 +1,6 @@
 """What several test files use."""
+
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "tools" / "hosts"))

@@ -3,7 +3,7 @@
 run_group() calls a function in children of the test process, which make a group over shared memory or TCP in
 milliseconds, and checks how they end. It is the way for all that is not about launchers or MPI. run_forked() leaves
 that check to its caller. run_ranks() starts a script by a launcher, as users do, and check_command() runs any other
-program. cases.py has tests whose cases share one start.
+program. starts.py has tests whose cases share one start.
 """
 
 from __future__ import annotations
@@ -11,9 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import importlib
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -21,13 +19,12 @@ import sys
 import tempfile
 import time
 import traceback
-import uuid
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import pytest
+from process_tree import ProcessTree
 
 import pycoll
 import pycoll.environment.patience
@@ -37,15 +34,11 @@ from pycoll.comm import world
 from pycoll.environment.job_key import is_secure, job_key
 from pycoll.environment.settings import Settings
 from pycoll.environment.sites import listed_sites
-from support import cases
 
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
 OVER = os.environ.get("PYCOLL_TEST_OVER")  # a transport that all ranks are to use, whatever a test says
 SITES = listed_sites(os.environ.get("PYCOLL_SITES", ""))  # of forked ranks
-MARK = "PYCOLL_TEST_RUN"  # in the environment of every process of a run, so that all of them are found again
 IMPORTS_TORCH = {"PYCOLL_TEST_IMPORTS_TORCH": "1"}  # Such ranks are forked by site/fork_server.py.
-RUN_CASES = Path(__file__).parents[1] / "run_cases.py"
-END = "end"  # what each start has beside its cases: all ranks end well, and leave nothing behind
 GRACE = 5.0  # seconds between asking a launcher to end its ranks and killing what is left
 LAST_STEPS = 20.0  # that processes get whose launcher has returned: they may be on their way out
 
@@ -94,9 +87,7 @@ def run_ranks(
         survive: the launcher leaves the other ranks alive when one dies.
     """
     command = command_for(launcher, n, survive=survive) + [str(script), *args]
-    mark = uuid.uuid4().hex
-    environment = dict(os.environ, OMP_NUM_THREADS="1", **{MARK: mark})
-    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment.get('PATH', '')}"
+    environment = {"OMP_NUM_THREADS": "1", "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.getenv('PATH', '')}"}
     if launcher in ("shm", "mpi"):
         environment["PYCOLL_TRANSPORT"] = launcher
         for prefix in ("OMPI", "PRTE"):
@@ -108,26 +99,19 @@ def run_ranks(
     # Files, not pipes: a process that outlives the launcher would keep a pipe open and this function waiting.
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
         begin = time.monotonic()
-        process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, env=environment, start_new_session=True
-        )
-        timed_out = False
-        try:
-            process.wait(timeout)
-        except subprocess.TimeoutExpired:
-            timed_out = True
-        finally:  # also when the test itself is interrupted
-            if process.poll() is None:
-                process.terminate()  # launchers pass it on to their ranks, which have process groups of their own
-                _wait_quietly(process)
+        with _Job(command, environment, stdout=out, stderr=err, start_new_session=True) as job:
+            if timed_out := job.status_within(timeout) is None:
+                job.terminate()  # Launchers pass it on to their ranks, which have process groups of their own.
+                job.status_within(GRACE)
             late = time.monotonic() + (0 if timed_out else LAST_STEPS)
-            while _marked(mark) and time.monotonic() < late:
+            while job.running() and time.monotonic() < late:
                 time.sleep(0.02)
-            leftovers = _kill_marked(mark)
-            process.wait()
-        seconds = time.monotonic() - begin
-        texts = [_text(file) for file in (out, err)]
-    return Run(command, process.returncode, *texts, seconds, timed_out, [] if timed_out else leftovers)
+            leftovers = [] if timed_out else list(filter(None, map(_command_of, job.running())))
+        return Run(command, job.wait(), _text(out), _text(err), time.monotonic() - begin, timed_out, leftovers)
+
+
+class _Job(ProcessTree):
+    MARK = "PYCOLL_TEST_RUN"  # site/fork_server.py gives it to the programs that it forks.
 
 
 def run_command(command: Sequence[object], timeout: float = 60, **options: Any) -> subprocess.CompletedProcess[str]:
@@ -191,34 +175,10 @@ def mpi_kind() -> str | None:
     return "openmpi" if "Open MPI" in version.stdout + version.stderr else "mpich"
 
 
-def _wait_quietly(process: subprocess.Popen[bytes]) -> None:
-    try:
-        process.wait(GRACE)
-    except subprocess.TimeoutExpired:
-        pass
-
-
-def _marked(mark: str) -> list[Path]:
-    """The entries in /proc of all processes that carry this run's mark, however they were started."""
-    wanted, found = f"{MARK}={mark}".encode(), []
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has gone, or belongs to somebody else
-            if wanted in (path / "environ").read_bytes().split(b"\0"):
-                found.append(path)
-    return found
-
-
-def _kill_marked(mark: str) -> list[str]:
-    """Kills them; returns their command lines."""
-    killed = []
-    for path in _marked(mark):
-        try:
-            line = (path / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-            os.kill(int(path.name), signal.SIGKILL)
-            killed.append(line)
-        except (OSError, ValueError):
-            continue  # it has gone, or belongs to somebody else
-    return killed
+def _command_of(pid: int) -> str:
+    with contextlib.suppress(OSError):  # It has exited.
+        return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
+    return ""
 
 
 def _text(file: tempfile._TemporaryFileWrapper) -> str:  # type: ignore[type-arg]
@@ -373,73 +333,3 @@ def _fork(
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
-
-
-# ---- Cases
-
-
-class Start:
-    """`n` ranks that run cases: forked from the test ("fork", or "tcp" over that), or started by one of LAUNCHERS.
-
-    names: of workers, or WORKER.CASE for a single one. env: for ranks that a launcher starts.
-    """
-
-    def __init__(self, launcher: str, n: int, *names: str, **env: str) -> None:
-        self.launcher, self.n, self.names, self.env = launcher, n, names, env
-        self.marks: list[Any] = []
-
-    def slow(self) -> Start:
-        """Leaves this start to `make slow-test`."""
-        self.marks.append(pytest.mark.slow)
-        return self
-
-    def campaign(self) -> Start:
-        """Leaves this start to `make campaigns`: it repeats cases on another number of ranks."""
-        self.marks.append(pytest.mark.campaign)
-        return self
-
-    def __str__(self) -> str:
-        return f"{self.launcher}-{self.n}"
-
-    @functools.cached_property
-    def ended(self) -> tuple[bool, str]:
-        """Whether all ranks ended well, and what they printed."""
-        if self.launcher in ("fork", "tcp"):
-            if "torch" in sys.modules:
-                importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all
-            transport = "tcp" if self.launcher == "tcp" else "auto"
-            ranks = run_forked(self.n, lambda comm: cases.run(comm, self.names), 240, 60, transport)
-            return all(rank.code == 0 for rank in ranks), "".join(rank.output for rank in ranks)
-        workers = [sys.modules.get(f"workers.{name.partition('.')[0]}") for name in self.names]
-        env = self.env | (IMPORTS_TORCH if any(hasattr(worker, "torch") for worker in workers) else {})
-        done = run_ranks(RUN_CASES, self.n, self.launcher, self.names, timeout=240, env=env)
-        return done.ok and not done.leftovers, f"{done}\n{done.leftovers}"
-
-    def check(self, case: str) -> None:
-        """Fails the test unless all ranks went through the case; skips it if another one kept them from it."""
-        well, text = self.ended
-        if case == END:
-            if not well:
-                pytest.fail(text, pytrace=False)
-            return
-        if all(re.search(rf"^{rank} {case} ok$", text, re.MULTILINE) for rank in range(self.n)):
-            return
-        failed = re.search(r"^\d+ (\S+) failed$", text, re.MULTILINE)
-        if failed and failed[1] != case:
-            pytest.skip(f"{failed[1]} failed and ended the run")
-        pytest.fail(text, pytrace=False)
-
-    def parameters(self, *end: Any) -> Iterator[Any]:
-        """What pytest wants to know of each case; `end`: marks of the last."""
-        by_mpi = self.launcher in ("shm", "mpi")
-        marks = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")] if by_mpi else []
-        marks += self.marks
-        for case in [case for name in self.names for case, _ in cases.cases_of(name)]:
-            yield pytest.param(self, case, id=f"{self}-{case}", marks=marks)
-        yield pytest.param(self, END, id=f"{self}-{END}", marks=[*marks, *end])
-
-
-def over_ranks(first: Start, *others: Start) -> pytest.MarkDecorator:
-    """A test of every case of every start. That the first ends well is the quick one: it says that no case failed."""
-    parameters = [*first.parameters(pytest.mark.quick), *(each for start in others for each in start.parameters())]
-    return pytest.mark.parametrize(("start", "case"), parameters)

@@ -1,10 +1,6 @@
 """Hosts as network namespaces, from tools/hosts."""
 
-import sys
-from pathlib import Path
 from typing import NoReturn
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "tools" / "hosts"))
 
 import firewall
 import forks

@@ -3,7 +3,8 @@
 import sys
 
 import pytest
-from support.launch import Start, over_ranks, run_command, run_ranks
+from support.launch import run_command, run_ranks
+from support.starts import Start, over_ranks
 
 from pycoll.control.sockets import free_port
 

@@ -1,7 +1,7 @@
 """DDP, FSDP2, ZeRO, tensor and pipeline parallelism, checkpoints: the same numbers over pycoll as over Gloo."""
 
 import pytest
-from support.launch import END, Start
+from support.starts import END, Start
 
 pytest.importorskip("torch")
 

@@ -1,6 +1,6 @@
 """`.mpi` of a group works between hosts, where a thread of the link receives all the time."""
 
-from support.launch import Start, over_ranks
+from support.starts import Start, over_ranks
 
 
 @over_ranks(Start("mpi", 2, "mpi_groups", RANKS_PER_NODE="1"))

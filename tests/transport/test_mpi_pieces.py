@@ -3,7 +3,8 @@
 from pathlib import Path
 
 import pytest
-from support.launch import Start, available, over_ranks, run_ranks
+from support.launch import available, run_ranks
+from support.starts import Start, over_ranks
 
 WORKER = Path(__file__).parents[1] / "workers" / "mpi_pieces.py"
 SOCKETS = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}

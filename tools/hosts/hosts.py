@@ -84,7 +84,8 @@ class Hosts:
         """The command line that runs `command` on one host."""
         return [SCRIPT, "in", self.names[host], *command]
 
-    def address(self, host: int) -> str:
+    @staticmethod
+    def address(host: int) -> str:
         return f"10.231.0.{host + 1}"
 
     def enter(self, host: int) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import importlib.util
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
+from functools import partial
 
-from harness.launch import AS_ROOT, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, python_command
+from harness.launch import AS_ROOT, ONE_THREAD, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, PYCOLL, rank_command
 
 from .environments import INTEL_MPI, MPICH, ONECCL, OPEN_MPI, Environment, NotToBeHad, native
 
@@ -18,6 +18,7 @@ COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoal
 # What a user of malloc() can switch on to get 2 MiB pages (glibc 2.35 and later).
 HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
 
+RANK = "collectives/contest/rank.py"
 Command = Callable[[int], list[str]]
 
 
@@ -53,7 +54,7 @@ class Contestant:
         return {k: v for k, v in self.variables_for(ranks, cores).items() if k not in AS_ROOT}
 
 
-def _started_by(environment: Environment, *options: str, program: tuple[str, ...] = ()) -> Command:
+def _started_by(environment: Environment, *options: str, program: Sequence[str] = ()) -> Command:
     """mpirun of the environment on its program."""
 
     def command(ranks: int) -> list[str]:
@@ -69,75 +70,40 @@ def _forking(program: str) -> Command:
 
 
 def _python(library: str, module: str) -> Command:
-    """This Python with rank.py, a process a rank, which meet at torch's store."""
+    """Starts rank.py under this Python."""
 
     def command(ranks: int) -> list[str]:
         for needed in dict.fromkeys((module, "torch")):
             if importlib.util.find_spec(needed) is None:
                 raise NotToBeHad(f"{needed} is not installed beside {sys.executable}")
-        return python_command("-m", "collectives.contest.start", ranks, library)
+        variables = (f"{name}={value}" for name, value in (ONE_THREAD | {"GLOO_SOCKET_IFNAME": "lo"}).items())
+        launcher = [*PYCOLL, "run", "-q", "--launcher", "env", "--bind", "none", "-n", str(ranks)]
+        return ["env", *variables, *launcher, *rank_command(RANK, library)]
 
     return command
 
 
-def _open_mpi(setting: str, collectives: tuple[str, ...] = COLLECTIVES, **variables: str) -> Contestant:
-    return Contestant(
-        f"Open MPI, {setting}",
-        "Open MPI",
-        "peer",
-        "C",
-        _started_by(OPEN_MPI, *OPEN_MPI_OPTIONS),
-        {**AS_ROOT, **variables},
-        OVERSUBSCRIBED["openmpi"],
-        collectives=collectives,
-        environment=OPEN_MPI,
-    )
-
-
-def _mpich(setting: str, collectives: tuple[str, ...] = COLLECTIVES, **variables: str) -> Contestant:
-    return Contestant(
-        f"MPICH, {setting}",
-        "MPICH",
-        "peer",
-        "C",
-        _started_by(MPICH),
-        variables,
-        OVERSUBSCRIBED["mpich"],
-        collectives=collectives,
-        environment=MPICH,
-    )
+def _peer(
+    library: str,
+    environment: Environment,
+    oversubscribed: dict[str, str],
+    setting: str,
+    collectives: tuple[str, ...] = COLLECTIVES,
+    **variables: str,
+) -> Contestant:
+    options, variables = (OPEN_MPI_OPTIONS, AS_ROOT | variables) if environment is OPEN_MPI else ((), variables)
+    where = {"collectives": collectives, "environment": environment}
+    command = _started_by(environment, *options)
+    return Contestant(f"{library}, {setting}", library, "peer", "C", command, variables, oversubscribed, **where)
 
 
 # Intel's launcher pins ranks before they bind themselves. oneCCL counts on it while there are enough cores (28 ms a
-# call without), and both are slower with it when there are not.
+# call without), and both are slower with it when there are not. Intel MPI yields by itself.
 UNPINNED = {"I_MPI_PIN": "0"}
-
-
-def _intel_mpi(setting: str, collectives: tuple[str, ...] = COLLECTIVES, **variables: str) -> Contestant:
-    return Contestant(
-        f"Intel MPI, {setting}",
-        "Intel MPI",
-        "peer",
-        "C",
-        _started_by(INTEL_MPI),
-        variables,
-        UNPINNED,  # and it yields by itself
-        collectives=collectives,
-        environment=INTEL_MPI,
-    )
-
-
-def _oneccl(setting: str, **variables: str) -> Contestant:
-    return Contestant(
-        f"oneCCL, {setting}",
-        "oneCCL",
-        "peer",
-        "C",
-        _started_by(ONECCL),
-        variables,
-        {"CCL_YIELD": "sched_yield", **UNPINNED},
-        environment=ONECCL,
-    )
+_open_mpi = partial(_peer, "Open MPI", OPEN_MPI, OVERSUBSCRIBED["openmpi"])
+_mpich = partial(_peer, "MPICH", MPICH, OVERSUBSCRIBED["mpich"])
+_intel_mpi = partial(_peer, "Intel MPI", INTEL_MPI, UNPINNED)
+_oneccl = partial(_peer, "oneCCL", ONECCL, {"CCL_YIELD": "sched_yield", **UNPINNED})
 
 
 def _pycoll(name: str, memory: str, level: str, **variables: str) -> Contestant:
@@ -207,22 +173,12 @@ CONTESTANTS = (
         "mpi4py",
         "peer",
         "Python",
-        _started_by(
-            OPEN_MPI,
-            *OPEN_MPI_OPTIONS,
-            program=(str(OPEN_MPI.python), str(Path(__file__).with_name("rank.py")), "mpi4py"),
-        ),
+        _started_by(OPEN_MPI, *OPEN_MPI_OPTIONS, program=rank_command(RANK, "mpi4py", python=OPEN_MPI.python)),
         AS_ROOT,
         OVERSUBSCRIBED["openmpi"],
         environment=OPEN_MPI,
     ),
-    Contestant(
-        "torch, Gloo",
-        "Gloo",
-        "peer",
-        "Python",
-        _python("gloo", "torch"),
-    ),
+    Contestant("torch, Gloo", "Gloo", "peer", "Python", _python("gloo", "torch")),
     _pycoll("pycoll from Python, private", "private", "Python"),
     _pycoll("pycoll from Python, symmetric", "symmetric", "Python"),
 )

@@ -39,7 +39,7 @@ class Order:
 
 @dataclass(frozen=True)
 class Answer:
-    """wrong: elements, over all ranks. microseconds: a call's, for each sample."""
+    """wrong: above 0 if any rank has a wrong result. microseconds: a call's, for each sample."""
 
     wrong: int
     microseconds: list[float]

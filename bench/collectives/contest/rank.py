@@ -12,103 +12,25 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from harness.buffers import Buffer, allocate
+from harness.calls import Checked
+from harness.libraries import Gloo, Library, Mpi4py, Pycoll
 
 BLOCK_SECONDS = 60  # a rank that is longer in a block ends, also when nobody is left to end it
 
 
-class Mpi4py:
-    def __init__(self) -> None:
-        import mpi4py
-        from mpi4py import MPI
+def world() -> Any:
+    """The environment of mpi4py has no pycoll."""
+    import pycoll
 
-        self._mpi, self._world = MPI, MPI.COMM_WORLD
-        self.rank, self.size = self._world.rank, self._world.size
-        self.version = f"mpi4py {mpi4py.__version__}, {MPI.Get_library_version().splitlines()[0]}"
-        self.barrier = self._world.Barrier
-
-    def array(self, count: int, memory: str) -> Any:
-        return np.empty(count, np.float32)
-
-    def calls(self, x: Any, out: Any) -> dict[str, Callable[[], Any]]:
-        world, in_place, total = self._world, self._mpi.IN_PLACE, self._mpi.SUM
-        return {
-            "allreduce": lambda: world.Allreduce(in_place, x, total),
-            "reduce_scatter": lambda: world.Reduce_scatter_block(x, out, total),
-            "allgather": lambda: world.Allgather(x, out),
-            "broadcast": lambda: world.Bcast(x),
-            "alltoall": lambda: world.Alltoall(x, out),
-        }
+    return pycoll.init()
 
 
-class Gloo:
-    def __init__(self) -> None:
-        import torch
-        import torch.distributed as dist
-
-        torch.set_num_threads(1)
-        dist.init_process_group("gloo")
-        self._torch, self._dist = torch, dist
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
-        self.version = f"torch {torch.__version__}"
-        self.barrier = dist.barrier
-
-    def array(self, count: int, memory: str) -> Any:
-        return self._torch.empty(count, dtype=self._torch.float32)
-
-    def calls(self, x: Any, out: Any) -> dict[str, Callable[[], Any]]:
-        dist = self._dist
-        return {
-            "allreduce": lambda: dist.all_reduce(x),
-            "reduce_scatter": lambda: dist.reduce_scatter_tensor(out, x),
-            "allgather": lambda: dist.all_gather_into_tensor(out, x),
-            "broadcast": lambda: dist.broadcast(x, 0),
-            "alltoall": lambda: dist.all_to_all_single(out, x),
-        }
-
-
-class Pycoll:
-    def __init__(self) -> None:
-        import pycoll
-
-        self._comm = comm = pycoll.init()
-        self.rank, self.size = comm.rank, comm.size
-        self.version = f"pycoll {pycoll.__version__}"
-        self.barrier = comm.barrier
-
-    def array(self, count: int, memory: str) -> Any:
-        return self._comm.empty(count, np.float32) if memory == "symmetric" else np.empty(count, np.float32)
-
-    def calls(self, x: Any, out: Any) -> dict[str, Callable[[], Any]]:
-        comm = self._comm
-        return {
-            "allreduce": lambda: comm.allreduce(x),
-            "reduce_scatter": lambda: comm.reduce_scatter(x, out),
-            "allgather": lambda: comm.allgather(x, out),
-            "broadcast": lambda: comm.broadcast(x),
-            "alltoall": lambda: comm.alltoall(x, out),
-        }
-
-
-LIBRARIES = {"mpi4py": Mpi4py, "gloo": Gloo, "pycoll": Pycoll}
-
-
-def input_of(rank: int, begin: int, count: int) -> np.ndarray:
-    index = np.arange(begin, begin + count, dtype=np.int32)
-    return (index % 251 + 256 * rank).astype(np.float32)
-
-
-def expected(collective: str, rank: int, size: int, count: int) -> np.ndarray:
-    """What must be in this rank's result of `count` elements."""
-    total = np.float32(256 * size * (size - 1) // 2)
-    if collective == "allreduce":
-        return size * input_of(0, 0, count) + total
-    if collective == "reduce_scatter":
-        return size * input_of(0, rank * count, count) + total
-    if collective == "broadcast":
-        return input_of(0, 0, count)
-    share = count // size
-    begin = rank * share if collective == "alltoall" else 0
-    return np.concatenate([input_of(peer, begin, share) for peer in range(size)])
+def buffer_of(library: Library, count: int, memory: str) -> Buffer:
+    if memory == "symmetric":
+        array = world().empty(count, np.float32)
+        return Buffer(array, array.view(np.int32))
+    return allocate("torch-float32" if isinstance(library, Gloo) else "numpy-float32", count, None)
 
 
 def time_samples(call: Callable[[], Any], before: Callable[[], Any], samples: int, batch: int) -> list[int]:
@@ -125,37 +47,25 @@ def time_samples(call: Callable[[], Any], before: Callable[[], Any], samples: in
     return times
 
 
-def run_block(library: Any, order: str) -> str:
+def run_block(library: Library, order: str) -> str:
     collective, *words = order.split()
     memory = words.pop(1)
     nbytes, warmup, samples, batch, touch = (int(word) for word in words)
-    whole, share = nbytes // 4, nbytes // 4 // library.size
-    x = library.array(share if collective == "allgather" else whole, memory)
-    in_place = collective in ("allreduce", "broadcast")
-    out = x if in_place else library.array(share if collective == "reduce_scatter" else whole, memory)
-    source, result = np.asarray(x), np.asarray(out)
-    given = input_of(library.rank, 0, source.size)
-    call = library.calls(x, out)[collective]
+    x = buffer_of(library, nbytes // 4, memory)
+    out = x if collective in ("allreduce", "broadcast") else buffer_of(library, nbytes // 4, memory)
+    case = Checked(library, collective, x, out)
 
-    def fill() -> None:
-        source[:] = given
-
-    def fill_and_meet() -> None:
-        fill()
+    def write_and_wait() -> None:
+        case.write()
         library.barrier()
 
-    fill()
-    if not in_place:
-        result[:] = 0
+    case.write()
     for _ in range(warmup):
-        call()
-    times = time_samples(call, fill_and_meet if touch else library.barrier, samples, batch)
-    fill()
-    if not in_place:
-        result[:] = 0
-    library.barrier()
-    call()
-    wrong = int((result != expected(collective, library.rank, library.size, result.size)).sum())
+        case.call()
+    times = time_samples(case.call, write_and_wait if touch else library.barrier, samples, batch)
+    write_and_wait()
+    case.call()
+    wrong = int(not case.is_right())
     library.barrier()
     return " ".join(str(number) for number in ["done", wrong, *times])
 
@@ -167,12 +77,12 @@ def bind(rank: int, size: int) -> None:
 
 def main() -> None:
     folder = Path(os.environ["PEERS_FOLDER"])
-    library = LIBRARIES[sys.argv[1]]()
+    library = {"mpi4py": Mpi4py, "gloo": Gloo, "pycoll": lambda: Pycoll(world())}[sys.argv[1]]()
     with (
         open(folder / f"order.{library.rank}") as orders,
         open(folder / f"answer.{library.rank}", "w", buffering=1) as answers,
     ):
-        bind(library.rank, library.size)
+        bind(library.rank, library.ranks)
         print("ready", os.getpid(), library.version, file=answers)
         for order in orders:
             signal.alarm(BLOCK_SECONDS)

@@ -159,7 +159,7 @@ class Field:
             self._leave_out(name, f"{collective}, {nbytes} bytes: {reason}")
             return None
         if answer.wrong:
-            self._leave_out(name, f"{collective}, {nbytes} bytes: {answer.wrong} elements were wrong")
+            self._leave_out(name, f"{collective}, {nbytes} bytes: its result was wrong")
             return None
         return statistics.median(answer.microseconds)
 

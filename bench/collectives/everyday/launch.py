@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from harness import machine
+from harness.calls import Cell
 from harness.hosts import Hosts
 from harness.launch import AS_ROOT, ONE_THREAD, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, free_address, python_command
 from harness.processes import ProcessTree
 
-from .plan import CORES, Cell, Setting
+from .plan import CORES, Setting
 
 SECONDS_A_CELL = 120.0  # Ranks have deadlines of their own; this one is for a launcher that outlives them.
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+
+from harness.calls import Cell
+from harness.libraries import REDUCTIONS
 
 KIB, MIB = 1 << 10, 1 << 20
 CORES = 2  # that the ranks and the busy process of every setting share
 
 PEERS = {"openmpi": "mpi4py on Open MPI", "mpich": "mpi4py on MPICH", "gloo": "Gloo"}
-REDUCTIONS = ("allreduce", "reduce", "reduce_scatter")
 EXCHANGES = ("allgather", "gather", "scatter", "alltoall", "broadcast")
 CALLS = (*REDUCTIONS, *EXCHANGES, "sendrecv", "send_recv", "mixed", "barrier")
-MIXED = ("broadcast", "allgather", "allreduce", "alltoall", "sendrecv", "reduce_scatter")  # back to back, in this order
 LARGEST_MIXED = 4 * MIB  # Beyond, a change of kind costs nothing that could be seen.
 
 # NumPy has no bfloat16. torch's tensors differ in how they are passed and summed, which two sizes each show.
@@ -78,14 +78,6 @@ SETTINGS = {
     **_on_hosts(2, 2, 500, 1.15),
     **_on_hosts(2, 4, 200, 1.3),
 }
-
-
-class Cell(NamedTuple):
-    """nbytes: of the larger of a rank's two arrays, which is rounded to the same number of elements for each rank."""
-
-    arrays: str
-    nbytes: int
-    call: str
 
 
 def cells_of(setting: Setting, arrays: Sequence[str], sizes: Sequence[int] | None, calls: Sequence[str]) -> list[Cell]:

@@ -13,14 +13,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from harness.buffers import Noise, Values
+from harness.calls import Cell, Timer
+from harness.libraries import Gloo, Library, Mpi4py, Mpi4pyOnHosts, Pycoll
 from mpi4py import MPI
 
 import pycoll
-
-from .buffers import Noise, Values
-from .libraries import Gloo, Library, Mpi4py, Mpi4pyOnHosts, Pycoll
-from .plan import Cell
-from .timing import Timer
 
 SECONDS = 120  # A rank that is this much late in starting or in a cell ends, also when nobody is left to end it.
 
@@ -38,7 +36,7 @@ def main() -> None:
     os.sched_setaffinity(0, cores)  # Gloo's threads inherit this. They are not to share the rank's one core.
     mpi4py, values = (Mpi4pyOnHosts, Noise) if order["hosts"] > 1 else (Mpi4py, Values)
     for peer in order["peers"]:
-        libraries[peer] = Gloo(str(folder / "store"), rank, ranks) if peer == "gloo" else mpi4py()
+        libraries[peer] = Gloo(f"file://{folder}/store", rank, ranks) if peer == "gloo" else mpi4py()
     os.sched_setaffinity(0, own_cores)
 
     def answer(line: dict[str, Any]) -> None:
@@ -47,7 +45,7 @@ def main() -> None:
                 print(json.dumps(line), file=file)
 
     answer({name: library.version for name, library in libraries.items()})
-    timer = Timer(libraries, rank, ranks, lambda array: world.Allreduce(MPI.IN_PLACE, array, MPI.MAX), values)
+    timer = Timer(libraries, lambda array: world.Allreduce(MPI.IN_PLACE, array, MPI.MAX), values)
     gc.disable()  # A collection would be charged to whichever call it falls into.
     for cell in order["cells"]:
         signal.alarm(SECONDS + int(len(libraries) * order["seconds"]))

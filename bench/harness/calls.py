@@ -1,24 +1,36 @@
-"""Times a cell: the libraries take turns, round after round, on the same buffers."""
+"""The harness of collectives. Libraries take turns on the same buffers, and every result is checked.
+
+A Timer times single calls on new data, as a program makes them. Blocks times calls in a row, which drain the token
+bucket of an emulated link.
+"""
 
 from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
-from harness.turns import rotated
 
 from .buffers import OFFSETS, Buffer, Piece, Values, allocate, bits_type, operands
 from .libraries import Call, Library, Unsupported
-from .plan import MIXED, Cell
+from .turns import rotated
 
+MIXED = ("broadcast", "allgather", "allreduce", "alltoall", "sendrecv", "reduce_scatter")  # back to back, in this order
 PAIRS = 3  # of buffers, which successive calls use in turn
 LEAST_ROUNDS, MOST_ROUNDS = 3, 11
 MOST_CALLS = 60  # of a block
 LONG = 1e-3  # Seconds of a step from which on cold code does not show, so that a block needs no call ahead of it.
+
+
+class Cell(NamedTuple):
+    """nbytes: of the larger of a rank's two arrays, which is rounded to the same number of elements for each rank."""
+
+    arrays: str
+    nbytes: int
+    call: str
 
 
 class Step(NamedTuple):
@@ -45,14 +57,10 @@ class Timer:
     """One rank's part. largest: replaces an array by its maximum over the ranks, so that all decide the same."""
 
     def __init__(
-        self,
-        libraries: Mapping[str, Library],
-        rank: int,
-        ranks: int,
-        largest: Callable[[np.ndarray], Any],
-        values: type[Values] = Values,
+        self, libraries: Mapping[str, Library], largest: Callable[[np.ndarray], Any], values: type[Values] = Values
     ) -> None:
-        self._libraries, self._rank, self._ranks, self._largest = libraries, rank, ranks, largest
+        first = next(iter(libraries.values()))
+        self._libraries, self._rank, self._ranks, self._largest = libraries, first.rank, first.ranks, largest
         self._make_values = values
         self._turn = 0
         self._pairs: dict[int, list[Buffer]] = {}
@@ -135,3 +143,60 @@ class Timer:
             count = max(cell.nbytes // bits_type(cell.arrays).itemsize // self._ranks, 1) * self._ranks
             self._pairs[number] = [allocate(cell.arrays, count, offset) for offset in OFFSETS[number]]
         return self._pairs[number]
+
+
+class Checked:
+    """A library's call with root 0, on two whole buffers of float32. It is for loops that do their own timing."""
+
+    def __init__(self, library: Library, name: str, x: Buffer, out: Buffer) -> None:
+        self._library, self._values, self._turn = library, Values("numpy-float32", library.ranks), 0
+        self.x, self.out, self._pieces = operands(name, x, out, library.rank, library.ranks)
+        self.call = library.bind(name, self.x.array, self.out.array)
+
+    def write(self) -> None:
+        """Gives the next call a new input."""
+        self._turn += 1
+        self._values.write(self.x.bits, self._library.rank, self._turn)
+
+    def is_right(self) -> bool:
+        """Whether one call since write() has left the right result."""
+        return all(self._values.are_in(piece, self._turn) for piece in self._pieces)
+
+    def check(self) -> bool:
+        """Whether a call is right. It leaves zeros as the input, which stay finite however often they are summed."""
+        self.write()
+        self.call()
+        is_right = self.is_right()
+        self.x.bits.fill(0)
+        return is_right
+
+
+class Blocks:
+    """Each block lasts about `seconds`. All ranks of `comm` get the same times, and so make the same calls."""
+
+    def __init__(self, comm: Any, calls: Mapping[str, Call], seconds: float) -> None:
+        self._comm, self._calls, self._seconds = comm, calls, seconds
+        self.least = {name: self._time(call, 1) for name, call in calls.items()}
+        self.samples: dict[str, list[float]] = {name: [] for name in calls}
+
+    def run(self, names: Iterable[str]) -> float:
+        """Times a block for each of these names, and returns the seconds of all."""
+        spent = 0.0
+        for name in names:
+            count = max(1, round(self._seconds / self.least[name]))
+            self.samples[name].append(taken := self._time(self._calls[name], count))
+            self.least[name], spent = min(self.least[name], taken), spent + count * taken
+        return spent
+
+    def microseconds(self) -> dict[str, float]:
+        """Each one's median."""
+        return {name: 1e6 * statistics.median(times) for name, times in self.samples.items()}
+
+    def _time(self, call: Call, count: int) -> float:
+        """Seconds a call, from the last rank's start to the last rank's end. Emulated hosts share a clock."""
+        self._comm.barrier()
+        begin = time.monotonic()
+        for _ in range(count):
+            call()
+        begin, end = self._comm.allreduce(np.array([begin, time.monotonic()]), "max").tolist()
+        return (end - begin) / count

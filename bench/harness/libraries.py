@@ -10,9 +10,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from .plan import REDUCTIONS
-
 Call = Callable[[], Any]
+REDUCTIONS = ("allreduce", "reduce", "reduce_scatter")
 
 
 class Unsupported(Exception):
@@ -21,6 +20,8 @@ class Unsupported(Exception):
 
 class Library(Protocol):
     version: str
+    rank: int
+    ranks: int
 
     def barrier(self) -> Any: ...
 
@@ -29,17 +30,19 @@ class Library(Protocol):
 
 
 class Pycoll:
-    def __init__(self, comm: Any) -> None:
+    """algo: that of the all-reduce."""
+
+    def __init__(self, comm: Any, algo: str | None = None) -> None:
         import pycoll
 
-        self._comm, self.barrier = comm, comm.barrier
+        self._comm, self._algo, self.barrier, self.rank, self.ranks = comm, algo, comm.barrier, comm.rank, comm.size
         self.version = f"pycoll {pycoll.__version__}, NumPy {np.__version__}"
 
     def bind(self, call: str, x: Any, out: Any) -> Call:
-        comm, rank = self._comm, self._comm.rank
+        comm, rank, algo = self._comm, self.rank, self._algo
         right, left, partner = (rank + 1) % comm.size, (rank - 1) % comm.size, rank ^ 1
         return {
-            "allreduce": lambda: comm.allreduce(x),
+            "allreduce": (lambda: comm.allreduce(x, algo=algo)) if algo else (lambda: comm.allreduce(x)),
             "reduce": lambda: comm.reduce(x, root=0),
             "reduce_scatter": lambda: comm.reduce_scatter(x, out=out),
             "allgather": lambda: comm.allgather(x, out=out),
@@ -61,6 +64,7 @@ class Mpi4py:
         from mpi4py import MPI
 
         self._mpi, self.barrier = MPI, MPI.COMM_WORLD.Barrier
+        self.rank, self.ranks = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
         vendor, numbers = MPI.get_vendor()
         self.version = f"mpi4py {mpi4py.__version__}, {vendor} {'.'.join(map(str, numbers))}"
 
@@ -100,17 +104,19 @@ class Mpi4pyOnHosts(Mpi4py):
 
 
 class Gloo:
-    def __init__(self, store: str, rank: int, ranks: int) -> None:
+    """The arguments are those of init_process_group."""
+
+    def __init__(self, address: str = "env://", rank: int = -1, ranks: int = -1) -> None:
         import torch
         import torch.distributed as dist
 
-        dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=ranks)
+        dist.init_process_group("gloo", address, rank=rank, world_size=ranks)
         self._torch, self._dist, self.barrier = torch, dist, dist.barrier
-        self.version = f"torch {torch.__version__}"
+        self.rank, self.ranks, self.version = dist.get_rank(), dist.get_world_size(), f"torch {torch.__version__}"
 
     def bind(self, call: str, x: Any, out: Any) -> Call:
         dist, x, out = self._dist, self._torch.as_tensor(x), self._torch.as_tensor(out)
-        rank, ranks = dist.get_rank(), dist.get_world_size()
+        rank, ranks = self.rank, self.ranks
         right, left, partner = (rank + 1) % ranks, (rank - 1) % ranks, rank ^ 1
         inputs, outputs = (list(x.chunk(ranks)), list(out.chunk(ranks))) if rank == 0 else (None, None)
         # torch 2.13 has renamed these two, and its old names spend time on a warning.

@@ -72,7 +72,7 @@ class Values:
         self._bytes = {source: table.tobytes() for source, table in self._tables.items()}
 
     def _draw(self, random: np.random.Generator, kind: str, ranks: int) -> np.ndarray:
-        return random.integers(1, 256 // ranks, (ranks, self.period))
+        return random.integers(1, max(256 // ranks, 2), (ranks, self.period))
 
     def write(self, bits: np.ndarray, rank: int, turn: int) -> None:
         """By arithmetic, as a program does: a copy of a long array may bypass the caches."""
@@ -110,7 +110,7 @@ def operands(call: str, x: Buffer, out: Buffer, rank: int, ranks: int) -> tuple[
         x = x.first(share)
     if call in ("reduce_scatter", "scatter"):
         out = out.first(share)
-    chunks = out.bits.reshape(-1, share)
+    chunks = np.array_split(out.bits, ranks)
     gathered = [Piece(chunk, source) for source, chunk in enumerate(chunks)]
     pieces = {
         "allreduce": [Piece(x.bits, None)],
