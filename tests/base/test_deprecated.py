@@ -8,7 +8,6 @@ import json
 import math
 import pickle
 import shlex
-import subprocess
 import sys
 import time
 import warnings
@@ -19,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 from released.workloads import METHOD, Clients, Model, numbers
-from support.launch import FileRendezvous, run_group
+from support.launch import FileRendezvous, check_command, run_group
 
 import pycoll
 import pycoll.cli
@@ -165,7 +164,7 @@ import pycoll
 assert pycoll.schedule.Warmup is pycoll.Warmup and pycoll.feedback.Feedback is pycoll.Feedback
 assert "torch" not in sys.modules and "pycoll.server" not in sys.modules
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+    check_command([sys.executable, "-c", program], 120)
 
 
 def test_the_server_package_has_its_names():

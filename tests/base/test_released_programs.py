@@ -1,7 +1,6 @@
 """The rules by which `make released-test` chooses and adapts the tests of releases, and judges their results."""
 
 import ast
-import subprocess
 import sys
 import textwrap
 
@@ -12,6 +11,7 @@ from released_programs.__main__ import report
 from released_programs.inside import wording
 from released_programs.listing import Listing
 from released_programs.sources import Checkout
+from support.launch import check_command
 
 
 def write(root, files):
@@ -109,7 +109,7 @@ def test_the_lists_name_releases(name):
 
 
 def test_a_checkout_without_the_history_is_told_so(tmp_path, monkeypatch):
-    subprocess.run(["git", "init", "-q", tmp_path], check=True, timeout=60)
+    check_command(["git", "init", "-q", tmp_path])
     monkeypatch.setattr(history, "ROOT", tmp_path)
     with pytest.raises(history.NoHistory, match="git fetch --unshallow"):
         history.extract(RELEASES[-1], tmp_path / "release")

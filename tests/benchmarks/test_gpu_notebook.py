@@ -6,7 +6,6 @@ import json
 import os
 import shlex
 import shutil
-import subprocess
 import sys
 import tempfile
 import zipfile
@@ -15,6 +14,7 @@ from pathlib import Path
 import cuda_stand_in
 import pytest
 from gpu.report import STAND_IN
+from support.launch import check_command
 
 ROOT = Path(__file__).resolve().parents[2]
 CELLS = json.loads((ROOT / "bench" / "gpu" / "notebook.ipynb").read_text())["cells"]
@@ -88,7 +88,7 @@ def test_a_branch_of_a_git_url_is_fetched(sources, tmp_path):
     git = ["git", f"--git-dir={tmp_path / 'remote.git'}", f"--work-tree={sources}", "-c", "user.name=A"]
     git += ["-c", "user.email=a@example.invalid", "-c", "commit.gpgsign=false"]
     for words in ("init -b main", "commit --allow-empty -m empty", "switch -c gpu", "add .", "commit -m all"):
-        subprocess.run([*git, *words.split()], cwd=sources, check=True, capture_output=True, timeout=60)
+        check_command([*git, *words.split()], cwd=sources)
     url = (tmp_path / "remote.git").as_uri()
     assert (fetched(SOURCE=url)["checkout"] / "Makefile").exists()
     with pytest.raises(ValueError, match="lacks pycoll's bench/gpu"):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from gpu import package
+from support.launch import check_command
 
 
 def make_wheel(folder: Path, name: str) -> None:
@@ -39,7 +40,7 @@ def test_an_archive_is_unpacked_and_used(tmp_path, capsys):
     assert len((folder / "COMMIT").read_text().strip()) == 40
     assert (folder / "csrc" / "kernels" / "device").is_dir()
     pip = [sys.executable, "-m", "pip", "install", "--no-index", "--find-links", folder / "wheels"]
-    subprocess.run([*pip, "--target", tmp_path / "site", "second_tiny"], check=True, capture_output=True, timeout=60)
+    check_command([*pip, "--target", tmp_path / "site", "second_tiny"])
     assert "it is here" in (tmp_path / "site" / "second_tiny.py").read_text()
     helped = subprocess.run([sys.executable, folder / "bench" / "gpu", "--help"], capture_output=True, timeout=60)
     assert helped.returncode == 0 and b"--seconds" in helped.stdout

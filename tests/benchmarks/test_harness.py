@@ -15,6 +15,7 @@ from harness.command import parser_with_json
 from harness.processes import ProcessTree, forked
 from harness.targets import Targets
 from harness.turns import rotated, take_turns
+from support.launch import check_command
 
 pytestmark = pytest.mark.quick
 
@@ -103,11 +104,9 @@ def test_each_host_runs_its_rank_until_a_failure_or_the_timeout():
 
 
 def test_the_gpu_run_starts_without_installed_packages(tmp_path):
-    subprocess.run([sys.executable, "-IS", BENCH / "gpu", "--help"], cwd=tmp_path, check=True, timeout=60)
+    check_command([sys.executable, "-IS", BENCH / "gpu", "--help"], cwd=tmp_path)
     imports = "import gpu.build, gpu.beliefs.__main__, harness.hosts"
-    subprocess.run(
-        launch.python_command("-S", "-c", f"import harness; {imports}"), cwd=tmp_path, check=True, timeout=60
-    )
+    check_command(launch.python_command("-S", "-c", f"import harness; {imports}"), cwd=tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -2,11 +2,11 @@
 
 import shlex
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.launch import check_command
 from support.namespaces import Hosts, missing
 
 WORKER = str(Path(__file__).parents[1] / "workers" / "mapped_ports.py")
@@ -34,7 +34,7 @@ def test_one_mapped_port_a_host(calls_out):
     with Hosts(3) as hosts:
         for host in range(3):
             rules = RULES % (1 if host == calls_out else 40000 + host)
-            subprocess.run(hosts.on(host, ["nft", "-f", "-"]), input=rules, text=True, check=True, timeout=30)
+            check_command(hosts.on(host, ["nft", "-f", "-"]), input=rules)
         lines = []
         for host, env in ranks:
             if host != calls_out:

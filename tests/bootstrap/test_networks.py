@@ -2,10 +2,10 @@
 
 import os
 import re
-import subprocess
 
 import numpy as np
 import pytest
+from support.launch import check_command
 from support.namespaces import Forks, Hosts, missing
 from support.waiting import DEADLINE
 
@@ -72,7 +72,7 @@ def test_a_wrong_address_is_named():
     with Hosts(3) as hosts:
         for host in (1, 2):
             lines = f"link add inner up type bridge\naddr add 10.232.{host}.1/24 dev inner"
-            subprocess.run(["ip", "-n", hosts.names[host], "-batch", "-"], input=lines, text=True, check=True)
+            check_command(["ip", "-n", hosts.names[host], "-batch", "-"], input=lines)
         for sentence in sentences_of_init(hosts, {1: "inner", 2: "inner"}):
             assert names(sentence, hosts, 2, 1, "10.232.1.1", "unreachable"), sentence
 

@@ -148,7 +148,7 @@ def test_whether_the_command_line_tells_the_rank(words: str, env: dict[str, str]
     program = f"""import os, runpy, sys
 if "fork" in sys.argv and os.fork(): sys.exit(os.wait()[1])
 print(runpy.run_path({command_line.__file__!r})["tells_rank"](1))"""
-    done = subprocess.run([sys.executable, "-Sc", program, *words.split()], env=env, capture_output=True, text=True)
+    done = run_command([sys.executable, "-Sc", program, *words.split()], env=env)
     assert done.stdout == f"{tells}\n", done
 
 

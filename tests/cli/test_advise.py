@@ -10,8 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.namespaces import Hosts, missing
 from support.launch import run_command, run_forked
+from support.namespaces import Hosts, missing
 
 import pycoll
 import pycoll.cli

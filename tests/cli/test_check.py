@@ -11,8 +11,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support.namespaces import Hosts, missing
 from support.launch import run_command, run_forked, run_group
+from support.namespaces import Hosts, missing
 
 from pycoll.cli.check import check, ranks
 from pycoll.cli.check.ranks import Figures, odd_ranks
@@ -20,7 +20,6 @@ from pycoll.comm import pair_probe
 from pycoll.elastic.slowness.links import Link, side_by_side, tournament
 from pycoll.elastic.slowness.odd_links import odd_links
 
-ROOT = Path(__file__).parents[2]
 MB = 1e6
 WELL = Figures(compute=29e9, core=1.0, copy=8e9, free=16 * 2**30)
 CHECK = [sys.executable, "-m", "pycoll.cli", "check"]

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from support.launch import available, mpi_kind
+from support.launch import available, check_command, mpi_kind
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.snippets import ROOT
 from support.waiting import DEADLINE, until
@@ -174,9 +174,7 @@ def ssh(hosts, tmp_path_factory):
     """The value of --ssh for an sshd on each host, which it knows as `first` and `second`."""
     folder = tmp_path_factory.mktemp("ssh")
     for key in ("host", "user"):
-        subprocess.run(
-            ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True, timeout=DEADLINE
-        )
+        check_command(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], DEADLINE)
     (folder / "known").write_text(f"* {(folder / 'host.pub').read_text()}")
     (folder / "server").write_text(
         f"HostKey {folder}/host\nAuthorizedKeysFile {folder}/user.pub\nAuthenticationMethods publickey\n"

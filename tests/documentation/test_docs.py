@@ -11,7 +11,7 @@ from pathlib import Path
 import cuda_stand_in
 import pytest
 from support.devices import on_device
-from support.launch import run_group, run_ranks
+from support.launch import check_command, run_command, run_group, run_ranks
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.snippets import FIRST, ROOT, all_blocks, blocks_of, follow, shell
 from workers import fragments
@@ -82,7 +82,7 @@ def test_make_demo(tmp_path):
     assert recipe.index("compare_mpi.py") < recipe.index("$(MAKE)") < recipe.index("compare_gloo.py")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     commands = re.sub(r".*\$\(MAKE\).*\n|\t@|\.venv/bin/", "", recipe).replace("--epochs 10", "--epochs 1")
-    done = subprocess.run(shell(commands), cwd=tmp_path, env=ENV, capture_output=True, text=True)
+    done = run_command(shell(commands), 410, cwd=tmp_path, env=ENV)
     assert done.returncode == 0 and not done.stderr, done  # It would have warnings, or a progress bar.
     assert re.search(r"ring +tree +default +mpi4py(?s:.*)\nint8 +[\d,]+ +3\.9× +\d\.\d%\n", done.stdout), done.stdout
     assert len(re.findall(r"s +\d+\.\d×", done.stdout)) == 3 * 3 + 4 * 4 and "\ntopk:0.05 " in done.stdout
@@ -162,8 +162,8 @@ def test_a_release_has_absolute_links(tmp_path):
     for name in ("README.md", "pyproject.toml"):
         shutil.copy(ROOT / name, tmp_path)
     tool = [sys.executable, ROOT / "tools/wheels/absolute.py", "https://example.org/r"]
-    assert subprocess.run([*tool, "v0.0.0", tmp_path], timeout=30).returncode == 1
-    subprocess.run([*tool, f"v{__version__}", tmp_path], check=True, timeout=30)
+    assert run_command([*tool, "v0.0.0", tmp_path]).returncode == 1
+    check_command([*tool, f"v{__version__}", tmp_path])
     links = re.findall(r"\]\(([^)]+)\)", (tmp_path / "README.md").read_text())
     assert f"https://example.org/r/raw/v{__version__}/docs/images/slow-link.png" in links
     assert all(link.startswith("https://") for link in links)

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
-from support.launch import run_command
+from support.launch import check_command, run_command
 
 from pycoll.control.sockets import free_port
 
@@ -85,7 +85,7 @@ def test_torch_can_be_imported_without_pycoll():
     code = "import sys, torch; assert '_pycoll_torch' not in sys.modules"
     code += "; import pycoll.torch; assert 'pycoll' in torch.distributed.Backend.backend_list"
     env = os.environ | {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
-    subprocess.run([sys.executable, "-c", code], env=env, check=True, timeout=300)
+    check_command([sys.executable, "-c", code], 300, env=env)
 
 
 def test_the_threads_and_exit_handlers_of_all_other_features_are_listed():

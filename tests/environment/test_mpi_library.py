@@ -33,7 +33,7 @@ CRAY = "MPI VERSION    : CRAY MPICH version 8.1.25 (ANL base 3.4a2)"
 def mock(file: Path, version: str, abi: int = -1) -> str:
     file.parent.mkdir(exist_ok=True)
     line = [shutil.which("c++"), "-shared", "-fPIC", f'-DVERSION="{version}"', f"-DABI={abi}", "-o", file, "-xc++", "-"]
-    subprocess.run(line, input=MOCK, text=True, check=True, timeout=60)
+    check_command(line, input=MOCK)
     return str(file)
 
 

@@ -4,13 +4,13 @@ import os
 import random
 import shutil
 import socket
-import subprocess
 from contextlib import ExitStack, closing, suppress
 
 import pytest
 from support.company import company_parties
 from support.effort import QUICK
 from support.federations import Waves
+from support.launch import run_command
 from support.proxies import any_proxy, proxy_context, serving
 from support.waiting import DEADLINE
 
@@ -85,7 +85,7 @@ def test_a_party_without_fallback_takes_the_way_of_curl(folder, tls, monkeypatch
         for _ in range(50 if QUICK else 500):
             variables, address = drawn_variables(draw, ports), f"{draw.choice([NAME, '127.0.0.1'])}:{server}"
             curl = [shutil.which("curl"), "-qs", "--cacert", trusted, "--proxy-cacert", trusted, f"https://{address}"]
-            subprocess.run([*curl, "--resolve", f"{NAME}:{server}:127.0.0.1"], env=variables, timeout=DEADLINE)
+            run_command([*curl, "--resolve", f"{NAME}:{server}:127.0.0.1"], DEADLINE, env=variables)
             wanted, calls[:] = calls[:], []
             with monkeypatch.context() as patch, suppress(OSError, pycoll.Error):
                 for name, value in variables.items():

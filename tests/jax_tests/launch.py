@@ -6,6 +6,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
+from support.launch import run_command
 from support.namespaces import missing
 
 # Gloo resolves the host name.
@@ -23,7 +24,7 @@ def python(*words: object, seconds: float = 300, **variables: str) -> subprocess
     env = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
     env = {name: value for name, value in env.items() if not name.lower().endswith("_proxy")} | VARIABLES | variables
     command = [*ISOLATED, sys.executable, *map(str, words)]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=seconds, stdin=subprocess.DEVNULL)
+    return run_command(command, seconds, env=env, stdin=subprocess.DEVNULL)
 
 
 def run(*words: object, seconds: float = 300, **variables: str) -> subprocess.CompletedProcess:

@@ -3,7 +3,6 @@
 import itertools
 import random
 import shutil
-import subprocess
 from contextlib import closing
 from datetime import timedelta
 
@@ -14,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from support.company import certified, leaf, write_identity
 from support.effort import QUICK
 from support.federations import NAMES, Deployment, Waves
-from support.launch import run_command
+from support.launch import check_command, run_command
 from support.secure_jobs import command, ends, keys, last_words, parties, well
 from support.waiting import DEADLINE, Flags, until
 
@@ -253,7 +252,7 @@ def test_rsa_pss_keys_and_sha1_lists(tmp_path, kind):
         openssl ca -config cnf -gencrl -md sha1 -crldays 9 -out crl.pem
         openssl ca -config cnf -md sha1 -revoke cert.pem
         openssl ca -config cnf -gencrl -md sha1 -crldays 9 -out revoked.pem"""
-    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True, capture_output=True, timeout=DEADLINE)
+    check_command(["sh", "-ec", script], DEADLINE, cwd=tmp_path)
     key = Key("", "given", guard_of_caller("test", Sources(folder=tmp_path)))
     with closing(Listener(bind("127.0.0.1"), "monitor", key, print)) as listener:
         dial([f"127.0.0.1:{listener.port}"], key, DEADLINE).close()

@@ -1,12 +1,12 @@
 """Jobs on a real Slurm of two nodes. `make slurm-test` runs this file, whose name keeps it out of the other targets."""
 
 import re
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import pytest
+from support.launch import check_command
 from support.namespaces import missing
 from support.slurm import LOGIN, running_slurm
 from support.snippets import ROOT
@@ -202,6 +202,6 @@ def test_cancelling_leaves_no_process(slurm, command):
 def test_a_time_limit_leaves_no_process(slurm, command):
     number = submit(slurm, f"{command} train.py wait")
     # Limits count minutes, but an end may be any second. The controller looks at them every 30 s.
-    subprocess.run(slurm.on(LOGIN, f"scontrol update job {number} EndTime=now+2"), check=True, timeout=DEADLINE)
+    check_command(slurm.on(LOGIN, f"scontrol update job {number} EndTime=now+2"), DEADLINE)
     until(lambda: "TIMEOUT" in slurm.run(f"scontrol show job {number}").stdout)
     until(lambda: not slurm.processes())

@@ -8,7 +8,7 @@ A worker, tests/workers/NAME.py, has a list of them:
     @case
     def lists(): ...
 
-A test says which starts go through the cases of some workers; launch.py has Start:
+A test says which starts go through the cases of some workers; starts.py has Start:
 
     @over_ranks(Start("fork", 3, "NAME"), Start("mpi", 2, "NAME"))
     def test_name(start, case):

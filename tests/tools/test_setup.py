@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import subprocess
 import sys
 import venv
 from pathlib import Path
@@ -50,9 +49,7 @@ def test_torch_is_reused_with_its_requirements_alone(tmp_path, version, is_reuse
         (tmp_path / name / "__init__.py").touch()
     venv.create(tmp_path / "env", symlinks=True)
     line = [sys.executable, "-S", ROOT / "tools" / "reuse_torch.py", tmp_path / "env"]
-    assert subprocess.run(line, env={"PYTHONPATH": str(tmp_path)}, timeout=60).returncode == (not is_reused)
+    assert run_command(line, env={"PYTHONPATH": str(tmp_path)}).returncode == (not is_reused)
     python = [tmp_path / "env" / "bin" / "python", "-I", "-c"]
-    found = [
-        subprocess.run([*python, f"import {name}"], timeout=60).returncode == 0 for name in ("torch", "needed", "other")
-    ]
+    found = [run_command([*python, f"import {name}"]).returncode == 0 for name in ("torch", "needed", "other")]
     assert found == [is_reused, is_reused, False]

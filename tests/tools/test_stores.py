@@ -1,12 +1,11 @@
 """tools/check_stores.py fails on a kernel whose vectors are stored in pieces, and finds none among the codecs'."""
 
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from support.launch import run_command
+from support.launch import check_command, run_command
 
 ROOT = Path(__file__).parents[2]
 PTX = """\
@@ -45,6 +44,6 @@ def test_a_file_without_vectors_proves_nothing(tmp_path):
 def test_codecs_store_whole_vectors(tmp_path):
     source = ROOT / "csrc" / "kernels" / "device" / "quantize_cuda.cu"
     command = ["nvcc", "-std=c++20", "-arch=sm_80", "-diag-suppress=554", "-I", ROOT / "csrc", "-ptx", source]
-    subprocess.run([*command, "-o", tmp_path / "ptx"], check=True, timeout=300)
+    check_command([*command, "-o", tmp_path / "ptx"], 300)
     done = check(tmp_path / "ptx")
     assert done.returncode == 0, done.stdout

@@ -129,7 +129,7 @@ def be(rank):
     pycoll.init(30, rank=rank, size=2, address="127.0.0.1:{free_port()}").allreduce(numpy.ones(1 + rank))
 for rank in range(2):
     multiprocessing.get_context("fork").Process(target=be, args=(rank,)).start()"""
-    subprocess.run([sys.executable, "-c", program], env=os.environ | {"PYCOLL_FLIGHT_DIR": str(tmp_path)}, timeout=60)
+    run_command([sys.executable, "-c", program], env=os.environ | {"PYCOLL_FLIGHT_DIR": str(tmp_path)})
     assert verdict_of(tmp_path)["kind"] == "mismatch"
 
 

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 from collections import Counter, defaultdict
 from pathlib import Path
@@ -190,7 +189,7 @@ def test_speedscope_shows_it(job):
 def test_perfetto_reads_it(job, tmp_path):
     counts = "(select count(*) from slice where name = 'allreduce'), (select count(*) > 0 from flow)"
     (tmp_path / "query").write_text(f"select {counts}, (select sum(value) from stats where severity = 'error')")
-    said = subprocess.check_output(["trace_processor_shell", "-q", tmp_path / "query", job[0]], text=True, timeout=120)
+    said = check_command(["trace_processor_shell", "-q", tmp_path / "query", job[0]], 120).stdout
     assert said.split()[-1] == f"{4 * STEPS},1,0"
 
 

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support.launch import available, mpi_kind
+from support.launch import available, check_command, mpi_kind
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.waiting import until
 
@@ -201,7 +201,7 @@ def test_doctor_names_the_slow_way(there, back, words):
 def test_doctor_measures_the_slow_host():
     with Hosts(3, "1gbit") as hosts:
         slow = "tc qdisc replace dev eth0 root tbf rate 20mbit burst 16kb latency 50ms"
-        subprocess.run(["ip", "netns", "exec", hosts.names[2], *slow.split()], check=True, timeout=30)
+        check_command(["ip", "netns", "exec", hosts.names[2], *slow.split()])
         doctor = [sys.executable, "-m", "pycoll.cli", "doctor", "--ssh", LAUNCHER, "--json"]
         result = hosts.run(hosts.on(0, [*doctor, "--hosts", ",".join(hosts.names)]), DEADLINE)
         nobody = hosts.run(hosts.on(0, [*doctor, "--hosts", "no.such.host"]), DEADLINE)
@@ -254,7 +254,7 @@ def test_a_rank_that_is_lost(end, words, tmp_path):
         job = thread.submit(hosts.run, hosts.ranks(Path(sys.prefix), 1, command, survive=True), DEADLINE, silence)
         if end == "is cut off":
             until(lambda: job.done() or len(list(tmp_path.glob("under way *"))) == 3)
-            subprocess.run(hosts.on(2, ["ip", "link", "set", "eth0", "down"]), check=True, timeout=30)
+            check_command(hosts.on(2, ["ip", "link", "set", "eth0", "down"]))
             until(lambda: job.done() or all((tmp_path / f"raised {rank}").exists() for rank in (0, 1)))
             hosts.run(["true"], 30)  # This ends all on the hosts, where Open MPI's daemons wait for the lost one.
         result = job.result()
@@ -285,4 +285,4 @@ def test_hosts_that_are_half_made_go_as_well():
 
 
 def listed() -> str:
-    return subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout
+    return check_command(["ip", "netns", "list"]).stdout
