@@ -203,7 +203,7 @@ clean: ## remove what was built
 	rm -rf build out dist .pytest_cache .mypy_cache .ruff_cache .hypothesis $(OPENMPI)/build $(OPENMPI)/build-without-cuda
 
 distclean: clean ## remove the environments too
-	rm -rf .venv .venv-mpich .venv-mpis .venv-spark .venv-flower .venv-gpu .venv-apps .venv-oldest-torch .venv-optimizers .venv-keras
+	rm -rf .venv .venv-mpich .venv-keras .venv-spark .venv-gpu .venvs
 
 build:
 	@mkdir -p build
@@ -277,6 +277,7 @@ $(OPENMPI)/build $(OPENMPI)/build-without-cuda: $(OPENMPI)/setup build/core $(SO
 	@touch $@
 
 # ---- Layered environments find .venv's packages behind their own, so nothing is installed or compiled twice.
+# Further environments go into .venvs, unless a released command names their folder.
 site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 define layer_on_venv
 	echo "import site; site.addsitedir('$(call site_packages,.venv)')" >"$(call site_packages,$(1))/venv.pth"
@@ -288,16 +289,16 @@ define layer_on_venv
 endef
 
 # The packages in a file that is named *-no-deps.txt are installed without their dependencies.
-$(patsubst %,.venv-%/.stamps/setup,mpich keras apps optimizers): %/.stamps/setup: | $(OPENMPI)/setup
+$(addsuffix /.stamps/setup,.venv-mpich .venv-keras .venvs/apps .venvs/optimizers): %/.stamps/setup: | $(OPENMPI)/setup
 	.venv/bin/python -m venv --clear --without-pip $*
 	$(call layer_on_venv,$*)
 	$(foreach file,$^,$(call INSTALL,$*) $(if $(filter %-no-deps.txt,$(file)),--no-deps) -r $(file);)
 	mkdir -p $(@D) && touch $@
 .venv-mpich/.stamps/setup: requirements/mpich.txt
 .venv-keras/.stamps/setup: requirements/keras.txt requirements/keras-no-deps.txt | $(addprefix $(OPENMPI)/,demo test frameworks)
-.venv-apps/.stamps/setup: requirements/applications.txt | $(OPENMPI)/frameworks
-.venv-apps/.stamps/setup: export DS_ACCELERATOR = cpu
-.venv-optimizers/.stamps/setup: requirements/optimizers-no-deps.txt | $(OPENMPI)/demo
+.venvs/apps/.stamps/setup: requirements/applications.txt | $(OPENMPI)/frameworks
+.venvs/apps/.stamps/setup: export DS_ACCELERATOR = cpu
+.venvs/optimizers/.stamps/setup: requirements/optimizers-no-deps.txt | $(OPENMPI)/demo
 
 # ---- The recipes of these targets are in make/tests.mk.
 release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; root

@@ -30,7 +30,7 @@ bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup
 	mkdir -p out
 	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
 
-bench-federated: $(OPENMPI)/build $(OPENMPI)/demo .venv-flower/.stamps/setup
+bench-federated: $(OPENMPI)/build $(OPENMPI)/demo .venvs/flower/.stamps/setup
 	mkdir -p out
 	.venv/bin/python bench/federated_rounds.py --json out/federated-rounds.json
 	.venv/bin/python bench/federated_accuracy.py --json out/federated-accuracy.json --plot out/federated-accuracy.png
@@ -59,9 +59,11 @@ GPU_PACKAGE ?=
 gpu-package:
 	PYTHONPATH=bench:tests "$(PYTHON)" -m gpu.package out/pycoll-gpu.tar.xz $(GPU_PACKAGE)
 
-.venv-spark/.stamps/setup .venv-flower/.stamps/setup: .venv-%/.stamps/setup: requirements/%.txt
-	test -x .venv-$*/bin/python || "$(PYTHON)" -m venv .venv-$*
-	$(call INSTALL,.venv-$*) -r $<
+.venv-spark/.stamps/setup: requirements/spark.txt
+.venvs/flower/.stamps/setup: requirements/flower.txt
+.venv-spark/.stamps/setup .venvs/flower/.stamps/setup: %/.stamps/setup:
+	test -x $*/bin/python || "$(PYTHON)" -m venv $*
+	$(call INSTALL,$*) -r $^
 	mkdir -p $(@D) && touch $@
 
 SIMGRID_PYTHON ?= /usr/bin/python3

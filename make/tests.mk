@@ -29,9 +29,9 @@ mpich-test: $(OPENMPI)/build $(OPENMPI)/test
 
 # pycoll's MPI modules are linked to no MPI, so these environments share the one build. Their Python is conda-forge's,
 # because MVAPICH needs a newer OpenSSL than the system's Python may have loaded.
-MPIS := $(patsubst requirements/mpis/%.txt,.venv-mpis/%/pycoll.stamp,$(wildcard requirements/mpis/*.txt))
+MPIS := $(patsubst requirements/mpis/%.txt,.venvs/mpis/%/pycoll.stamp,$(wildcard requirements/mpis/*.txt))
 INTEL_MPI := impi-rt==2021.19.0
-.venv-mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup
+.venvs/mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup
 	@command -v micromamba >/dev/null || { echo "make mpi-test needs micromamba in PATH" >&2; exit 1; }
 	rm -rf $(@D)
 	micromamba create -qy -p "$(CURDIR)/$(@D)" --override-channels -c conda-forge -f $< \
@@ -101,8 +101,8 @@ differential: $(OPENMPI)/build $(OPENMPI)/test
 	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) ../.venv/bin/python -m differential $(DIFFERENTIAL)
 
 APPS ?=
-apps-test: $(OPENMPI)/build .venv-apps/.stamps/setup .venv-oldest-torch/.stamps/setup
-	cd tests && ../.venv-apps/bin/python -m applications --oldest ../.venv-oldest-torch/bin/python $(APPS)
+apps-test: $(OPENMPI)/build .venvs/apps/.stamps/setup .venvs/oldest-torch/.stamps/setup
+	cd tests && ../.venvs/apps/bin/python -m applications --oldest ../.venvs/oldest-torch/bin/python $(APPS)
 	$(if $(APPS),,$(MAKE) ignite-suite)
 
 IGNITE ?=
@@ -115,8 +115,8 @@ build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
 	tar -xzf $(@D)/*.tar.gz -C $(@D) --strip-components=1
 	touch $@
 
-optimizers-test: $(OPENMPI)/build .venv-optimizers/.stamps/setup
-	.venv/bin/pycoll run -q -n 2 .venv-optimizers/bin/python tests/other_optimizers.py
+optimizers-test: $(OPENMPI)/build .venvs/optimizers/.stamps/setup
+	.venv/bin/pycoll run -q -n 2 .venvs/optimizers/bin/python tests/other_optimizers.py
 
 # PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
 keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest
@@ -132,16 +132,16 @@ endif
 
 # conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
 OLDEST_TORCH := 2.8.0
-.venv-oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
-	rm -rf .venv-oldest-torch
+.venvs/oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
+	rm -rf .venvs/oldest-torch
 ifneq ($(shell command -v micromamba),)
-	micromamba create -qy -p "$(CURDIR)/.venv-oldest-torch" --override-channels -c conda-forge 'pytorch=$(OLDEST_TORCH)=cpu_generic*' \
+	micromamba create -qy -p "$(CURDIR)/.venvs/oldest-torch" --override-channels -c conda-forge 'pytorch=$(OLDEST_TORCH)=cpu_generic*' \
 	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
 else
-	.venv/bin/python -m venv .venv-oldest-torch
-	$(call INSTALL,.venv-oldest-torch) torch==$(OLDEST_TORCH)
+	.venv/bin/python -m venv .venvs/oldest-torch
+	$(call INSTALL,.venvs/oldest-torch) torch==$(OLDEST_TORCH)
 endif
-	$(call layer_on_venv,.venv-oldest-torch)
+	$(call layer_on_venv,.venvs/oldest-torch)
 	mkdir -p $(@D) && touch $@
 
 SIMULATE ?=

@@ -1,6 +1,6 @@
 """pycoll on the MPIs of clusters. `make mpi-test` installs them and runs this file, which CI does not collect.
 
-Each environment of .venv-mpis has an MPI and a Python of its own, and takes pycoll from .venv.
+Each environment of .venvs/mpis has an MPI and a Python of its own, and takes pycoll from .venv.
 """
 
 from __future__ import annotations
@@ -67,17 +67,17 @@ class Site:
 
 
 SITES = {
-    "openmpi4-ob1": Site(".venv-mpis/openmpi4", r"Open MPI 4\.1\.\d+, ob1 over .*tcp"),
-    "openmpi4-ucx": Site(".venv-mpis/openmpi4", r"Open MPI 4\.1\.\d+, ucx", UCX),
+    "openmpi4-ob1": Site(".venvs/mpis/openmpi4", r"Open MPI 4\.1\.\d+, ob1 over .*tcp"),
+    "openmpi4-ucx": Site(".venvs/mpis/openmpi4", r"Open MPI 4\.1\.\d+, ucx", UCX),
     "openmpi5-ob1": Site(".venv", r"Open MPI 5\S+ ob1 over tcp$", {"OMPI_MCA_btl": "tcp,self"}),
     "openmpi5-ucx": Site(".venv", r"Open MPI 5\S+ ucx", UCX),
-    "mpich4-ucx": Site(".venv-mpis/mpich4", r"MPICH 4\S+ ch4:ucx"),
-    "mpich4-ofi": Site(".venv-mpis/mpich4", r"MPICH 4\S+ ch4:ofi over tcp$", OFI),
+    "mpich4-ucx": Site(".venvs/mpis/mpich4", r"MPICH 4\S+ ch4:ucx"),
+    "mpich4-ofi": Site(".venvs/mpis/mpich4", r"MPICH 4\S+ ch4:ofi over tcp$", OFI),
     "mpich5-ucx": Site(".venv-mpich", r"MPICH 5\S+ ch4:ucx"),
     "mpich5-ofi": Site(".venv-mpich", r"MPICH 5\S+ ch4:ofi over tcp$", OFI),
-    "mvapich-ucx": Site(".venv-mpis/mvapich", r"MVAPICH 4\S+ ch4:ucx"),
-    "intel-shm": Site(".venv-mpis/intel", r"Intel MPI 2021\S+ shm$"),
-    "intel-ofi": Site(".venv-mpis/intel", r"Intel MPI 2021\S+ ofi over tcp$", OFI),
+    "mvapich-ucx": Site(".venvs/mpis/mvapich", r"MVAPICH 4\S+ ch4:ucx"),
+    "intel-shm": Site(".venvs/mpis/intel", r"Intel MPI 2021\S+ shm$"),
+    "intel-ofi": Site(".venvs/mpis/intel", r"Intel MPI 2021\S+ ofi over tcp$", OFI),
 }
 on_every_mpi = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
 
@@ -158,7 +158,7 @@ sys.stdout.write(f"{comm.transport}\\n")
 def test_beside_petsc_and_hdf5(order: tuple[str, ...], tmp_path: Path) -> None:
     """The vector lives until the interpreter ends, so PETSc still needs MPI then."""
     program = "\n".join(STARTS[name] for name in order) + USES
-    site = Site(".venv-mpis/petsc")
+    site = Site(".venvs/mpis/petsc")
     # pycoll was built outside this environment and would load the system's libstdc++, which may be too old for PETSc.
     done = site.mpiexec("-c", program, tmp_path / "sums.h5", LD_PRELOAD=str(site.prefix / "lib/libstdc++.so.6"))
     assert (done.returncode, done.stdout, done.stderr) == (0, "shm\nshm\n", "")

@@ -10,7 +10,7 @@ from harness import BENCH, ROOT
 
 from .tasks import Job
 
-PROGRAMS = ROOT / ".venv-flower" / "bin"
+PROGRAMS = ROOT / ".venvs/flower" / "bin"
 OFFLINE = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
