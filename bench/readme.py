@@ -21,6 +21,7 @@ from collectives.everyday.results import comparisons_of, faults_of
 from harness import BENCH, ROOT, machine
 from harness.command import fail, parser_of
 from harness.hosts import require_hosts
+from training.dense_loss import GLOO, seconds_to_dense_loss
 from workloads.results import cells_by_setting
 
 RESULTS, PLOT = BENCH / "results" / "readme", ROOT / "docs" / "images" / "slow-link.png"
@@ -57,7 +58,7 @@ def table() -> str:
     def seconds(method: str) -> float:
         return seconds_to_dense_loss(curves, method)
 
-    dense, ours = seconds("DDP on Gloo"), seconds('codec="auto"')
+    dense, ours = seconds(GLOO), seconds('codec="auto"')
     training = f"**{dense / ours:.1f}×**: {ours:.1f} s against {dense:.1f} s, or {seconds('Gloo, fp16 hook'):.1f} s"
     fsdp, ddp = (f"**{cell.ratio('gloo', 'pycoll'):.2f}×**" for cell in steps.values())
     rows = [
@@ -73,11 +74,6 @@ def table() -> str:
         peer = "mpi4py" if name == "calls" else "Gloo"
         lines.append(f"| [{what}](bench/results/readme/{name}.json) | {peer} | {where} | {result} |")
     return "\n".join([*lines, "", conditions(found), ""])
-
-
-def seconds_to_dense_loss(curves: dict[str, Any], method: str) -> float:
-    """It has the tolerance of slow_link.py."""
-    return next((at for at, loss in curves[method] if loss <= 1.001 * curves["DDP on Gloo"][-1][1]), float("inf"))
 
 
 def conditions(found: dict[str, Any]) -> str:

@@ -23,9 +23,8 @@ from gpt.training import Task
 from harness import machine
 from harness.command import fail, parser_of
 from harness.document import resume, write
-from harness.hosts import require_hosts
+from harness.hosts import RunFailed, require_hosts
 from harness.targets import Targets
-from harness.hosts import RunFailed
 
 from .language.plan import LR, PARTS, QUICK
 from .language.report import Report

@@ -12,7 +12,6 @@ loss at which dense training ends. The exit code is 1 if one of Gloo's hooks doe
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import time
 import warnings
@@ -31,10 +30,11 @@ from harness.targets import Targets
 
 import _pycoll_torch
 import pycoll
+from training.dense_loss import GLOO, seconds_to_dense_loss
 
 from .suite.tasks import TASKS, Task, loss_of
 
-GLOO, OPTION = "DDP on Gloo", "DDP with --ddp-codec auto"
+OPTION = "DDP with --ddp-codec auto"
 FP16, POWER_SGD = "Gloo, fp16 hook", "Gloo, PowerSGD hook of rank 4"
 HOOKS = {FP16: "fp16", POWER_SGD: "powersgd"}
 LONGER = 1.25
@@ -56,8 +56,7 @@ def main() -> None:
         ranks = training.run(range(2), partial(train, own, method), args.timeout, rate)
         curves[method] = training.agreed(ranks)["curve"]
         # fp16 follows the dense curve, and may end a rounding error above it.
-        dense, (seconds, loss) = 1.001 * curves[GLOO][-1][1], curves[method][-1]
-        reached[method] = next((at for at, then in curves[method] if then <= dense), math.inf)
+        (seconds, loss), reached[method] = curves[method][-1], seconds_to_dense_loss(curves, method)
         print(f"{method:32}{seconds:7.1f} s   loss {loss:.4f}   dense loss after {reached[method]:.1f} s", flush=True)
     environment = machine.summary() | {"torch": torch.__version__}
     save(args.json, "pycoll-slow-link/1", environment, settings=settings_of(args, "json", "plot"), curves=curves)

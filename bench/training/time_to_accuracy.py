@@ -32,8 +32,7 @@ from typing import Any
 from harness import machine
 from harness.command import parser_of
 from harness.document import resume, save
-from harness.hosts import require_hosts
-from harness.hosts import RunFailed
+from harness.hosts import RunFailed, require_hosts
 
 from .accuracy import rank
 from .accuracy.contestants import CONTESTANTS, Contestant
