@@ -37,7 +37,7 @@ side_by_side = $(MAKE) -s $(1) >&2 | $(MAKE) -s $(2)
 # $(call step,NAME,TITLE,COMMAND) shows a long command's progress. Its output goes to build/NAME.log, and is shown if it fails.
 step = mkdir -p build; echo "$(2) ..."; { $(3); } 2>&1 | tee build/$(1).log | { SECONDS=0 next=20 count=; \
   while read -rt 5 line || (($$? > 128)); do \
-    if [[ $$line =~ ^\[([0-9]+)/([0-9]+)\] ]]; then count="$${BASH_REMATCH[1]} of $${BASH_REMATCH[2]} done, "; fi; \
+    if [[ $$line =~ ^\[([1-9][0-9]*)/([0-9]+)\] ]]; then count="$${BASH_REMATCH[1]} of $${BASH_REMATCH[2]} done, "; fi; \
     if ((SECONDS >= next)); then echo "  $(2): $$count$$SECONDS s"; next=$$((SECONDS + 20)); fi; \
   done; } || { cat build/$(1).log; exit 1; }
 
