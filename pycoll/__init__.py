@@ -13,8 +13,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+try:
+    from ._build_info import VERSION as __version__
+except ModuleNotFoundError:
+    # A Python that starts in a checkout finds these sources, which have no compiled code, before the installed package.
+    from pathlib import Path as _Path
+    from pkgutil import extend_path as _extend_path
+
+    __path__ = [each for each in _extend_path(__path__, __name__) if _Path(each, "_build_info.py").exists()][:1]
+    if not __path__:
+        raise ImportError(f"pycoll is not installed, and {__file__} is only its source; run `pip install .`") from None
+    from ._build_info import VERSION as __version__
+
 from . import _core, deprecated, lazy
-from ._build_info import VERSION as __version__
 from ._core import Work
 from .errors import (
     DeviceError,

@@ -41,6 +41,14 @@ class Newcomer:
         assert self.advice["CUDA module"]["found"] == "not built: PYCOLL_CUDA was OFF", self.advice
         assert self.advice["MPI modules"]["found"].startswith("built for Open MPI"), self.advice
 
+    def works_in_the_checkout(self) -> None:
+        """Python finds the sources first there, and the README's commands are typed there."""
+        commands = "pycoll doctor && pycoll bench allreduce -n 2 --sizes 8"
+        said = self.types(f"cd {ROOT} && {commands} && python -c 'import pycoll.errors as e; print(e.__file__)'")
+        assert said.splitlines()[-1].startswith(str(self.folder)), said
+        bare = subprocess.run([sys.executable, "-Sc", "import pycoll"], cwd=ROOT, capture_output=True, timeout=60)
+        assert b"pycoll is not installed" in bare.stderr, bare
+
     def trains(self) -> None:
         said = follow(blocks_of(FIRST), self.folder, self.env)
         epochs = re.findall(r"epoch (\d) on (\d) ranks: accuracy (\d+)%", said)
@@ -67,7 +75,7 @@ class Newcomer:
 
 with tempfile.TemporaryDirectory(prefix="pycoll-newcomer-") as home:
     newcomer = Newcomer(Path(home), Path(sys.argv[1]))
-    steps = (newcomer.installs, newcomer.trains, newcomer.takes_advice, newcomer.reads)
+    steps = (newcomer.installs, newcomer.works_in_the_checkout, newcomer.trains, newcomer.takes_advice, newcomer.reads)
     for step in steps:
         print("the newcomer", step.__name__.replace("_", " "), flush=True)
         step()
