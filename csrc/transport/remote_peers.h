@@ -96,6 +96,7 @@ class RemotePeers final : public Peers {
   std::vector<View::Observation> observe(const std::vector<int>& awaited);
   void carry_out(const View::Action& action, const std::function<bool()>& ready);
   int first_lost() const;
+  void raise_known_failure() const;
   void raise_announced_failure();
   [[noreturn]] void lose_silent(int rank, double seconds);
   bool is_behind(int rank) const;

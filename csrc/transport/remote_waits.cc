@@ -85,7 +85,7 @@ void RemotePeers::carry_out(const View::Action& action, const std::function<bool
     }
     case Kind::ask_all: return ask_all();
     case Kind::fail_dead: lose(action.member);
-    case Kind::fail_left: fail(end_of(action.member, kLeft));
+    case Kind::fail_left: raise_known_failure(); fail(end_of(action.member, kLeft));
     case Kind::fail_silent: lose_silent(action.member, action.silence);
   }
 }
@@ -126,12 +126,18 @@ int RemotePeers::first_lost() const {
   return view_.first_lost(all);
 }
 
+// Ranks of this node announce a failure only in its shared memory.
+void RemotePeers::raise_known_failure() const {
+  if (const auto known = failure()) known->raise();
+  if (const auto known = node_ ? node_->failure() : std::nullopt) known->raise();
+}
+
 // A rank may only have gone because another had failed, and have said so before.
 void RemotePeers::raise_announced_failure() {
   const Deadline deadline = Deadline::after(timers::kLastMessages);
   do {
     link_.poll();
-    if (const auto known = failure()) known->raise();
+    raise_known_failure();
   } while (links_ == View::Links::polled && !deadline.passed() && sched_yield() == 0);
 }
 

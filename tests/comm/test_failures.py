@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.effort import QUICK
-from support.launch import available, run_forked, run_ranks
+from support.launch import available, mpi_kind, run_forked, run_ranks
 from support.waiting import NEVER, Flags, is_stopped, until
 from workers.death import MODES, run
 
@@ -62,6 +62,14 @@ def test_death_over_mpi(mode: str) -> None:
 
     with ThreadPoolExecutor(2) as two:  # they wait more than they compute
         list(two.map(die, range(FEW // 2)))
+
+
+@pytest.mark.slow
+@pytest.mark.mpi
+@pytest.mark.skipif(mpi_kind() != "openmpi", reason="needs Open MPI, whose ranks survive a failure")
+def test_a_late_survivor_blames_the_first_failure() -> None:
+    ended = run_ranks(WORKER.with_name("late_survivor.py"), 3, "mpi", timeout=90, survive=True)
+    assert sorted(ended.stdout.splitlines()) == ["rank 0 blames rank 2", "rank 1 blames rank 2"], str(ended)
 
 
 def test_rank_that_never_comes_is_a_timeout() -> None:
