@@ -80,9 +80,13 @@ def main() -> int:
                 runs += [(prepared, file) for file in prepared.files]
         except NoHistory as error:
             sys.exit(f"released-test: {error}")
+        runs.sort(key=lambda each: places(each[1])[0])
+        # These take whatever appears in /dev/shm for their own leftovers, so nothing runs beside them.
+        alone = [each for each in runs if "/dev/shm" in each[1].read_text()]
         with ThreadPoolExecutor(arguments.jobs) as pool:
-            ended = pool.map(lambda each: run(*each), sorted(runs, key=lambda each: places(each[1])[0]))
-            return report([result for results in ended for result in results], differences)
+            ended = list(pool.map(lambda each: run(*each), [each for each in runs if each not in alone]))
+        ended += [run(*each) for each in alone]
+        return report([result for results in ended for result in results], differences)
 
 
 if __name__ == "__main__":
