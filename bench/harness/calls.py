@@ -1,7 +1,7 @@
 """The harness of collectives. Libraries take turns on the same buffers, and every result is checked.
 
-A Timer times single calls on new data, as a program makes them. Blocks times calls in a row, which drain the token
-bucket of an emulated link.
+A block is one library's turn of several calls. A Timer times each call of a block on new data, as a program makes
+them. Blocks times them back to back, which drains the token bucket of an emulated link.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import os
 import random
+import select
 import sys
 import time
 from functools import partial
@@ -26,10 +27,10 @@ import numpy as np
 from harness.command import parser_with_json
 from harness.deaths import times_of
 from harness.document import save, settings_of
-from harness.hosts import Forks, Hosts, require_hosts, run_forks
+from harness.hosts import Forks, Hosts, failure_of, require_hosts, run_forks
 from harness.targets import Targets
 
-from recovery.hosts_lost_rank import LIMIT, false_alarm, sum_until_loss
+from recovery.hosts_lost_rank import LIMIT, false_alarm, sum_and_recover
 
 KINDS = ("killed", "stopped", "cut off")
 TARGETS = {"killed": 100, "stopped": 600, "cut off": 600}  # milliseconds until all know, p99; else the exit code is 1
@@ -75,24 +76,28 @@ def main() -> None:
 def measure(hosts: Hosts, kind: str, args: argparse.Namespace) -> dict[str, Any]:
     result: dict[str, Any] = {"kind": kind, "count": args.count, "silent": 0, "wrong": 0, "ms": [], "sum_ms": []}
     for number in range(args.count):
-        times = trial(hosts, kind, random.Random(f"{args.seed}:{kind}:{number}"))
+        times, output = trial(hosts, kind, random.Random(f"{args.seed}:{kind}:{number}"))
         if "wrong" in times or "fault" not in times or len(times.get("recovered", ())) < hosts.count - 1:
             result["silent" if "silent" in times else "wrong"] += 1
+            print(f"{kind}, failure {number}: {output}", file=sys.stderr)
             continue
         for name, event in (("ms", "raised"), ("sum_ms", "recovered")):
             result[name].append(1e3 * (max(times[event]) - times["fault"][0]))
     return result
 
 
-def trial(hosts: Hosts, kind: str, draw: random.Random) -> dict[str, list[float]]:
-    """When the ranks wrote each event."""
+def trial(hosts: Hosts, kind: str, draw: random.Random) -> tuple[dict[str, list[float]], str]:
+    """When the ranks wrote each event, and how they ended. A survivor that hangs counts as silent."""
     victim, deadline, death = draw.randrange(hosts.count), time.monotonic() + 3 * LIMIT, {}
-    with Forks(hosts, range(hosts.count), partial(sum_until_loss, kind, victim, draw)) as ranks:
-        # A kill counts from when the connections are closed. The victim's own timeouts limit this wait.
-        if kind == "killed":
-            os.waitid(os.P_PID, ranks.pids[victim], os.WEXITED | os.WNOWAIT)
+    with Forks(hosts, range(hosts.count), partial(sum_and_recover, kind, victim, draw)) as ranks:
+        if kind == "killed":  # A kill counts from when the connections are closed.
+            with open(os.pidfd_open(ranks.pids[victim]), "rb") as process:
+                select.select([process], [], [], 3 * LIMIT)
             death["fault"] = [time.monotonic()]
         while ranks.running() > (kind == "stopped") and time.monotonic() < deadline:
             time.sleep(0.02)
-        times = times_of("".join(end.stdout for end in ranks.wait(0)))
-    return times | death if "fault" in times else times
+        ends = ranks.wait(0)
+    times = times_of("".join(end.stdout for end in ends))
+    if any(end.returncode is None for rank, end in enumerate(ends) if rank != victim):
+        times["silent"] = [deadline]
+    return times | death if "fault" in times else times, failure_of(ends)

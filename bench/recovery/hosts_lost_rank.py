@@ -16,7 +16,7 @@ import pycoll
 LIMIT = 10.0  # seconds in which a loss must be noticed
 
 
-def sum_until_loss(kind: str, victim: int, draw: random.Random, rank: int) -> None:
+def sum_and_recover(kind: str, victim: int, draw: random.Random, rank: int) -> None:
     comm, x = pycoll.init(timeout=LIMIT), np.empty(1 << 18, np.float32)
     moment = time.monotonic() + draw.uniform(0, 0.1)
     try:

@@ -159,7 +159,10 @@ class Prepared:
             want(self._name, self._out, self._expected)
 
     def __call__(self, comm: pycoll.Communicator, draw: random.Random) -> None:
-        self.start(wait=True)
+        if self._name in ("reduce_scatter", "allgather", "gather", "alltoall") and draw.random() < 0.5:
+            self._out = self._call(None, wait=True)  # The call allocates its result.
+        else:
+            self.start(wait=True)
         self.check()
 
 

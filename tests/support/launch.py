@@ -35,6 +35,8 @@ from pycoll.environment.job_key import is_secure, job_key
 from pycoll.environment.settings import Settings
 from pycoll.environment.sites import listed_sites
 
+from .waiting import is_stopped
+
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
 OVER = os.environ.get("PYCOLL_TEST_OVER")  # a transport that all ranks are to use, whatever a test says
 SITES = listed_sites(os.environ.get("PYCOLL_SITES", ""))  # of forked ranks
@@ -254,7 +256,7 @@ def run_forked(
                 if not os.WIFSTOPPED(status):
                     codes[rank] = os.waitstatus_to_exitcode(status)
             left = [rank for rank in range(size) if rank not in codes]
-            if left and all(_stopped(pids[rank]) for rank in left):
+            if left and all(is_stopped(pids[rank]) for rank in left):
                 for rank in left:
                     os.kill(pids[rank], signal.SIGCONT)
             if time.monotonic() > deadline:
@@ -288,13 +290,6 @@ def _in_process_group(backend: str, folder: str, body: Any, comm: pycoll.Communi
     torch.distributed.init_process_group(backend, f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
     body(comm)
     torch.distributed.destroy_process_group()
-
-
-def _stopped(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T"
-    except OSError:
-        return False
 
 
 def _bear_silence() -> None:
