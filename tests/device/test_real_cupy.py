@@ -26,7 +26,7 @@ def test_the_example():
 
 @pytest.mark.skipif(not cuda_stand_in.TENSORS.exists(), reason="the stand-in was built without torch")
 @pytest.mark.parametrize("count", [210, pytest.param(5000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
-@pytest.mark.extended
+@pytest.mark.slow
 def test_devices_give_the_bits_and_errors_of_the_host(count):
     command = [sys.executable, "-m", "device_differential", "--count", str(count)]
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}  # No fork server has the mock.
