@@ -24,7 +24,10 @@ def until(condition: Callable[[], T]) -> T:
 
 
 def is_stopped(pid: int) -> bool:
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+    except OSError:  # Some tests hide /proc.
+        return False
 
 
 class Flags:
