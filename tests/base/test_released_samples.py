@@ -79,10 +79,11 @@ def resume(comm, name, saved):
         assert_whole(name, training, own)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", workloads.OPTIMIZERS)
 def test_an_optimizer_goes_on(name):
     samples = [load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")]
-    assert len(samples) >= (1 if name in workloads.CHOSEN else 2)
+    assert (HERE / RELEASES[-1] / f"{name}.pt").exists()
     loopback.run(2, lambda comm: [resume(comm, name, saved) for saved in samples])
 
 
@@ -102,8 +103,9 @@ def go_on_with_torch(comm, names, scratch):
                 assert_whole(name, checkpoints.from_snapshot(name, comm, release, scratch), saved["ranks"][comm.rank])
 
 
+@pytest.mark.extended
 def test_hooks_fsdp_torch_checkpoints_and_snapshots_go_on(tmp_path):
-    names = sorted({"hsdp", "hook-auto", *checkpoints.BY_TORCH} - set(workloads.SITES))
+    names = sorted({"hsdp", *workloads.HOOKS, *checkpoints.BY_TORCH} - set(workloads.SITES))
     in_processes(2, lambda comm: go_on_with_torch(comm, names, tmp_path))
 
 

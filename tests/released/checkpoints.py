@@ -15,10 +15,10 @@ from . import workloads
 from .workloads import BEFORE, SITES, Training
 
 BY_TORCH = ("distributed-topk", "sharded-codecs", "diloco", "localsgd", "hook", "fsdp", *SITES)
-BY_TORCH += ("distributed-error-reset",)
+BY_TORCH += ("distributed-error-reset", "distributed-rotated")
 #: By training, the name of its folder.
 SNAPSHOTS = {"distributed-topk": "snapshots", "distributed-error-reset": "snapshots-error-reset"}
-SNAPSHOTS |= {name: f"snapshots-{name}" for name in ("hook", *SITES)}
+SNAPSHOTS |= {name: f"snapshots-{name}" for name in ("hook", "distributed-rotated", *SITES)}
 
 
 def _state(name: str, training: Training) -> dict[str, Any]:

@@ -10,11 +10,13 @@ import sys
 import warnings
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import keras
 import numpy as np
 
 import pycoll
+from pycoll.optim import auto_codec
 
 BEFORE, AFTER = range(5), range(5, 9)
 #: Each has the arguments of the optimizer, and those of its wrapper.
@@ -23,7 +25,9 @@ TRAININGS = {
     "powersgd": ({}, {"codec": pycoll.PowerSGD(2)}),
     "error-reset": ({}, {"error_reset": True}),
     "accumulated": ({"gradient_accumulation_steps": 3}, {"codec": "int8"}),
+    "auto-elias": ({}, {"codec": "auto"}),
 }
+LACKS = {"e1402a0": {"auto-elias"}}
 
 
 def numbers(seed: int) -> np.ndarray:
@@ -56,10 +60,17 @@ def fit(model: Model, rank: int, steps: range, *callbacks: Any) -> np.ndarray:
     return model.get_weights()[0].ravel()[::4]
 
 
+def after(name: str) -> range:
+    """A resumed "auto" chooses anew after its first step."""
+    return AFTER[:1] if name == "auto-elias" else AFTER
+
+
 def write(folder: Path, name: str, rank: int) -> None:
+    folder.mkdir(exist_ok=True)
     file = str(folder / f"{name}-{rank}.weights.h5")
     save = keras.callbacks.ModelCheckpoint(file, save_weights_only=True, save_freq=len(BEFORE))
-    later = fit(build(name), rank, range(AFTER.stop), save)
+    with mock.patch.object(auto_codec, "choose", return_value=auto_codec.Choice("elias:2")):
+        later = fit(build(name), rank, range(after(name).stop), save)
     if rank == 0:
         np.save(folder / f"{name}.npy", later)
 
@@ -67,11 +78,12 @@ def write(folder: Path, name: str, rank: int) -> None:
 def read(folder: Path, name: str, rank: int) -> None:
     model = build(name)
     model.load_weights(folder / f"{name}-{rank}.weights.h5")
-    np.testing.assert_allclose(fit(model, rank, AFTER), np.load(folder / f"{name}.npy"), 1e-5, 1e-6, err_msg=name)
+    later = fit(model, rank, after(name))
+    np.testing.assert_allclose(later, np.load(folder / f"{name}.npy"), 1e-5, 1e-6, err_msg=name)
 
 
 if __name__ == "__main__":
     warnings.simplefilter("error", RuntimeWarning)
     for release in sys.argv[2:]:
-        for training in TRAININGS:
+        for training in (name for name in TRAININGS if name not in LACKS.get(Path(release).name, ())):
             {"write": write, "read": read}[sys.argv[1]](Path(release, "keras"), training, pycoll.init().rank)

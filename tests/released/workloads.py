@@ -28,6 +28,7 @@ torch.ones(1).sqrt()
 
 BEFORE, AFTER = range(5), range(5, 9)
 TOPK = pycoll.TopK(0.05)
+ELIAS, ROTATED = (pycoll.Compression(name, intra_node=True) for name in ("elias:2", "elias:1"))
 CODECS = {
     "identity": pycoll.Identity(),
     "bf16": pycoll.Cast("bf16"),
@@ -125,14 +126,20 @@ OPTIMIZERS = {
     "distributed-auto": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
     "distributed-auto-int8": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
     "distributed-auto-reset": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
+    "distributed-elias": Optimizer(pycoll.DistributedOptimizer, {"codec": ELIAS}, _heavy_ball),
+    "distributed-rotated": Optimizer(pycoll.DistributedOptimizer, {"codec": ROTATED}, _heavy_ball),
+    "distributed-auto-elias": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
 }
+HOOKS = {"hook": TOPK, "hook-auto": "auto", "hook-elias": ELIAS, "hook-rotated": ROTATED, "hook-auto-elias": "auto"}
 #: What "auto" was made to choose. A resumed run chooses anew after its first step, so only that step is compared.
 CHOSEN = {
     "distributed-auto-int8": ("int8", False),
     "distributed-auto-reset": ("tiles:0.06", True),
     "hook-auto": ("int4", False),
+    "distributed-auto-elias": ("elias:2", False),
+    "hook-auto-elias": ("elias:2", False),
 }
-TRAININGS = (*OPTIMIZERS, "hook", "hook-auto", "fsdp", "hsdp")
+TRAININGS = (*OPTIMIZERS, *HOOKS, "fsdp", "hsdp")
 SITES = ("sparseloco-sites", "hsdp-sites")  # These run on 2 sites of 2 ranks.
 
 
@@ -155,10 +162,9 @@ class Training:
             else:
                 self.keeper = pycoll.torch.compress_fsdp(self.model)
             return
-        if name.startswith("hook"):
-            codec = TOPK if name == "hook" else "auto"
+        if name in HOOKS:
             self.module = torch.nn.parallel.DistributedDataParallel(self.model)
-            self.keeper = pycoll.torch.state(codec=codec, named_parameters=self.model.named_parameters())
+            self.keeper = pycoll.torch.state(codec=HOOKS[name], named_parameters=self.model.named_parameters())
             self.module.register_comm_hook(self.keeper, pycoll.torch.compress_hook)
             self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05)
         else:
