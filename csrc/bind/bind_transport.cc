@@ -118,7 +118,8 @@ void bind_transport(py::module_& m) {
   py::class_<ShmTransport, Transport, std::shared_ptr<ShmTransport>>(m, "ShmTransport", "Ranks that share memory.")
       .def(py::init<std::shared_ptr<Segment>, int, std::vector<Member>, int>(), py::arg("segment"), py::arg("rank"),
            py::arg("members"), py::arg("cores"))
-      .def_static("segment_bytes", &ShmTransport::segment_bytes, py::arg("size"), py::arg("has_other_nodes") = false)
+      .def_static("segment_bytes", &ShmTransport::segment_bytes, py::arg("size"), py::arg("has_other_nodes") = false,
+                  py::arg("overflow") = 0)
       .def("set_throttled", &ShmTransport::set_throttled)
       .def("leave", [](ShmTransport& self) { self.peers().leave(); });
 }

@@ -1,6 +1,7 @@
 #include "transport/shm/shm.h"
 
 #include <algorithm>
+#include <bit>
 #include <cstring>
 #include <numeric>
 
@@ -30,6 +31,10 @@ constexpr size_t kLeastSummed = 16 << 10;
 constexpr size_t kLongStride = 32 << 10;  // bytes of long messages after which a wait begins anew
 // From here on a message does not stay in the caches beside its original, and is written past them.
 constexpr size_t kUncachedBytes = 8 << 20;
+
+// Seconds without progress after which a receiver counts as busy. One that only waits for a core is mostly back by
+// then.
+constexpr double kBusy = 0.01;
 
 // A rank that has slept finds all there at once, and knows only that `seen` was late. Who has not waited came last.
 int last_of(Arrivals arrivals, int seen, int size) {
@@ -188,7 +193,7 @@ size_t ShmTransport::allocate(size_t bytes) {
 
 // MPI may still write here after a failure. It then keeps the segment mapped, and the survivors get a new one.
 Bytes ShmTransport::host_buffer() {
-  const Bytes memory{segment_->data() + layout_.bytes, segment_->bytes() - layout_.bytes};
+  const Bytes memory{segment_->data() + layout_.bytes, std::min(kHostBufferBytes, segment_->bytes() - layout_.bytes)};
   if (!host_buffer_ && !memory.empty()) host_buffer_ = register_scratch(memory, segment_);
   return memory;
 }
@@ -198,7 +203,18 @@ std::unique_ptr<ShmTransport::Queue> ShmTransport::make_queue(int peer, Traffic 
       segment_->data() + (sending ? layout_.channel(rank(), peer, traffic) : layout_.channel(peer, rank(), traffic));
   const shm::Channel channel =
       many_ ? shm::Channel(at, shm::kOwnRing, shm::kPackedCounters) : shm::Channel(at, shm::kRingBytes);
-  return std::make_unique<Queue>(Queue{{}, channel, peer, traffic, sending, many_ && !sending});
+  auto queue = std::make_unique<Queue>(Queue{{}, channel, peer, traffic, sending, many_ && !sending});
+  const Bytes ring = sending ? overflow_ring(rank(), peer) : overflow_ring(peer, rank());
+  if (traffic == Traffic::p2p && !ring.empty()) queue->overflow = channel.with_ring(ring);
+  return queue;
+}
+
+// All pairs get equal rings of what lies behind the host's buffer. Pages that are never written cost nothing.
+Bytes ShmTransport::overflow_ring(int from, int to) const {
+  const size_t first = layout_.bytes + kHostBufferBytes, others = layout_.ranks - 1;
+  if (from == to || segment_->bytes() <= first) return {};
+  const size_t bytes = std::bit_floor((segment_->bytes() - first) / layout_.ranks / others);
+  return {segment_->data() + first + (size_t(from) * others + size_t(to - (to > from))) * bytes, bytes};
 }
 
 shm::Doorbell ShmTransport::doorbell(int rank) const {
@@ -283,7 +299,7 @@ std::vector<int> ShmTransport::senders() {
   std::vector<int> peers;
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank() || (many_ && !queues_[2 * channel_of(peer, Traffic::p2p)])) continue;
-    if (queue_of(peer, Traffic::p2p, false).channel.has_bytes()) peers.push_back(peer);
+    if (queue_of(peer, Traffic::p2p, false).to_read().has_bytes()) peers.push_back(peer);
   }
   return peers;
 }
@@ -299,10 +315,8 @@ void ShmTransport::notify(const Queue& queue) {
 }
 
 // Writes what there is room for of the first message of the queue; true if it is all sent.
-bool ShmTransport::push(Queue& queue) {
+[[gnu::always_inline]] inline bool ShmTransport::write(Queue& queue, shm::Channel& to) {
   Transfer& transfer = transfers_[queue.tickets.front()];
-  shm::Channel& to = queue.channel;
-  if (many_ && !(transfer.begun && transfer.offered)) lend_ring(queue);
   if (!transfer.begun)
     transfer.begun =
         transfer.offered ? to.write_offer({transfer.data, transfer.bytes}) : to.write_length(transfer.bytes);
@@ -325,28 +339,50 @@ bool ShmTransport::push(Queue& queue) {
   return transfer.complete;
 }
 
+// The same, into the channel's own ring or its overflow.
+bool ShmTransport::push(Queue& queue) {
+  Transfer& transfer = transfers_[queue.tickets.front()];
+  queue.overflows = queue.overflows && !queue.overflow->is_empty();
+  if (!queue.overflows) {
+    if (many_ && !(transfer.begun && transfer.offered)) lend_ring(queue);
+    const size_t before = transfer.done;
+    const bool is_sent = write(queue, queue.channel);
+    if (is_sent || transfer.done != before) queue.stalled_since = 0;
+    if (is_sent || !queue.overflow) return is_sent;
+    const double now = Deadline::now();
+    if (queue.stalled_since == 0) queue.stalled_since = now;
+    if (now - queue.stalled_since < kBusy) return false;
+    if (transfer.begun && transfer.offered && !queue.channel.claim_offer()) return false;
+    queue.overflows = true, queue.stalled_since = 0;
+  }
+  transfer.offered = false;
+  return write(queue, *queue.overflow);
+}
+
 // Reads what has come of the first message of the queue; true if it is all there.
 bool ShmTransport::pull(Queue& queue) {
   Transfer& transfer = transfers_[queue.tickets.front()];
-  shm::Channel& from = queue.channel;
+  shm::Channel* from = &queue.to_read();
   if (!transfer.begun) {
-    const auto head = from.read_head();
+    const auto head = from->read_head();
     if (!head) return false;
     PYCOLL_CHECK_AS(TransportError, head->bytes == transfer.bytes, "shm: rank ", control_.world_rank(rank()), " got ",
                     head->bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted ", transfer.bytes);
     transfer.begun = true;
-    if (head->address) transfer.complete = take_offer(queue, {transfer.data, transfer.bytes}, head->address);
+    if (head->address && from->claim_offer())
+      transfer.complete = take_offer(queue, {transfer.data, transfer.bytes}, head->address);
   }
   const Stores stores = transfer.bytes >= kUncachedBytes ? Stores::streaming : Stores::ordinary;
   while (!transfer.complete) {
     const size_t rest = transfer.bytes - transfer.done;
-    const size_t bytes = rest ? from.read({transfer.data + transfer.done, rest}, stores) : 0;
+    if (shm::Channel* const next = rest ? &queue.to_read() : from; next != from) std::exchange(from, next)->give_back();
+    const size_t bytes = rest ? from->read({transfer.data + transfer.done, rest}, stores) : 0;
     if (rest && !bytes) break;
     transfer.done += bytes;
     if (transfer.bytes > kLongStride) moved_[size_t(queue.peer)] += bytes;
     transfer.complete = bytes == rest;
-    if (transfer.complete) from.end_message();
-    from.give_back();
+    if (transfer.complete) from->end_message();
+    from->give_back();
     notify(queue);
   }
   return transfer.complete;

@@ -35,8 +35,10 @@ inline constexpr uint8_t kNoSingleCopy = 8;  // the user wants none to be
 
 class ShmTransport final : public Transport, public SharedMemory {
  public:
-  static size_t segment_bytes(int size, bool has_other_nodes = false) {
-    return shm::SegmentLayout(size).bytes + (has_other_nodes && size > 1 ? kHostBufferBytes : 0);
+  // overflow: bytes for each rank's messages to neighbours that are busy. Only a group on several nodes has them.
+  static size_t segment_bytes(int size, bool has_other_nodes = false, size_t overflow = 0) {
+    const size_t more = kHostBufferBytes + size_t(size) * overflow;
+    return shm::SegmentLayout(size).bytes + (has_other_nodes && size > 1 ? more : 0);
   }
   // The segment is zeroed and segment_bytes(size) long; members are in rank order; `cores` is what all of them run on.
   ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores);
@@ -101,6 +103,13 @@ class ShmTransport final : public Transport, public SharedMemory {
     bool sending;
     bool quiet = false;  // Among many: nothing has come since the last look, and the doorbell will tell when it does.
     Queue** lease = nullptr;  // Among many: its entry among the holders of a pool's rings, if it has one of them.
+    // A user's messages go on here if the receiver is busy, until it has read them all. The sender writes to `channel`
+    // only while this is empty, so whatever `channel` holds is older.
+    std::optional<shm::Channel> overflow = {};
+    bool overflows = false;
+    double stalled_since = 0;  // 0: the sender's last attempt got further.
+
+    shm::Channel& to_read() { return overflow && overflow->has_bytes() && !channel.has_bytes() ? *overflow : channel; }
   };
 
   void pass_barrier(Deadline deadline, const std::function<void()>& complete, Peers::Awaited awaited);
@@ -136,6 +145,8 @@ class ShmTransport final : public Transport, public SharedMemory {
   void take_ring_back(Queue& queue);
   void notify(const Queue& queue);
   bool push(Queue& queue);
+  bool write(Queue& queue, shm::Channel& to);
+  Bytes overflow_ring(int from, int to) const;
   bool pull(Queue& queue);
   bool take_offer(Queue& queue, Bytes to, uint64_t from);
 
