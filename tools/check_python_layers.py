@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
 GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
-GROUND |= {"checksums", "lazy", "threads", "torch_versions"}
+GROUND |= {"checksums", "lazy", "threads", "torch_versions", "uncaught"}
 BASE = set(GROUND)
 GROUND |= {"key", "security"}
 TALK = GROUND | {"messages", "codec", "trace", "comm", "membership"}
@@ -32,6 +32,7 @@ LAYERS: dict[str, set[str]] = {
     "lazy": set(),
     "logger": set(),
     "quantities": set(),
+    "uncaught": set(),
     "arguments": {"errors"},
     "deprecated": {"errors"},
     "device_arrays": {"errors"},

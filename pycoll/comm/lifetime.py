@@ -21,6 +21,7 @@ from ..messages.requests import announce
 from ..trace.child_error import call_at_childs_end, childs_error
 from ..trace.journal import journal
 from ..trace.observer import observer
+from ..uncaught import uncaught_exception
 from .closing import await_closed, close_soon, closing, has_collectives, unclosed
 
 #: Seconds that operations get at exit while no data move. Nobody here will look at them, but a peer may need them.
@@ -136,7 +137,8 @@ def _leave_before_children() -> None:
 def _leave() -> None:
     if forked():
         return
-    error = getattr(sys, "last_value", _Exit.childs_error or childs_error())
+    if (error := uncaught_exception()) is None:
+        error = _Exit.childs_error or childs_error()
     watching = observer()
     try:
         if error is not None:

@@ -7,7 +7,6 @@ all processes, and all have made equally many calls; both are checked.
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from contextlib import suppress
 
@@ -19,6 +18,7 @@ from ..errors import Error, MismatchError, Timeout
 from ..logger import log
 from ..messages.agreement import describe
 from ..messages.requests import announce
+from ..uncaught import uncaught_exception
 
 _WAY_OUT = "give all meshes all devices in one order, or unset PYCOLL_REPLACE_JAX"
 
@@ -47,7 +47,7 @@ class Groups:
 
         JAX dispatches asynchronously, so peers may need collectives that this process has yet to make.
         """
-        if error := getattr(sys, "last_value", None):
+        if (error := uncaught_exception()) is not None:
             return self._abort(error)
         with suppress(Exception):  # The program has not asked for these results, and so not for their errors.
             # It is long enough to be queued behind all earlier work, including that whose results were dropped.

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import json
 import socket
-import sys
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -13,6 +12,7 @@ from ..bootstrap.redirect import Directions, program
 from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..key import Key
+from ..uncaught import uncaught_exception
 from . import former_members
 from .prober import own_host
 from .redirect_server import RedirectServer
@@ -106,7 +106,7 @@ class Directory:
 
     def close(self) -> None:
         self._end_redirect()
-        if self._job and self._remembered and getattr(sys, "last_value", None) is None:  # Who fails may be restarted.
+        if self._job and self._remembered and uncaught_exception() is None:  # Who fails may be restarted.
             former_members.forget(self._job)
             self._remembered = []
 

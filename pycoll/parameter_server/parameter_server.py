@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal
@@ -25,6 +24,7 @@ from ..optim.compression.sparse_warning import warn_if_sparse
 from ..optim.feedback.saved import worker_residuals
 from ..optim.parameters import describe
 from ..trace.journal import journal
+from ..uncaught import uncaught_exception
 from .arguments import check_arrays, check_rebuilds, check_saved, is_served, named_of
 from .client import Client
 from .ending import Ending
@@ -298,7 +298,7 @@ class ParameterServer(Ending):
 
     def _end(self) -> None:
         """At exit: a program that ends well has finished, though it has not said so."""
-        if getattr(sys, "last_value", None) is None:
+        if uncaught_exception() is None:
             try:
                 self.close()
             except Exception as error:

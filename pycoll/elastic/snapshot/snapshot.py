@@ -6,7 +6,6 @@ import atexit
 import errno
 import os
 import shutil
-import sys
 import threading
 import time
 import weakref
@@ -28,6 +27,7 @@ from ...optim.checkpoint import warn_of_loss
 from ...optim.feedback.attached import feedback_of
 from ...security.data_keys import Encrypt, Keys
 from ...threads import start_thread
+from ...uncaught import uncaught_exception
 from ..ownership import State, share_of, tell_apart
 from ..random_state import RandomState
 from ..staging import Staging
@@ -314,7 +314,7 @@ _live: weakref.WeakSet[Snapshot] = weakref.WeakSet()
 @atexit.register
 def _finish() -> None:
     """A program that ends well has its last snapshot."""
-    for snapshot in list(_live) if getattr(sys, "last_value", None) is None and not forked() else ():
+    for snapshot in list(_live) if uncaught_exception() is None and not forked() else ():
         try:
             snapshot.close()
         except Error as error:

@@ -1,0 +1,20 @@
+"""Whether the program ends with an exception, which exit handlers have to know."""
+
+from __future__ import annotations
+
+import sys
+
+_OUTERMOST = ("<module>", "_run_module_as_main")  # The code of a script, and of `python -m`.
+
+
+def uncaught_exception() -> BaseException | None:
+    """The exception that has ended the main program, if any has.
+
+    pytest, notebooks and interactive prompts set sys.last_value too, for exceptions that they have handled. Such a
+    traceback begins at the frame that handled it, and not at the bottom of the stack.
+    """
+    traceback = getattr(sys, "last_traceback", None)
+    if traceback is None or traceback.tb_frame.f_back or traceback.tb_frame.f_code.co_name not in _OUTERMOST:
+        return None
+    was_typed = hasattr(sys, "ps1") and traceback.tb_frame.f_code.co_filename.startswith("<stdin")
+    return None if was_typed or sys.flags.interactive else getattr(sys, "last_value", None)
