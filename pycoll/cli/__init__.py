@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import io
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import redirect_stderr
 from pathlib import Path
 from types import ModuleType
 
@@ -33,6 +35,7 @@ COMMANDS = (
     "audit",
     "federate",
 )
+_START_PROGRAMS = ("run", "federate")
 
 
 def __getattr__(name: str) -> ModuleType:
@@ -51,7 +54,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     for name in words[:1] if words and words[0] in COMMANDS else COMMANDS:
         importlib.import_module(f".{name}", __name__).add_parser(commands)
     keep_abbreviations(commands.choices)
-    args = parser.parse_args(words, argparse.Namespace(words=words))  # for commands that start themselves as ranks
+    own = _own_words(parser, words) if words and words[0] in _START_PROGRAMS else len(words)
+    # Commands that start themselves as ranks need the words.
+    args = parser.parse_args(words[:own], argparse.Namespace(words=words))
+    if words[own:]:
+        args.arguments = words[own:]
     for name, value in vars(args).items():
         if isinstance(value, Path):  # a shell leaves the ~ of --option=~/file as it is
             setattr(args, name, Path(os.path.expanduser(value)))  # noqa: PTH111 (Path's raises for an unknown user)
@@ -62,3 +69,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     except CommandError as error:
         print(f"pycoll {args.command}: {error}", file=sys.stderr)
         return 2
+
+
+def _own_words(parser: argparse.ArgumentParser, words: list[str]) -> int:
+    """How many words the command has up to its program's name, which is the shortest complete command.
+
+    The rest is kept from argparse, which would look for abbreviations in it, and drop a `--`.
+    """
+    for count in range(2, len(words)):
+        try:
+            with redirect_stderr(io.StringIO()):
+                parser.parse_known_args(words[:count])
+            return count
+        except SystemExit as end:
+            if not end.code:  # It has shown the help or the version.
+                raise
+    return len(words)

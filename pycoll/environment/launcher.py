@@ -95,6 +95,12 @@ def has_store() -> bool:
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and "MASTER_PORT" in os.environ
 
 
+def by_torchrun() -> bool:
+    """Whether torchrun has started this process. `pycoll run` sets the same variables, except that of the store."""
+    mark = "TORCHELASTIC_USE_AGENT_STORE" if "PYCOLL_RUN_DIR" in os.environ else "TORCHELASTIC_RUN_ID"
+    return mark in os.environ
+
+
 def is_launched() -> bool:
     """Whether some launcher has started this process, with others or alone."""
     from .job import find_job
@@ -235,7 +241,7 @@ def warn_of_fatal_losses() -> None:
     if "PYCOLL_RUN_DIR" in os.environ and ulfm != "0":  # `pycoll run` tells an MPI not to, unless `--ulfm off`.
         return
     by_mpi = mpi_launcher()
-    if "TORCHELASTIC_RUN_ID" in os.environ:
+    if by_torchrun():
         who = "torchrun"
     elif by_mpi and not (_link.survives_deaths if _link else ulfm == "1"):
         who = f"{by_mpi}'s mpirun"

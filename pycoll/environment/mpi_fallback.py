@@ -104,7 +104,7 @@ def _why_tcp(settings: Settings) -> str:
         return "the job is secure and MPI does not encrypt; PYCOLL_TRANSPORT=tcp accepts that"
     if _has_address(settings):
         reason, remedy = "init() was given an address", "start the ranks with mpirun and leave the address out"
-    elif "TORCHELASTIC_RUN_ID" in env:
+    elif launcher.by_torchrun():
         reason, remedy = "torchrun started the ranks", "start them with mpirun or srun --mpi=pmix"
     elif launcher.mpi_launcher():
         reason, _, remedy = why_no_mpi(settings).rpartition("; ")

@@ -139,6 +139,13 @@ class TestPycollRun:
         done = slurm.run(f"salloc -N2 -n2 {run} -n 2 wc -c", input="x" * 200_000)
         assert done.returncode == 0 and sorted(re.findall(r"\d+$", done.stdout, re.MULTILINE)) == ["0", "200000"], done
 
+    def test_a_loop_keeps_its_input_and_ranks_know_their_nodes(self, slurm, run):
+        Path("loop.sh").write_text(f"while read n; do {run} -q -n 4 sh -c 'echo place $0 $RANK $GROUP_RANK' $n; done")
+        done = slurm.run("salloc -N2 -n4 sh loop.sh", input="a\nb\n")
+        wanted = [f"{job} {rank} {rank // 2}" for job in "ab" for rank in range(4)]
+        assert done.returncode == 0 and sorted(re.findall(r"place (.*)", done.stdout)) == wanted, done
+        assert done.stderr.count("4 ranks on 2 nodes; --launcher env keeps") == 2, done
+
     def test_a_signal_before_the_end_reaches_all_ranks(self, slurm, run):
         number = submit(slurm, f"exec {run} -n 4 train.py wait")
         slurm.run(f"scancel --batch --signal=USR2 {number}")

@@ -12,8 +12,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,10 +22,11 @@ from ...logger import counted
 from ..addresses import first_address
 from ..error import CommandError
 from .elastic import Elastic
+from .feeder import Feeder
 from .lines import say
-from .members import ENDING, FORWARDED, forwarded
 from .relay import Relay
-from .standard_input import Receiver, sender, terminal
+from .signals import ENDING, FORWARDED, forwarded, on_ctrl_z
+from .standard_input import Sender, terminal
 from .supervise import Job, exit_code
 
 _KEY_SECONDS = 60
@@ -33,12 +34,14 @@ _KEY_SECONDS = 60
 
 @dataclass(frozen=True)
 class Part:
-    """Ranks `first` to `first` + n - 1 of `total`; rank 0 listens at host:port."""
+    """Ranks `first` to `first` + n - 1 of `total`; rank 0 listens at host:port. node: our host among `nodes`."""
 
     first: int
     total: int
     host: str
     port: int
+    node: int = 0
+    nodes: int = 1
 
     def number(self, process: int, here: int) -> int:
         """Of the rank that this machine has started as its `process`-th, counted from 0, of `here` at first. Those that
@@ -46,12 +49,12 @@ class Part:
         return self.total * (process // here) + self.first + process % here
 
     def __str__(self) -> str:
-        return f"{self.first},{self.total},{self.host},{self.port}"
+        return f"{self.first},{self.total},{self.host},{self.port},{self.node},{self.nodes}"
 
     @staticmethod
     def parse(text: str) -> Part:
-        first, total, host, port = text.split(",")
-        return Part(int(first), int(total), host, int(port))
+        first, total, host, port, *place = text.split(",")
+        return Part(int(first), int(total), host, int(port), *map(int, place))
 
 
 def is_here(host: Host) -> bool:
@@ -67,7 +70,7 @@ def commands(
     total, first = sum(host.ranks for host in hosts), 0
     master, port = first_address(hosts, ssh), 20000 + secrets.randbelow(12000)
     lines = []
-    for host in hosts:
+    for node, host in enumerate(hosts):
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", str(host.ranks)]
         if elastic:  # a host goes on while it has a rank, and may start as many again as it had
             run += ["--elastic", f"1:{host.ranks}" if elastic.most else "1"]
@@ -77,7 +80,7 @@ def commands(
             run += ["--env", f"PYCOLL_SITE={host.site}"]
         if is_local(host) and "--keys-by-input" in options and (path := terminal()):
             run += [f"--input-terminal={path}"]
-        run += ["--part", str(Part(first, total, master, port)), *options, *program]
+        run += ["--part", str(Part(first, total, master, port, node, len(hosts))), *options, *program]
         shell = ["sh", "-c"] if is_local(host) else [*ssh, host.name]
         lines.append([*shell, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
         first += host.ranks
@@ -92,9 +95,9 @@ def run_on_hosts(
     keys: variables for read_keys(). least: hosts may be lost while the others had so many ranks; 0: none may.
     """
     output, processes = Relay({}), list[subprocess.Popen]()
-    ask_for_input = sender(lambda line: tell(processes[0], line))
+    sender = Sender(lambda line: tell(processes[0], line))
     for line in lines:
-        with output.pipes(hear=lambda words: ask_for_input(int(words[-1]))) as (out, errors):
+        with output.pipes(hear=sender.hear) as (out, errors):
             try:
                 process = subprocess.Popen(
                     line, stdin=subprocess.PIPE, stdout=out, stderr=errors, start_new_session=True
@@ -118,9 +121,20 @@ def run_on_hosts(
         for process in processes:
             tell(process, f"signal {number}\n")
 
-    before = {number: signal.signal(number, pass_on) for number in forwarded()}
-    output.begin()
-    try:
+    @contextmanager
+    def suspended() -> Iterator[None]:
+        for process in processes:
+            tell(process, "suspend\n")
+        yield
+        for process in processes:
+            tell(process, "resume\n")
+
+    with ExitStack() as at_end:
+        for number in forwarded():
+            at_end.callback(signal.signal, number, signal.signal(number, pass_on))
+        at_end.callback(_end, processes)
+        at_end.enter_context(on_ctrl_z(suspended))
+        output.begin()
         while any(process.poll() is None for process in processes) and time.monotonic() < give_up:
             failed = {i: code for i, code in enumerate(map(exit_code, processes)) if code}
             others = sum(host.ranks for i, host in enumerate(hosts) if i not in failed)
@@ -135,10 +149,6 @@ def run_on_hosts(
                 alone = left[0]
                 tell(alone, "alone\n")  # which looks whether its ranks are stopped
             time.sleep(0.05)
-    finally:
-        _end(processes)
-        for number, handler in before.items():
-            signal.signal(number, handler)
     output.finish(hurried=bool(ended_by))
     if ended_by or first_code:
         return 128 + ended_by if ended_by else first_code
@@ -182,17 +192,22 @@ def read_keys() -> dict[str, str]:
     raise CommandError("the job's key did not arrive on standard input; wanted a remote shell that forwards stdin")
 
 
-def follow_connection(job: Job, receiver: Receiver | None) -> None:
+def follow_connection(job: Job, feeder: Feeder | None) -> None:
     """On a host: tells the job what comes by the connection, and sends this process SIGTERM when that ends."""
 
     def follow() -> None:
-        for line in sys.stdin:
-            word, _, rest = line.strip().partition(" ")
-            if word == "signal" and int(rest) in FORWARDED:
-                os.kill(os.getpid(), int(rest))
-            if word == "input" and receiver:
-                receiver.put(rest)
-            job.others_ended |= word == "alone"
+        with ExitStack() as suspension:
+            for line in sys.stdin:
+                word, _, rest = line.strip().partition(" ")
+                if word == "signal" and int(rest) in FORWARDED:
+                    os.kill(os.getpid(), int(rest))
+                elif word == "input" and feeder:
+                    feeder.put(rest)
+                elif word == "suspend":
+                    suspension.enter_context(job.suspended())
+                elif word == "resume":
+                    suspension.close()
+                job.others_ended |= word == "alone"
         os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Thread(target=follow, daemon=True).start()

@@ -20,19 +20,21 @@ from ...environment.job_key import is_secure
 from ...environment.mpi_library import built_for, find_mpirun
 from ...environment.mpi_network import fast_adapters
 from ...errors import InvalidArgument
+from ...logger import counted
 from .. import host_options, machine
 from ..addresses import first_address, preferred
 from ..error import CommandError
 from . import slurm
+from .feeder import Feeder
 from .history import NAME, History
 from .hosts import Part, commands, follow_connection, is_here, read_keys, run_on_hosts
 from .lines import say, standard_sinks
-from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked, remote_shell_of, uses_ulfm
+from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked, remote_shell_of, slots_of, uses_ulfm
 from .options import add_options
 from .outputs import job_folder
 from .processes import rank_environment, signal_by_remote_shell, start_mpi, start_ranks
 from .relay import Relay
-from .standard_input import IN_CHUNKS, NO_INPUT, Receiver, has_data, terminal_restored
+from .standard_input import IN_CHUNKS, NO_INPUT, has_data, terminal_restored
 from .variables import adopt, makes_secure, sites_of, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
@@ -105,7 +107,8 @@ def _run(args: argparse.Namespace) -> int:
             passed = {name: value for name, value in master.items() if name not in private} | env
             # mpirun keeps the input if rank.sh may not know its rank, or if the user is to run the command.
             how_to_read = [] if mpi.vendor == "unknown" or args.dry_run else [IN_CHUNKS if has_data() else NO_INPUT]
-            rank = ["sh", RANK_SCRIPT, f"--python={sys.executable}", *how_to_read, *marked(program)]
+            slots = [f"--slots={slots_of(mpi, at, hosts_of(args, entries))}"] if entries else []
+            rank = ["sh", RANK_SCRIPT, f"--python={sys.executable}", *how_to_read, *slots, *marked(program)]
             line = command(mpi, at, passed | {"PYCOLL_RUN_DIR": folder}, rank, inherited=private)
             shown = AS_ROOT if mpi.vendor == "Open MPI" and os.geteuid() == 0 else {}
         else:
@@ -118,14 +121,14 @@ def _run(args: argparse.Namespace) -> int:
         with closing(History([Path(folder, NAME)], args.history)) as history:
             output = Relay(env, listens=bool(args.elastic or args.history))
             if mpi:
-                hosts = hosts_of(args, entries)
+                hosts, feeder = hosts_of(args, entries), None
                 job = start_mpi(line, private, hosts, Path(folder), output, named=bool(entries))
                 if others := [host for host in hosts if not is_here(host)]:
                     ssh = remote_shell_of(args.ssh) if args.ssh == host_options.SSH else args.ssh
                     job.forward = signal_by_remote_shell(job, others, host_options.remote_shell(ssh))
                 job.reporting = args.ranks if mpi.vendor != "unknown" else 0
             else:
-                stdin, receiver = input_of(args)
+                stdin, feeder = input_of(args)
                 job = start_ranks(program, env, at, Path(folder), part, output, stdin)
             job.history = history
             job.history.note("started", program=program, ranks=args.ranks, pid=os.getpid())
@@ -133,19 +136,24 @@ def _run(args: argparse.Namespace) -> int:
             if args.elastic:
                 job.elastic = replace(args.elastic, start=job.elastic.start)
             if args.part:
-                follow_connection(job, None if mpi else receiver)
-            return job.wait()
+                follow_connection(job, feeder)
+            code = job.wait()
+            if feeder:
+                feeder.finish()
+            return code
 
 
-def input_of(args: argparse.Namespace) -> tuple[int, Receiver | None]:
+def input_of(args: argparse.Namespace) -> tuple[int, Feeder | None]:
     """The standard input of ranks that we start, and what fills it from the connection of a part."""
     if not args.part:
         return 0, None
     if args.input_terminal:
         with suppress(OSError):
             return os.open(args.input_terminal, os.O_RDONLY | os.O_NOCTTY), None
-    receiver = Receiver() if args.keys_by_input and args.part.first == 0 else None
-    return receiver.fd if receiver else subprocess.DEVNULL, receiver
+    if not args.keys_by_input or args.part.first:
+        return subprocess.DEVNULL, None
+    reading, writing = os.pipe()
+    return reading, Feeder(writing, standard_sinks()[0].file.write)
 
 
 def allocation_of(args: argparse.Namespace) -> slurm.Allocation | None:
@@ -169,6 +177,9 @@ def allocation_of(args: argparse.Namespace) -> slurm.Allocation | None:
         say(f"all ranks run on this machine, and none on the other nodes of Slurm's job, because {why}")
         args.launcher = "env"
         return None
+    if args.launcher == "auto":  # Release 0.3.0 kept all ranks here, unless an mpirun spread them.
+        where = f"{counted(args.ranks, 'rank')} on {counted(len(hosts), 'node')}"
+        say(f"using Slurm's job for {where}; --launcher env keeps all ranks on this machine")
     return found
 
 
@@ -181,6 +192,8 @@ def warn_of_mpirun(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi, 
     """Says what this mpirun will do otherwise than the user may expect."""
     if mpi.vendor == "unknown" and (entries or args.bind != "auto"):
         say(f"{mpi.mpirun} is not Open MPI's, MPICH's or Intel's, so --hosts and --bind do not reach it")
+    if mpi.vendor == "unknown" and has_data() and not args.dry_run:
+        say(f"{mpi.mpirun} may consume standard input that rank 0 does not read; </dev/null avoids that")
     if uses_ulfm(mpi, env) and not uses_ulfm(replace(mpi, ulfm=None), env):
         say("ULFM works only over Open MPI's ob1, which replaces the PML that is configured here")
     elif args.dry_run and entries and not args.ulfm and uses_ulfm(mpi, env) and fast_adapters():
@@ -208,7 +221,9 @@ def run_command(ranks: int, words: Sequence[str]) -> int:
     keep_abbreviations(commands.choices)
     # In a Slurm job, ranks that srun starts would have their numbers before each line of a table.
     launcher = "mpi" if choose("auto") else "env"
-    return main(parser.parse_args(["run", "-q", "--launcher", launcher, "-n", str(ranks), "-m", "pycoll.cli", *words]))
+    args = parser.parse_args(["run", "-q", "--launcher", launcher, "-n", str(ranks), "-m", "pycoll.cli"])
+    args.arguments = list(words)
+    return main(args)
 
 
 def check(args: argparse.Namespace, entries: Sequence[Host]) -> None:

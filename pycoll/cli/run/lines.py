@@ -227,11 +227,17 @@ def tag_of(rank: int) -> bytes:
 
 
 def _filter(rank: int) -> None:
+    """Returns when the rank has ended, which descriptor 3 shows. A fork goes on with the output of its children."""
     if logs := os.environ.get("PYCOLL_RUN_LOGS", ""):
         with suppress(OSError):  # log_of() says what is wrong.
             os.makedirs(logs, exist_ok=True)  # noqa: PTH103 (pathlib would double the time that this takes to start)
     tag = tag_of(rank) if os.environ.get("PYCOLL_RUN_TAG") else b""
-    Source(0, Sink(File(1, "standard output"), whole=True), tag, log_of(logs, rank)).copy()
+    sink, log = Sink(File(1, "standard output"), whole=True), log_of(logs, rank)
+    Source(0, sink, tag, log).copy(stop=3)
+    writers = select.poll()
+    writers.register(0, select.POLLIN)
+    if writers.poll(0) != [(0, select.POLLHUP)] and not os.fork():
+        Source(0, sink, tag, log).copy()
 
 
 if __name__ == "__main__":

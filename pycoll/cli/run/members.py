@@ -1,22 +1,18 @@
-"""The processes of a job on this machine, as /proc shows them, and which of them a signal is for."""
+"""The processes of a job on this machine, as /proc shows them.
+
+rank.sh runs this file after a rank that mpirun has started on another machine, so it imports nothing of pycoll.
+"""
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
-from ...environment.rank_state import processes_of
-
-ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
-FORWARDED = ENDING | {signal.SIGUSR1, signal.SIGUSR2}
-_SHELLS = {"sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "tcsh", "zsh"}
-
-
-def forwarded() -> set[signal.Signals]:
-    """The signals that we pass on: under nohup, not SIGHUP."""
-    return FORWARDED - {signal.SIGHUP} if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else FORWARDED
+_GRACE = 2.0  # seconds between SIGTERM and SIGKILL
 
 
 def members(folder: Path) -> dict[int, int | None]:
@@ -44,42 +40,9 @@ def states(folder: Path) -> dict[int, str]:
     """Of each rank on this machine, the state that Linux gives its process: "T" if it, or a child of it, is stopped."""
     found: dict[int, str] = {}
     for pid, rank in members(folder).items():
-        if rank is not None and found.get(rank) != "T" and (state := _status(pid, "State")):
+        if rank is not None and found.get(rank) != "T" and (state := status(pid, "State")):
             found[rank] = state[0]
     return found
-
-
-def recipients(folder: Path, number: int) -> set[int]:
-    """The processes that a signal to the job is for: the ranks, and not the loader workers that they have started.
-
-    A rank is a process that has called init(), or else the one that was started, seen through shells. Wrappers around
-    it get the signal too, unless that would end them and it is not meant to.
-    """
-    found = members(folder)
-    parents = {pid: int(_status(pid, "PPid") or 0) for pid, rank in found.items() if rank is not None}
-    ranks = processes_of(folder) & parents.keys()
-    known = {found[pid] for pid in ranks}
-    starters = {os.getpid(), *(found.keys() - parents.keys())}
-    left = [pid for pid, parent in parents.items() if parent in starters and found[pid] not in known]
-    while left:
-        pid = left.pop()
-        if children := [child for child, parent in parents.items() if parent == pid] if _is_shell(pid) else []:
-            left += children
-        else:
-            ranks.add(pid)
-    wrappers = set()
-    for pid in ranks:
-        above = parents[pid]
-        while above in parents and above not in wrappers:
-            wrappers.add(above)
-            above = parents[above]
-    return ranks | {pid for pid in wrappers if number in ENDING or _catches(pid, number)}
-
-
-def signal_ranks(folder: str, number: int, but_on: str) -> None:
-    """Runs on each host of an mpirun. but_on: the name of the machine whose ranks `pycoll run` has signalled itself."""
-    for pid in recipients(Path(folder), number) if os.uname().nodename != but_on else ():
-        kill(pid, number)
 
 
 def kill(pid: int, number: int) -> None:
@@ -87,19 +50,32 @@ def kill(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def _status(pid: int, field: str) -> str:
-    """Nothing if the process has gone."""
+def status(pid: int, field: str) -> str:
+    """A line of /proc/PID/status; nothing if the process has gone."""
     with suppress(OSError):
         text = Path(f"/proc/{pid}/status").read_text(errors="replace")
         return text.partition(f"\n{field}:")[2].partition("\n")[0].strip()
     return ""
 
 
-def _catches(pid: int, number: int) -> bool:
-    return bool(int(_status(pid, "SigCgt") or "0", 16) >> (number - 1) & 1)
+def end_children(folder: Path, rank: int) -> None:
+    """Ends what a rank has left running, once no rank of this host could still need it. The caller does not wait."""
+
+    def left() -> list[int]:
+        return [pid for pid, of_rank in members(folder).items() if of_rank == rank]
+
+    if not left() or os.fork():
+        return
+    while None in members(folder).values() and left():  # Each rank's rank.sh lives as long as the rank.
+        time.sleep(0.2)
+    for pid in left():
+        kill(pid, signal.SIGTERM)
+    deadline = time.monotonic() + _GRACE
+    while left() and time.monotonic() < deadline:
+        time.sleep(0.02)
+    for pid in left():
+        kill(pid, signal.SIGKILL)
 
 
-def _is_shell(pid: int) -> bool:
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/exe").readlink().name in _SHELLS
-    return False
+if __name__ == "__main__":
+    end_children(Path(os.environ["PYCOLL_RUN_DIR"]), int(sys.argv[1]))

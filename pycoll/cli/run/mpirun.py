@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from ...environment.hostlist import Host, place
+from ...environment.hostlist import Host, parse_hosts, place
 from ...environment.mpi_library import INTEL_MPI
 from ..error import CommandError
 from . import slurm
@@ -129,10 +129,17 @@ def uses_ulfm(mpi: Mpi, env: Mapping[str, str]) -> bool:
 def marked(program: Sequence[str]) -> list[str]:
     """The program's words as rank.sh takes them.
 
-    Even among a program's arguments mpirun takes ":" for the start of another program, and Open MPI's takes --mca.
+    Even among a program's arguments mpirun takes ":" for the start of another program, and Open MPI's acts on some of
+    its own options, or rewrites them.
     """
-    taken = re.compile(rf":$|--?\w*mca$|{_MARK}")
-    return [_MARK + word if taken.match(word) else word for word in program]
+    return [_MARK + word if word in ("", ":") or word.startswith(("-", _MARK)) else word for word in program]
+
+
+def slots_of(mpi: Mpi, at: Placement, hosts: Sequence[Host]) -> str:
+    """For rank.sh: how many consecutive ranks each host gets, as "4,4,2". MPICH then goes round the hosts again."""
+    if mpi.vendor == "MPICH" and mpi.name != INTEL_MPI:
+        return ",".join(str(host.ranks) for host in parse_hosts("--hosts", at.hosts))
+    return ",".join(str(host.ranks) for host in hosts)
 
 
 def remote_shell_of(ssh: str) -> str:

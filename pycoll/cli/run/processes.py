@@ -23,12 +23,19 @@ from .hosts import Part, is_here, tell
 from .lines import say
 from .mpirun import AS_ROOT, Placement
 from .relay import Relay
-from .standard_input import CHUNK, IN_CHUNKS, SMALL_CHUNK, has_data, sender, terminal
+from .standard_input import CHUNK, IN_CHUNKS, SMALL_CHUNK, Sender, has_data, terminal
 from .supervise import Job, die_with_parent, exit_code, reports
 
 # By these, init() would take ranks for those of a launcher that has started `pycoll run` itself.
 _OF_OTHER_LAUNCHERS: tuple[str, ...] = ("OMPI_COMM_WORLD_", "PMI_RANK", "PMI_SIZE", "PMI_FD", "PMIX_RANK")
 _OF_OTHER_LAUNCHERS += ("PMIX_NAMESPACE", "PMIX_SERVER_", "TORCHELASTIC_USE_AGENT_STORE")
+# torchrun's values for a job with a fixed address and no restarts. Libraries know its ranks by the run's id.
+_AS_TORCHRUN = {
+    "ROLE_NAME": "default",
+    "TORCHELASTIC_RUN_ID": "none",
+    "TORCHELASTIC_RESTART_COUNT": "0",
+    "TORCHELASTIC_MAX_RESTARTS": "0",
+}
 _SIGNAL_SECONDS = 20  # that a remote shell gets to deliver a signal
 
 
@@ -54,13 +61,13 @@ def start_mpi(
         with suppress(OSError):
             (folder / "terminal").symlink_to(path)
     codes: dict[int, int] = {}
-    ask_for_input = sender(lambda chunk: tell(process, chunk), CHUNK if is_here(hosts[0]) else SMALL_CHUNK)
+    sender = Sender(lambda chunk: tell(process, chunk), CHUNK if is_here(hosts[0]) else SMALL_CHUNK)
 
     def hear(words: list[str]) -> None:
         if len(words) == 3 and words[0] == "exit":
             codes[int(words[1])] = int(words[2])
-        elif words[0] == "input":
-            ask_for_input(int(words[1]))
+        else:
+            sender.hear(words)
 
     with output.pipes(hear=hear) as (out, errors):
         process = subprocess.Popen(
@@ -82,7 +89,7 @@ def signal_by_remote_shell(job: Job, hosts: Sequence[Host], shell: Sequence[str]
 
     def send(number: int) -> None:
         call = f"signal_ranks({str(job.folder)!r}, {number:d}, {os.uname().nodename!r})"
-        line = shlex.join([sys.executable, "-c", f"from pycoll.cli.run.members import signal_ranks; {call}"])
+        line = shlex.join([sys.executable, "-c", f"from pycoll.cli.run.signals import signal_ranks; {call}"])
 
         deadline, null, failed = time.monotonic() + _SIGNAL_SECONDS, subprocess.DEVNULL, []
         try:
@@ -113,7 +120,7 @@ def start_ranks(
     part = part if part.port else replace(part, port=master_port(part.host))
     cores = machine.cores()
     dropped = ("PYCOLL_RUN_HOST", "PYCOLL_RUN_CPUS", *(_OF_OTHER_LAUNCHERS if part.total > 1 else ()))
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
+    inherited = _AS_TORCHRUN | {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
 
     def start(rank: int, more: Mapping[str, str]) -> subprocess.Popen:
         place = rank % at.ranks  # of the one in whose stead it is started
@@ -149,7 +156,7 @@ def start_ranks(
 
 
 def rank_environment(part: Part, local: int, here: int) -> dict[str, str]:
-    """Of the rank with number `local` among the `here` on this machine."""
+    """Of the rank with number `local` among the `here` on this machine: what torchrun sets. rank.sh has the same."""
     return {
         "RANK": str(part.first + local),
         "WORLD_SIZE": str(part.total),
@@ -157,4 +164,8 @@ def rank_environment(part: Part, local: int, here: int) -> dict[str, str]:
         "LOCAL_WORLD_SIZE": str(here),
         "MASTER_ADDR": part.host,
         "MASTER_PORT": str(part.port),
+        "GROUP_RANK": str(part.node),
+        "GROUP_WORLD_SIZE": str(part.nodes),
+        "ROLE_RANK": str(part.first + local),
+        "ROLE_WORLD_SIZE": str(part.total),
     }

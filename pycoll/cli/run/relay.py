@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import re
 import subprocess
@@ -20,23 +21,26 @@ _MESSAGE = re.compile(rb"\x1epycoll-run ([a-z]+(?: \d+)+);\r?\n")
 _MESSAGE_BEGUN = re.compile(rb"\x1e[a-z\d ;\r-]{0,40}\Z")
 
 
-def message(text: str) -> bytes:
-    """What another host writes into its output to tell `pycoll run` something, as rank.sh does too.
-
-    Output is the only way back that ssh, srun and every mpirun have.
-    """
-    return f"\x1epycoll-run {text};\n".encode()
-
-
 class _SourceOfMessages(Source):
-    """The output of an mpirun or a remote shell. The words of each message go to `hear`, and are not shown."""
+    """The output of an mpirun or a remote shell. The words of each message go to `hear`, and are not shown.
+
+    rank.sh and feeder.py write messages, because output is the only way back that ssh, srun and every mpirun have.
+    """
 
     def __init__(self, fd: int, sink: Sink, hear: Callable[[list[str]], None]) -> None:
         super().__init__(fd, sink)
         self._hear, self._begun = hear, b""
+        self._waited = 0.0, math.inf  # seconds in all before the present read, and when that began
+
+    def idle(self) -> float:
+        before, since = self._waited
+        return before + max(0.0, time.monotonic() - since)
 
     def _read(self, due: float) -> bytes | None:
-        if (chunk := super()._read(due)) is None:
+        self._waited = self.idle(), time.monotonic()
+        chunk = super()._read(due)
+        self._waited = self.idle(), math.inf
+        if chunk is None:
             rest, self._begun = self._begun, b""
             return rest or None
         text = self._begun + chunk
@@ -59,6 +63,7 @@ class Relay:
         self._threads: list[threading.Thread] = []
         self._standbys: list[subprocess.Popen] = []
         self._words: dict[int, tuple[Source, threading.Thread]] = {}
+        self._launchers: list[_SourceOfMessages] = []
         self._kept: list[int] = []  # descriptors that are closed at the end
 
     @contextmanager
@@ -107,6 +112,10 @@ class Relay:
         """Nothing is shown before: whoever sees output and sends a signal is to find our handlers in place."""
         self._begun.set()
 
+    def idle(self) -> float:
+        """Seconds that have been spent waiting for an mpirun's output, and not for whoever reads ours."""
+        return min((source.idle() for source in self._launchers), default=0.0)
+
     def last_words(self, rank: int) -> list[str]:
         """What a rank that has ended wrote last to standard error."""
         if rank not in self._words:
@@ -139,7 +148,10 @@ class Relay:
 
         def follow(sink: Sink, name: str) -> tuple[Source, threading.Thread]:
             fd = make(sink, name)
-            return self._follow(fd, sink, _SourceOfMessages(fd, sink, hear) if hear else Source(fd, sink, tag, log))
+            if not hear:
+                return self._follow(fd, sink, Source(fd, sink, tag, log))
+            self._launchers.append(_SourceOfMessages(fd, sink, hear))
+            return self._follow(fd, sink, self._launchers[-1])
 
         follow(self._out, "out")
         if errors is not self._out or self._listens:  # Else one pipe serves both, which keeps their order.

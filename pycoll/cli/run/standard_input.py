@@ -7,22 +7,24 @@ alone, wherever that runs.
 from __future__ import annotations
 
 import base64
-import itertools
+import ctypes
 import os
 import queue
 import select
+import socket
+import stat
 import termios
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from .lines import standard_sinks
-from .relay import message
+from .lines import say
 
 IN_CHUNKS, NO_INPUT = "--input=chunks", "--input=none"  # options of rank.sh
 CHUNK = 32 << 10  # bytes; encoded, they still fit an empty pipe, so they never hold up a signal behind them
 SMALL_CHUNK = 3000  # Open MPI 5.0 garbles what it forwards to another host, unless that is one read of 4,096 bytes.
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def terminal() -> str:
@@ -55,44 +57,85 @@ def has_data() -> bool:
     return not (os.isatty(0) or os.path.samestat(os.fstat(0), Path(os.devnull).stat()))
 
 
-def sender(send: Callable[[str], None], size: int = CHUNK) -> Callable[[int], None]:
-    """Sends standard input to rank 0's host as lines of text, each with a chunk. An empty chunk is the end.
+class Sender:
+    """Sends standard input to feeder.py as lines of text, each with a chunk. An empty chunk is the end.
 
-    Returns the function that takes the host's requests for chunks, which count from 1 and may be repeated.
+    It copies a chunk without consuming it, and consumes what rank 0 has read. The rest stays for the next reader, such
+    as the `while read` loop that has started the job.
     """
-    requests: queue.SimpleQueue[int] = queue.SimpleQueue()
 
-    def serve() -> None:
-        for count in itertools.count(1):
-            while requests.get() != count:
+    def __init__(self, send: Callable[[str], None], size: int = CHUNK) -> None:
+        self._send, self._size = send, size
+        self._requests: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._count = self._sent = 0  # the last chunk that was asked for, and its bytes
+        self._is_consumed = self._has_ended = False  # The former: that chunk could not be copied, and had to be read.
+        threading.Thread(target=self._serve, daemon=True).start()
+
+    def hear(self, words: list[str]) -> None:
+        """Takes a message of the feeder, which may be a repetition."""
+        with self._lock:
+            if self._has_ended:
+                return
+            if words == ["input", str(self._count + 1)]:
+                self._consume(self._sent)
+                self._count += 1
+                self._requests.put(None)
+            elif words[:-1] == ["read", str(self._count)]:
+                self._consume(int(words[-1]))
+                self._has_ended = True
+
+    def _consume(self, count: int) -> None:
+        if self._is_consumed and count < self._sent:
+            say(f"{self._sent - count} bytes of standard input were read ahead, and are lost; </dev/null avoids that")
+        with suppress(OSError):
+            if count and not self._is_consumed and select.select([0], [], [], 0)[0]:
+                os.read(0, count)
+        self._sent = 0
+
+    def _serve(self) -> None:
+        while True:
+            self._requests.get()
+            while (chunk := self._next() if has_data() else b"") is None:
                 continue
-            chunk = b""
-            with suppress(OSError):  # Input that cannot be read has ended.
-                if has_data() and select.select([0], [], []):
-                    chunk = os.read(0, size)
-            send(f"input {base64.b64encode(chunk).decode()}\n")
+            self._send(f"input {base64.b64encode(chunk).decode()}\n")
             if not chunk:
                 return
 
-    threading.Thread(target=serve, daemon=True).start()
-    return requests.put
+    def _next(self) -> bytes | None:
+        """Waits for a chunk. None if another reader has taken it first."""
+        select.select([0], [], [])
+        with self._lock:
+            chunk, self._is_consumed = b"", False
+            try:
+                chunk = chunk if self._has_ended else _peek(self._size)
+            except BlockingIOError:
+                return None
+            except OSError:
+                with suppress(OSError):  # Input that cannot be read has ended.
+                    chunk, self._is_consumed = os.read(0, self._size), True
+            self._sent = len(chunk)
+            return chunk
 
 
-class Receiver:
-    """On rank 0's host: asks for input as fast as the rank reads it. `fd` is the rank's end of the pipe."""
+def _peek(size: int) -> bytes:
+    """The next bytes of standard input, which stay there. Raises OSError where Linux has no way to do that."""
+    mode = os.fstat(0).st_mode
+    if stat.S_ISSOCK(mode):
+        buffer = ctypes.create_string_buffer(size)
+        length = _checked(_libc.recv(0, buffer, ctypes.c_size_t(size), socket.MSG_PEEK | socket.MSG_DONTWAIT))
+        return buffer.raw[:length]
+    if not stat.S_ISFIFO(mode):
+        return os.pread(0, size, os.lseek(0, 0, os.SEEK_CUR))
+    reading, writing = os.pipe()
+    try:
+        return os.read(reading, _checked(_libc.tee(0, writing, ctypes.c_size_t(size), os.SPLICE_F_NONBLOCK)))
+    finally:
+        os.close(reading)
+        os.close(writing)
 
-    def __init__(self) -> None:
-        self.fd, self._ours = os.pipe()
-        self._chunks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        threading.Thread(target=self._copy, daemon=True).start()
 
-    def put(self, encoded: str) -> None:
-        self._chunks.put(base64.b64decode(encoded))
-
-    def _copy(self) -> None:
-        with suppress(OSError), os.fdopen(self._ours, "wb") as pipe:
-            for count in itertools.count(1):
-                standard_sinks()[0].file.write(message(f"input {count}"))
-                if not pipe.write(self._chunks.get()):
-                    return
-                pipe.flush()
+def _checked(result: int) -> int:
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result

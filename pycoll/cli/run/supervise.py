@@ -6,7 +6,8 @@ import ctypes
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -15,14 +16,16 @@ from ...logger import counted, named_ranks
 from .elastic import Elastic
 from .history import History
 from .lines import say
-from .members import ENDING, forwarded, kill, members, recipients, states
+from .members import kill, members, states
 from .outputs import last_lines
 from .relay import Relay
+from .signals import ENDING, forwarded, on_ctrl_z, recipients, stopped
 from .summary import summary
 
 _libc = ctypes.CDLL(None)
 _WRITING = 600.0  # seconds that a timeline may take
 _MOMENT = 1.0  # seconds between two looks at a rank that ended well; those that end together are less apart
+_LINGER = 2.0  # seconds for which an mpirun may have nothing to say after the last rank's end
 
 
 def die_with_parent() -> None:
@@ -70,6 +73,8 @@ class Job:
     give_up: float | None = None  # when everything is ended
     has_timeline: bool = False
     cut_short: bool = False  # ranks had to be ended
+    is_suspended: bool = False  # by Ctrl-Z
+    idle_at_end: float | None = None  # Relay.idle() when the last rank had ended
 
     def look(self) -> None:
         """Takes note of ranks that failed, or ended too early; the first one starts the grace period."""
@@ -133,7 +138,7 @@ class Job:
             return
         self.next_look = now + _MOMENT
         left = {rank: state for rank, state in states(self.folder).items() if rank not in ended}
-        if not left or set(left.values()) != {"T"}:
+        if self.is_suspended or set(left.values()) != {"T"}:
             self.stopped = None
             return
         self.stopped = self.stopped or now
@@ -166,6 +171,26 @@ class Job:
         if self.forward:
             self.forward(number)
 
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Meanwhile this machine's ranks and their children are stopped."""
+        ranks = {pid for pid, rank in members(self.folder).items() if rank is not None}
+        self.is_suspended = True
+        with stopped(ranks or (set() if self.reporting else self.children())):  # /proc may be hidden.
+            yield
+        self.is_suspended = False
+
+    def lingers(self) -> bool:
+        """Whether an mpirun outlives the ranks, as it does while a child of theirs has one of its descriptors.
+
+        Only time in which it could have written counts, since its last output may be waiting for a slow reader.
+        """
+        if not self.reporting or self.unreported():
+            return False
+        if self.idle_at_end is None:
+            self.idle_at_end = self.output.idle()
+        return self.output.idle() - self.idle_at_end > _LINGER
+
     def children(self) -> set[int]:
         return {process.pid for process in self.processes if process.poll() is None}
 
@@ -174,14 +199,8 @@ class Job:
         before = {number: signal.signal(number, self.signalled) for number in forwarded()}
         self.output.begin()
         try:
-            # A signal ends a wrapper at once, while the rank inside it still saves its work.
-            while self.children() or (self.ending and self.ending & members(self.folder).keys()):
-                self.look()
-                if self.give_up is not None and time.monotonic() >= self.give_up:
-                    say("terminating the remaining ranks")
-                    self.cut_short = True
-                    break
-                time.sleep(0.05)
+            with on_ctrl_z(self.suspended):
+                self.wait_for_ranks()
             self.look()
             failed = dict(self.deaths)  # by themselves
             if self.has_timeline and self.cut_short:
@@ -205,6 +224,16 @@ class Job:
                 say(line)
         self.history.note("ended", code=self.code(), failed=list(failed))
         return self.code()
+
+    def wait_for_ranks(self) -> None:
+        # A signal ends a wrapper at once, while the rank inside it still saves its work.
+        while (self.children() and not self.lingers()) or (self.ending and self.ending & members(self.folder).keys()):
+            self.look()
+            if self.give_up is not None and time.monotonic() >= self.give_up:
+                say("terminating the remaining ranks")
+                self.cut_short = True
+                break
+            time.sleep(0.05)
 
     def wait_for_timeline(self) -> None:
         """Ranks write it when they get SIGTERM, and an MPI's launcher would not leave them the time."""

@@ -1,0 +1,95 @@
+"""Which processes of a job a signal to `pycoll run` is for."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
+
+from ...environment.rank_state import processes_of
+from .members import kill, members, status
+
+ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+FORWARDED = ENDING | {signal.SIGUSR1, signal.SIGUSR2}
+_SHELLS = {"sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "tcsh", "zsh"}
+
+
+def forwarded() -> set[signal.Signals]:
+    """The signals that we pass on: under nohup, not SIGHUP."""
+    return FORWARDED - {signal.SIGHUP} if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else FORWARDED
+
+
+def recipients(folder: Path, number: int) -> set[int]:
+    """The processes that a signal to the job is for: the ranks, and not the loader workers that they have started.
+
+    A rank is a process that has called init(), or else the one that was started, seen through shells. Wrappers around
+    it get the signal too, unless that would end them and it is not meant to.
+    """
+    found = members(folder)
+    parents = {pid: int(status(pid, "PPid") or 0) for pid, rank in found.items() if rank is not None}
+    ranks = processes_of(folder) & parents.keys()
+    known = {found[pid] for pid in ranks}
+    starters = {os.getpid(), *(found.keys() - parents.keys())}
+    left = [pid for pid, parent in parents.items() if parent in starters and found[pid] not in known]
+    while left:
+        pid = left.pop()
+        if children := [child for child, parent in parents.items() if parent == pid] if _is_shell(pid) else []:
+            left += children
+        else:
+            ranks.add(pid)
+    wrappers = set()
+    for pid in ranks:
+        above = parents[pid]
+        while above in parents and above not in wrappers:
+            wrappers.add(above)
+            above = parents[above]
+    return ranks | {pid for pid in wrappers if number in ENDING or _catches(pid, number)}
+
+
+def signal_ranks(folder: str, number: int, but_on: str) -> None:
+    """Runs on each host of an mpirun. but_on: the name of the machine whose ranks `pycoll run` has signalled itself."""
+    for pid in recipients(Path(folder), number) if os.uname().nodename != but_on else ():
+        kill(pid, number)
+
+
+@contextmanager
+def stopped(pids: Collection[int]) -> Iterator[None]:
+    """Stops these processes meanwhile. They have sessions of their own, where Linux would ignore SIGTSTP."""
+    # This shell continues them even if we are killed. A stopped rank would never see the SIGTERM that it then gets.
+    line = ["/bin/sh", "-c", 'read -r _; kill -CONT "$@" 2>/dev/null', "sh", *map(str, pids)]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True):
+        for pid in pids:
+            kill(pid, signal.SIGSTOP)
+        yield
+
+
+@contextmanager
+def on_ctrl_z(suspended: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
+    """Meanwhile SIGTSTP stops this process as usual, but within the context that `suspended` makes."""
+
+    def stop(_number: int, _frame: object) -> None:
+        signal.signal(signal.SIGTSTP, signal.SIG_IGN)
+        with suspended():
+            signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTSTP)
+            signal.signal(signal.SIGTSTP, stop)
+
+    if (before := signal.getsignal(signal.SIGTSTP)) != signal.SIG_IGN:
+        signal.signal(signal.SIGTSTP, stop)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTSTP, before)
+
+
+def _catches(pid: int, number: int) -> bool:
+    return bool(int(status(pid, "SigCgt") or "0", 16) >> (number - 1) & 1)
+
+
+def _is_shell(pid: int) -> bool:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/exe").readlink().name in _SHELLS
+    return False
