@@ -30,6 +30,7 @@ from ..optim.compression import Compression, compression_of, warn_if_idle
 from ..optim.compression.mean import CompressedMean
 from ..optim.compression.overlap import BucketOverlap
 from ..optim.compression.rotated_mean import RotatedMean
+from ..optim.compression.rotation import check_sketches
 from ..optim.compression.sparse_warning import warn_if_sparse
 from ..optim.feedback.attached import ModelFeedback
 from ..optim.feedback.layout import RowMajorLayout
@@ -171,6 +172,8 @@ class HookState(ModelFeedback):
         self._connect()
         kept = {name: p for name, p in self._named if self._how and self._how.feedback and self._how.takes(p)}
         saved = read_hook_states(self._rank, self._ranks, kept, states, [name for name, _ in self._named])
+        by_name = dict(self._named)
+        check_sketches(saved[0]["factors"], by_name, self._rank)
         if self._auto and "auto" in saved[0]:
             choice = read_choice(entries_of(saved[0], self._rank).part("auto"))
             self._auto.choice = AVERAGING[-1] if choice.error_reset else choice
@@ -179,7 +182,6 @@ class HookState(ModelFeedback):
         self._means = {}
         self._store.clear()
         self._store.load("residuals", {p: residuals[name].contiguous() for name, p in self._named if name in residuals})
-        by_name = dict(self._named)
         self._store.load_factors({by_name[name]: q for name, q in saved[0]["factors"].items()})
         layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
         self._layout.load(layout if self._how else {}, saved[0]["passes"])

@@ -219,6 +219,24 @@ def test_a_checkpoint_resumes_with_its_rotations(loaders):
     loopback.run(2, body)
 
 
+@pytest.mark.parametrize("front_end", ["wrapper", "hook"])
+@pytest.mark.parametrize("rows", [None, 7], ids=["the same shape", "another shape"])
+def test_a_sketch_of_a_later_release_is_refused(front_end, rows):
+    def body(comm):
+        weights, keeper = make(comm)
+        walk(comm, weights, keeper, range(3))
+        state = saved(keeper.state_dict())
+        ((name, sketch),) = state["pycoll"]["factors"].items()
+        sketch[0, 0] = 2
+        state["pycoll"]["factors"][name] = sketch[:rows]
+        if front_end == "hook":
+            keeper, state = pycoll.torch.state("elias:1", named_parameters=[(name, weights)]), state["pycoll"]
+        with pytest.raises(pycoll.InvalidArgument, match=f"rank {comm.rank} the rotation sketch of .* has version 2"):
+            keeper.load_state_dict(state)
+
+    run_group(2, body, backend="pycoll")
+
+
 def test_ranks_with_other_rotations_get_an_error():
     def body(comm):
         weights, optimizer = make(comm)

@@ -6,13 +6,16 @@ processor, since nothing but the compiled kernels adds or multiplies. docs/codec
 
 from __future__ import annotations
 
+import math
 import zlib
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import torch
 
 from ... import _core
+from ...formats import check_version
 
 VERSION = 1  # It is that of a sketch, which has it in its first element.
 DIRECTIONS = 16
@@ -105,6 +108,18 @@ def is_sketch(sketch: Any, rows: int, columns: int) -> bool:
     """False for what another codec has left in a checkpoint."""
     shape = (1 + rows + columns, min(DIRECTIONS, rows, columns))
     return isinstance(sketch, np.ndarray) and sketch.shape == shape and sketch[0, 0] == VERSION
+
+
+def check_sketches(factors: Mapping[str, torch.Tensor], parameters: Mapping[str, torch.Tensor], rank: int) -> None:
+    """Raises InvalidArgument for a saved sketch of a later release, without which the saved residual is meaningless.
+
+    PowerSGD's factors are saved in the same place. They have a row for each column of the parameter's matrix.
+    """
+    for name, factor in factors.items():
+        is_of_powersgd = factor.dim() == 2 and len(factor) == math.prod(parameters[name].shape[1:])
+        first = float(factor.flatten()[0]) if factor.numel() and not is_of_powersgd else 0.0
+        if first.is_integer() and first > VERSION:
+            check_version("load_state_dict", f"the rotation sketch of '{name}'", int(first), VERSION, rank=rank)
 
 
 def _sketch(mean: torch.Tensor, left: torch.Tensor, right: torch.Tensor, before: Any) -> np.ndarray | None:

@@ -21,6 +21,7 @@ from ..checkpoint import (
     warn_of_loss,
     warn_of_residuals,
 )
+from ..compression.rotation import check_sketches
 from .store import FeedbackStore, Tensors
 
 BY_NAME = ("residuals", "velocities")  # the entries that have a tensor for each parameter's name
@@ -88,6 +89,7 @@ def read_feedback(
     saved = _read(who, comm.rank, parts, kept)
     for state, part in zip(saved, parts, strict=True):
         state["factors"] = _factors(part, kept["seen"])
+        check_sketches(state["factors"], compressed, comm.rank)
     if len(parts) < len(wholes) and (kept["residuals"] or kept["velocities"]):
         warn_of_loss(who, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
     check_residuals(who, comm.rank, comm.size, saved)
@@ -143,7 +145,7 @@ def _read(
 
 
 def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
-    """PowerSGD's factors by this model's names. They are optional, and only a first guess: nothing is owed to them."""
+    """PowerSGD's factors and the sketches of rotations, by this model's names. They are optional."""
     if "factors" not in part.state:
         return {}
     _check_names(part, "factors")
