@@ -31,6 +31,8 @@ from .roster import Peer, Roster, found_site
 from .segment import SharedSegment
 from .tcp_link import Processes, boot_id, join, known_links, network_namespace
 
+_MOST_OVERFLOW = 1 << 30  # bytes of a rank's messages that wait in shared memory for busy neighbours
+
 
 @dataclass(frozen=True)
 class Group:
@@ -186,7 +188,9 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     rank, members = rendezvous.rank, [peer.member for peer in roster.peers]
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rank)
     link = {"mpi": roster.link, "tcp": roster.tcp_link}.get(transport)
-    nbytes = _core.ShmTransport.segment_bytes(len(neighbours), len(neighbours) < len(members))
+    # This is only address space. A smaller budget still leaves each sender its least credit, which has to fit.
+    overflow = min(max(settings.message_buffer, Settings.message_buffer), _MOST_OVERFLOW)
+    nbytes = _core.ShmTransport.segment_bytes(len(neighbours), len(neighbours) < len(members), overflow)
     shared = SharedSegment("init", rendezvous.allgather, rank, neighbours[0], nbytes, shares_memory)
     address = None
     with shared.collecting_errors():
@@ -270,6 +274,7 @@ def _gather_facts(
         "agreed": {
             "PYCOLL_INVARIANT": settings.invariant,
             "PYCOLL_ROUND_ONCE": settings.round_once,
+            "PYCOLL_ERROR_RESET_PER_RANK": bool(settings.error_reset_per_rank),
             "PYCOLL_MESSAGE_BUFFER": settings.message_buffer,  # A sender derives its credit from its own value.
         },
         "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),

@@ -41,6 +41,7 @@ NAMES = (
     "PYCOLL_INTERFACES",
     "PYCOLL_INVARIANT",
     "PYCOLL_ROUND_ONCE",
+    "PYCOLL_ERROR_RESET_PER_RANK",
     "PYCOLL_JOB_ID",
     "PYCOLL_JOIN",
     "PYCOLL_KEY_PASSPHRASE",  # read by security/certificates.py
@@ -147,6 +148,7 @@ class Settings:
     spreads: bool = False
     invariant: bool = False
     round_once: bool = False
+    error_reset_per_rank: bool | None = None
     site: str = ""
     sites: Listed = ()
     message_buffer: int = 32 << 20
@@ -212,6 +214,7 @@ class Settings:
             job_id=variables.text("PYCOLL_JOB_ID"),
             invariant=bool(variables.flag("PYCOLL_INVARIANT")),
             round_once=bool(variables.flag("PYCOLL_ROUND_ONCE")),
+            error_reset_per_rank=variables.flag("PYCOLL_ERROR_RESET_PER_RANK"),
             site=variables.text("PYCOLL_SITE"),
             sites=listed_sites(variables.text("PYCOLL_SITES")),
             message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),
