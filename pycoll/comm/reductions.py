@@ -94,8 +94,7 @@ class Reductions(_core.Communicator):
             warn_of("allreduce", "everywhere=", "intra_node=")
             intra_node = True
         _check_factor("allreduce", op, factor)
-        if codec is not None or feedback is not None or step is not None or intra_node:
-            codec = checked_codec("allreduce", codec, feedback, step, intra_node)
+        codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
         if codec is not None and getattr(codec, "needs_matrices", False):  # several allreduces
             if self._settings.invariant:  # type: ignore[attr-defined]

@@ -18,7 +18,7 @@ from ..comm import Communicator, init
 from ..deprecated import level_of_program
 from ..errors import Error, InvalidArgument, MismatchError
 from ..messages.agreement import agreement, all_equal, extremes_of
-from ..optim.checks.divergence import INTERVAL, Checksums
+from ..optim.checks.checksums import INTERVAL, Checksums
 from ..optim.compression.sparse_warning import warn_if_sparse
 from ..torch_versions import release_of
 from .checkpoint import Saved

@@ -21,7 +21,8 @@ from .buckets import Named
 from .buckets.queue import BucketQueue
 from .group import Group
 from .parameters import check_optimizer
-from .parameters.parameter_set import GradientHooks, ParameterSet
+from .parameters.hooks import GradientHooks
+from .parameters.parameter_set import ParameterSet
 from .recovery import StepRecovery
 from .wrapper import OptimizerWrapper
 

@@ -13,7 +13,8 @@ from ..errors import Error
 from ..membership.lineage import lineage_of
 from .buckets import Named
 from .checks.bypass import BypassWatch
-from .checks.divergence import Checksums, OptionWatch
+from .checks.checksums import Checksums
+from .checks.divergence import OptionWatch
 from .recovery import StepRecovery
 
 Result = TypeVar("Result")

@@ -6,7 +6,6 @@ two ways take (Cristian's method). Of many exchanges the tightest bounds are kep
 
 from __future__ import annotations
 
-import functools
 import socket
 import time
 from collections.abc import Sequence
@@ -18,8 +17,10 @@ import numpy as np
 DRIFT = 200e-6  # the most that two clocks are taken to differ by in their rates
 _EXCHANGES, _FEWEST, _BURST = 100, 3, 100_000_000  # no more than the fewest after so many nanoseconds
 
-#: Returns nanoseconds of CLOCK_MONOTONIC_RAW. Every training step reads it, so it has no frame of its own.
-now = functools.partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC_RAW)
+
+def now() -> int:
+    """Nanoseconds of CLOCK_MONOTONIC_RAW."""
+    return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
 
 
 def identity() -> str:

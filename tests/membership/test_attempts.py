@@ -18,7 +18,7 @@ from pycoll import gossip, mapreduce
 from pycoll.mapreduce.output import Output
 from pycoll.mapreduce.phases import Phases
 from pycoll.membership import join, recovery
-from pycoll.optim.averaging import Bucket
+from pycoll.optim.buckets.dense import Bucket
 from pycoll.optim.sharding.bucket import ShardedBucket
 
 LIMIT = "interrupted 3 times in one operation although all 2 ranks are alive"

@@ -14,7 +14,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_  # noqa: E402  By n
 
 import pycoll  # noqa: E402
 from pycoll.gossip import GossipOptimizer  # noqa: E402
-from pycoll.optim.averaging import InPlaceBucket  # noqa: E402
+from pycoll.optim.buckets.dense import InPlaceBucket  # noqa: E402
 
 RANKS, STEPS, PASSES, NORM = 2, 4, 2, 0.05
 OF_MEANS = {

@@ -104,7 +104,6 @@ class BucketQueue(Generic[AnyBucket]):
 
     def end_round(self) -> None:
         """Follows the buckets' finish()."""
-        if self._keeps:
-            for bucket in self._buckets:
-                bucket.let_go()
+        for bucket in self._buckets:
+            bucket.let_go()
         self.launched, self.is_started, self.is_averaged = 0, False, True

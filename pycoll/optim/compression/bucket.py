@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,6 +13,7 @@ from ...logger import log
 from ...trace.codec_span import CodecSpan
 from ..buckets import Named, drop_non_finite_, is_frozen
 from ..buckets.base import BucketBase, Entry
+from ..buckets.dense import Bucket
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
 from ..loss_scaling import spread_overflow_
@@ -115,15 +116,6 @@ class CompressedBucket(BucketBase):
         }
 
 
-class DenseBucket(Protocol):
-    """An uncompressed bucket, which reports with its gradients whether the `watched` parameters are frozen."""
-
-    entries: list[Entry]
-    watched: Sequence[torch.Tensor]
-
-    def frozen_on_all_ranks(self) -> list[torch.Tensor]: ...
-
-
 class UsedParameters:
     """Which parameters of compressed buckets have a gradient on some rank: asked for exactly, beside lossy codecs.
 
@@ -132,7 +124,7 @@ class UsedParameters:
     where it travels beside the gradients instead of costing a round trip after them.
     """
 
-    def __init__(self, comm: Communicator, entries: Sequence[Entry], carriers: Sequence[DenseBucket]) -> None:
+    def __init__(self, comm: Communicator, entries: Sequence[Entry], carriers: Sequence[Bucket]) -> None:
         self._carriers = carriers
         self.duplicate: Communicator | None = None
         self.all_watched = sum(len(bucket.watched) for bucket in carriers) == len(entries)

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from ...comm import Communicator
 from ..auto_codec import AutoCodec
 from ..buckets import Named, plan
+from ..buckets.dense import Bucket, dense_bucket
 from ..feedback.saved import broadcast_feedback, common_feedback, load_feedback, read_feedback, save_feedback
 from ..feedback.scaling import FeedbackScaling
 from ..feedback.store import FeedbackStore
 from ..loss_scaling import all_finite
 from ..parameters.parameter_set import ParameterSet
 from . import Compression, clip_
-from .bucket import CompressedBucket, DenseBucket, UsedParameters
+from .bucket import CompressedBucket, UsedParameters
 from .overlap import BucketOverlap
 from .rotated_mean import RotatedMean
 
@@ -30,24 +31,19 @@ class GradientCodec:
         self.store = FeedbackStore(how)
         self.scaling = FeedbackScaling(self.store)
         self.compressed: list[CompressedBucket] = []
-        self._dense: list[DenseBucket] = []
+        self._dense: list[Bucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._overlap = BucketOverlap(how, continues=continues)
         self._is_rolled_back = False
 
-    def make_buckets(
-        self, comm: Communicator, trained: list[Named], size: int, make_dense: Callable[..., DenseBucket]
-    ) -> list[DenseBucket | CompressedBucket]:
-        """Buckets of at most `size` bytes for new parameters. Collective.
-
-        make_dense: takes a bucket's parameters, the momentum, their velocities, and the parameters to watch.
-        """
+    def make_buckets(self, comm: Communicator, trained: list[Named], size: int) -> list[Bucket | CompressedBucket]:
+        """Buckets of at most `size` bytes for new parameters. Collective."""
         how = self.how
         if isinstance(how.codec, AutoCodec):
             total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
             size = min(size, max(total // _BUCKETS, _LEAST_BUCKET))
-        buckets: list[DenseBucket | CompressedBucket] = []
+        buckets: list[Bucket | CompressedBucket] = []
         unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
         for members in plan(trained, size, lambda p: (p.dtype, how.takes(p))):
             if how.takes(members[0][1]):
@@ -55,7 +51,9 @@ class GradientCodec:
                 buckets.append(self.compressed[-1])
             else:
                 velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if how.momentum]
-                self._dense.append(make_dense(members, how.momentum, velocities, unwatched))
+                self._dense.append(
+                    dense_bucket(comm, members, how.momentum, velocities, unwatched, continues=self._continues)
+                )
                 buckets.append(self._dense[-1])
                 if self._dense[-1].watched:
                     unwatched = []
@@ -172,7 +170,7 @@ class GradientCodec:
             self._duplicate.close()
 
     def _names(self) -> dict[Any, str]:
-        buckets: Iterable[DenseBucket | CompressedBucket] = (*self.compressed, *self._dense)
+        buckets: Iterable[Bucket | CompressedBucket] = (*self.compressed, *self._dense)
         return {entry.parameter: entry.name for bucket in buckets for entry in bucket.entries}
 
     def _seen(self) -> list[str]:

@@ -21,7 +21,7 @@ from ...messages.state_dicts import VERSION
 from ...trace.journal import journal
 from ..buckets import Named
 from ..checkpoint import check_rank, check_residuals, check_torch_state, dicts_in, entries_of, states_of, warn_of_loss
-from ..checks.divergence import Checksums
+from ..checks.checksums import Checksums
 from ..feedback.saved import inherited
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer

@@ -9,7 +9,8 @@ import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ..checks.divergence import Checksums, OptionWatch
+from ..checks.checksums import Checksums
+from ..checks.divergence import OptionWatch
 from .resets import Resets
 
 
