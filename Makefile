@@ -26,7 +26,7 @@ PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 # Modules are compiled when they are first imported: most never are, and all of them would take a minute.
 INSTALL = $(PIP) install --no-compile
 unexport PYTHONDONTWRITEBYTECODE
-# Three files at a time, since tests also wait. In the order of tests/conftest.py: long files first.
+# Three files at a time, since tests also wait. In the order of tests/tiers.py: long files first.
 PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder --durations=30
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
@@ -101,8 +101,8 @@ UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instru
 # The tests under MPICH mostly wait, so one process runs them beside the others. A pipe keeps both within reach of Ctrl-C.
 define python_tests
 	trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
-	.venv-mpich/bin/pytest tests -m "$(if $(1),$(1) and )mpi" $(UNDER_MPICH) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
-	  | $(call PYTEST,.venv) -m "$(1)" $(PYTEST_ARGS)
+	.venv-mpich/bin/pytest tests -m "$(if $(1),$(1) and )mpi" $(UNDER_MPICH) $(2) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
+	  | $(call PYTEST,.venv) -m "$(1)" $(2) $(PYTEST_ARGS)
 endef
 MARKERS := not slow and not extended
 # These take almost half of the C++ tests' time.
@@ -112,9 +112,9 @@ test: test-build ## C++ and Python tests: the core in depth, under both Open MPI
 	$(call run_ctest,cpp,,-j $(JOBS) $(if $(MARKERS),-E '$(EXTENDED_CPP)'))
 	$(call python_tests,$(MARKERS))
 
-extended-test: test-build ## the part of slow-test that CI runs: the other systems in depth, and a few slow tests
+extended-test: test-build ## the part of slow-test that CI runs: the rest of the core, and in depth what has changed since BASE
 	$(call run_ctest,cpp,,-j $(JOBS) -R '$(EXTENDED_CPP)')
-	$(call python_tests,extended and not campaign)
+	$(call python_tests,extended and not campaign,--base=$(BASE))
 
 slow-test: test-build ## all that test leaves out, except campaigns: other systems, sweeps, tutorials, frameworks, whole trainings
 	$(call run_ctest,cpp,,-j $(JOBS) -R '$(EXTENDED_CPP)')

@@ -3,8 +3,6 @@
 import contextlib
 import gc
 import os
-import re
-from collections import defaultdict
 from collections.abc import Generator
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,11 +14,7 @@ import pytest
 from cuda_stand_in import runtime
 
 pytest.register_assert_rewrite("support")
-pytest_plugins = ["skips"]
-
-SIGNS = {"gpu": r"mark\.gpu", "slow": r"\.(slow|sweep|campaign)\b"}  # of a marker in a file's text
-# `make test` covers the files that match these patterns in depth. Of other files it runs the quick tests.
-CORE = ("codec/*", "comm/*", "device/*", "messages/*", "optim/*", "torch_backend/*", "torch_internals/*", "test_mpi_*")
+pytest_plugins = ["skips", "tiers"]
 
 # Ranks write to one stream: unbuffered, a line and its end would be two writes, and lines of ranks would mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -88,50 +82,12 @@ def cheap_forks() -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Where "-m" requires a marker, only files that use it are imported. That saves time, and a machine with a GPU may
-    lack what the others need."""
+    """Where "-m" requires the marker gpu, only files that use it are imported. That saves time, and a machine with a
+    GPU may lack what the others need."""
     words = (config.option.markexpr or "").split()
-    if not words or words[0] not in SIGNS or "or" in words or not collection_path.match("test_*.py"):
+    if words[:1] != ["gpu"] or "or" in words or not collection_path.match("test_*.py"):
         return None
-    return None if re.search(SIGNS[words[0]], collection_path.read_text()) else True
-
-
-def has(item: pytest.Item, *markers: str) -> bool:
-    return any(mark.name in markers for mark in item.iter_markers())
-
-
-def mark_file(items: list[pytest.Item], is_core: bool) -> None:
-    """Adds the markers that follow from a test's place in its file. CONTRIBUTING.md says which target runs which."""
-    swept = set()
-    for item in items:
-        function = item.nodeid.partition("[")[0]
-        if has(item, "campaign") or function in swept:
-            item.add_marker(pytest.mark.slow)
-        elif has(item, "sweep") and not has(item, "slow"):
-            swept.add(function)
-    cheap = [item for item in items if not has(item, "slow", "extended")]
-    if cheap and not any(has(item, "quick") for item in cheap):
-        cheap[0].add_marker(pytest.mark.quick)
-    for item in cheap:
-        if not is_core and not has(item, "quick"):
-            item.add_marker(pytest.mark.extended)
-    # CI runs a test of each file, even if all of them are slow.
-    regular = [item for item in items if not has(item, "campaign")]
-    if regular and not cheap and not any(has(item, "extended") for item in regular):
-        regular[0].add_marker(pytest.mark.extended)
-
-
-@pytest.hookimpl(tryfirst=True)  # before "-m" chooses
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The core and files that have slow tests come first: several run at a time, and the last ones should be short."""
-    files, order = defaultdict(list), {}
-    for item in items:
-        files[item.path].append(item)
-    for path, tests in files.items():
-        is_core = any(map(path.match, CORE))
-        mark_file(tests, is_core)
-        order[path] = not is_core, not any(has(test, "slow") for test in tests)
-    items.sort(key=lambda item: order[item.path])
+    return None if "mark.gpu" in collection_path.read_text() else True
 
 
 @pytest.fixture

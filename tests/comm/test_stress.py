@@ -22,7 +22,7 @@ def test_shared_memory():
 
 
 @pytest.mark.parametrize(("launcher", "n"), [pytest.param("mpi", 2, marks=mpi), pytest.param("shm", 3, marks=mpi)])
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_launched(launcher, n):
     run = run_ranks(Path(stress.__file__), n, launcher, [str(OPERATIONS // 3)], timeout=300)
     assert run.ok, run

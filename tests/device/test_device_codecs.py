@@ -66,7 +66,9 @@ def same_bits(got, wanted):
     return all(np.array_equal(a.view(np.uint32), b.view(np.uint32)) for a, b in pairs)
 
 
-@pytest.mark.parametrize("name", CODECS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.extended] * (name in ("int8", "int4", "elias"))) for name in CODECS]
+)
 @pytest.mark.slow
 def test_the_bits_are_those_of_the_host(name):
     from cuda_stand_in.arrays import DeviceArray, Stream

@@ -20,11 +20,13 @@ def test_overlap(start, case):
 
 
 @pytest.mark.cold
-@pytest.mark.campaign
-def test_survivors_have_right_results():
+@pytest.mark.parametrize(
+    "count", [pytest.param(1, marks=pytest.mark.slow), pytest.param(7, marks=pytest.mark.campaign)]
+)
+def test_survivors_have_right_results(count):
     """By this seed each victim's GPU stalls, and in the two sharded jobs it does so in a gather."""
     workloads = ["sharded", "synchronized", "distributed", "hook", "plain", "torch-async", "per-thread-async"]
-    survive(2281, workloads)
+    survive(2281, workloads[:count])
 
 
 @pytest.mark.cold

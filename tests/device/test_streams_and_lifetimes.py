@@ -314,7 +314,7 @@ def test_without_memory_pools_scratch_memory_is_reused_and_freed_at_close():
     on_ranks(body, races=1)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_more_ranks_than_a_kernel_meets_send_messages():
     def body(comm):
         assert (comm.allreduce(full(1, count=100), timeout=120).get() == 65).all()

@@ -171,7 +171,7 @@ def test_training_goes_on_from_a_checkpoint(how):
     assert all(loopback.run(3, run, timeout=30))
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_accuracy_and_bytes():
     """4 ranks, 200 steps of AdamW on digits: 20 times fewer bytes than averaging gradients, and as good a model."""
     digits, replicas = examples()

@@ -63,7 +63,7 @@ def test_renewal_revocation_and_eviction_reach_ranks_without_a_connection(tmp_pa
 
 
 @pytest.mark.parametrize("has_store", [False, True])
-@pytest.mark.extended
+@pytest.mark.slow
 def test_every_rank_checks_every_certificate(tmp_path, has_store):
     settings = settings_in(tmp_path)
     (tmp_path / "carol/policy.json").write_text('{"deny": ["party:bob"]}')

@@ -1,5 +1,6 @@
 """Hosts as network namespaces, from tools/hosts."""
 
+from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 import firewall
@@ -8,7 +9,9 @@ from hosts import LAUNCHER, Hosts, missing
 
 from pycoll.comm import world
 
-__all__ = ["LAUNCHER", "Forks", "Hosts", "firewall", "missing"]
+from .waiting import DEADLINE
+
+__all__ = ["LAUNCHER", "Forks", "Hosts", "firewall", "missing", "run_on_hosts"]
 
 
 class Forks(forks.Forks):
@@ -17,3 +20,10 @@ class Forks(forks.Forks):
     def _run(self, rank: int) -> NoReturn:
         world._world = None
         super()._run(rank)
+
+
+def run_on_hosts(places: Sequence[int], body: Callable[[int], object], rate: str = "none") -> None:
+    """Runs body(rank) on the host places[rank], which must succeed on all ranks."""
+    with Hosts(max(places) + 1, rate) as hosts, Forks(hosts, places, body) as ranks:
+        ended = ranks.wait(2 * DEADLINE)
+    assert all(rank.returncode == 0 for rank in ended), "".join(rank.stdout + rank.stderr for rank in ended)

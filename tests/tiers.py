@@ -1,0 +1,110 @@
+"""A pytest plugin that adds the markers which decide what `make test` and CI run. CONTRIBUTING.md has their table."""
+
+import re
+import subprocess
+from collections import defaultdict
+from fnmatch import fnmatch
+
+import pytest
+
+CORE = ("codec/*", "comm/*", "device/*", "messages/*", "optim/*", "torch_backend/*", "torch_internals/*", "test_mpi_*")
+# CI runs a case of each of the core's test functions, except of these.
+NOT_IN_CI = {"test_transformers.py::test_the_example_fine_tunes_distilgpt2": "It downloads a pretrained model."}
+# Any other folder of tests runs in depth after a change of itself, of the package of its name, or of these paths.
+SOURCES = {
+    "base": ("tests/released*",),
+    "benchmarks": ("bench/*.py",),
+    "bootstrap": ("pycoll/environment/*", "pycoll/control/*"),
+    "cli": ("csrc/predict/*",),
+    "documentation": ("README.md", "docs/*", "examples/*"),
+    "jax_tests": ("pycoll/jax/*", "_pycoll_jax/*", "csrc/bind/*jax*"),
+    "keras_tests": ("pycoll/keras/*",),
+    "mapreduce": ("csrc/records/*",),
+    "membership": ("csrc/membership/*", "csrc/liveness/*"),
+    "systems": tuple(f"pycoll/{name}/*" for name in ("federated", "gossip", "mapreduce", "parameter_server", "pool")),
+    "tools": ("tools/*", "cmake/*", "Makefile", "make/*"),
+    "trace": ("csrc/trace/*",),
+    "transport": ("csrc/transport/*", "csrc/liveness/*"),
+}
+
+
+def pytest_addoption(parser):
+    parser.addoption("--base", help="mark as extended the tests of systems that have changed since this commit")
+
+
+def changed_files(root, base):
+    """Since the checkout has left `base`. On that branch itself, or without it, the change is the last commit."""
+
+    def git(*words):
+        return subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, timeout=60).stdout.splitlines()
+
+    fork = git("merge-base", base, "HEAD")
+    since = fork[0] if fork and fork != git("rev-parse", "HEAD") else "HEAD~"
+    return [*git("diff", "--name-only", "--no-renames", since, "--"), *git("ls-files", "-o", "--exclude-standard")]
+
+
+def has_changed(folder, files):
+    patterns = (f"tests/{folder}/*", f"pycoll/{folder}/*", *SOURCES.get(folder, ()))
+    is_base_module = folder == "base" and any(re.fullmatch(r"pycoll/\w+\.py", file) for file in files)
+    return is_base_module or any(fnmatch(file, pattern) for file in files for pattern in patterns)
+
+
+def has(item, *markers):
+    return any(mark.name in markers for mark in item.iter_markers())
+
+
+def function_of(item):
+    return item.nodeid.partition("[")[0]
+
+
+def subject_of(item):
+    """A test function, or a function in tests/workers/ that it runs."""
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    return function_of(item), parameters.get("case") if "start" in parameters else None
+
+
+def mark_file(items, *, is_core, is_changed):
+    swept = set()
+    for item in items:
+        if has(item, "campaign") or function_of(item) in swept:
+            item.add_marker(pytest.mark.slow)
+        elif has(item, "sweep") and not has(item, "slow"):
+            swept.add(function_of(item))
+    cheap = [item for item in items if not has(item, "slow", "extended")]
+    if cheap and not any(has(item, "quick") for item in cheap):
+        cheap[0].add_marker(pytest.mark.quick)
+    for item in cheap:
+        if not is_core and not has(item, "quick"):
+            item.add_marker(pytest.mark.extended if is_changed else pytest.mark.slow)
+    # CI runs a case of each subject of the core, and a test of each file of a system that has changed.
+    groups = defaultdict(list)
+    for item in items if is_core or is_changed else ():
+        groups[subject_of(item) if is_core else None].append(item)
+    for group in groups.values():
+        regular = [item for item in group if not has(item, "campaign")]
+        if regular and all(has(item, "slow") and not has(item, "extended") for item in regular):
+            regular[0].add_marker(pytest.mark.extended)
+
+
+def left_out(items):
+    """The names of the test functions that have only campaigns."""
+    in_ci = {function_of(item) for item in items if not has(item, "campaign")}
+    return {function_of(item).rpartition("/")[2] for item in items if function_of(item) not in in_ci}
+
+
+@pytest.hookimpl(tryfirst=True)  # before "-m" chooses
+def pytest_collection_modifyitems(config, items):
+    """The core and files that have slow tests come first: several run at a time, and the last ones should be short."""
+    changed = changed_files(config.rootpath, config.option.base) if config.option.base else []
+    files, order = defaultdict(list), {}
+    for item in items:
+        files[item.path].append(item)
+    for path, tests in files.items():
+        is_core = any(map(path.match, CORE))
+        order[path] = not is_core, not any(has(test, "slow", "sweep", "campaign") for test in tests)
+        mark_file(tests, is_core=is_core, is_changed=has_changed(path.parent.name, changed))
+        if is_core and config.option.base and (unlisted := left_out(tests) - NOT_IN_CI.keys()):
+            raise pytest.UsageError(
+                f"CI runs no case of {', '.join(sorted(unlisted))}: see NOT_IN_CI in tests/tiers.py"
+            )
+    items.sort(key=lambda item: order[item.path])
