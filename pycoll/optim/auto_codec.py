@@ -14,7 +14,7 @@ from ..comm import Communicator
 from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
-from .compression.link_probe import Link, probe
+from .compression.link_probe import WORTHWHILE, Link, probe
 from .compression.step_timer import Step, StepTimer
 from .fragments import FRAGMENTS, codec_of_fragment
 
@@ -26,7 +26,6 @@ _HIDDEN = 0.05  # Communication that adds this share of a step counts as hidden.
 _NETWORK_SECONDS = 1.5e-9  # The network stack takes about so long for each byte from a CPU's backward pass.
 _OVERLAP = 0.5  # The exchange of error reset may take this share of a step.
 _MARGIN = 1.4  # A milder choice must also suit a link that is so much slower, or noise would cause flapping.
-_WORTHWHILE = 1.5  # Unless int8 is so many times as fast as no codec, the processors are the limit and not the link.
 _SWAP_SECONDS = 5e-9  # Error reset takes about so long for each element on a CPU.
 
 
@@ -85,7 +84,7 @@ def choose(link: Link, step: Step, work: Workload, present: Choice) -> Choice:
 
 
 def _mildest(link: Link, step: Step, work: Workload) -> Choice:
-    if link.dense < _WORTHWHILE * link.int8:
+    if link.dense < WORTHWHILE * link.int8:
         return AVERAGING[0]
     total, for_each_byte = sum(work.sizes), link.dense / work.like.itemsize
     costs = {choice: _cost_of(choice, link, step, work) for choice in AVERAGING}

@@ -13,6 +13,8 @@ from ...comm.internal import await_devices
 
 _FIRST, _MOST = 1 << 14, 1 << 21  # These are elements.
 _SECONDS = 0.02  # A shorter probe would measure the latency, and the burst that a rate limiter lets through.
+WORTHWHILE = 1.5  # Unless int8 is so many times as fast as no codec, the processors are the limit and not the link.
+_SURE_SECONDS = 0.2  # In a shorter probe, int8 may seem useless only because ranks have waited for a core.
 
 
 class Link(NamedTuple):
@@ -40,12 +42,15 @@ def probe(comm: Communicator, like: Any, elements: int) -> Link:
         if getattr(x, "is_cuda", False):  # The first call of a size pins memory, which would pass for a slow link.
             _seconds(comm, x, None)
         dense = _seconds(comm, x, None)
-        if dense >= _SECONDS or count == most:
+        if dense < _SECONDS and count < most:
+            count = min(most, int(count * min(16.0, 1.5 * _SECONDS / max(dense, 1e-6))))
+            continue
+        # Noise only ever adds time.
+        dense = min(dense, _seconds(comm, x, None))
+        int8, int8_coding = _encoded(comm, x, "int8")
+        if dense >= min(WORTHWHILE * int8, _SURE_SECONDS) or count == most:
             break
-        count = min(most, int(count * min(16.0, 1.5 * _SECONDS / max(dense, 1e-6))))
-    # Noise only ever adds time.
-    dense = min(dense, _seconds(comm, x, None))
-    int8, int8_coding = _encoded(comm, x, "int8")
+        count = min(most, 4 * count)
     # Only a host's time is reported, and a GPU is far faster than any link that needs a codec.
     codings = [0.0, 0.0] if getattr(x, "is_cuda", False) else [int8_coding, _encoded(comm, x, "elias")[1]]
     cost, *codings = comm.allreduce(np.array([time.perf_counter() - begin, *codings]), "max").tolist()
