@@ -12,15 +12,15 @@ CORE = ("codec/*", "comm/*", "device/*", "messages/*", "optim/*", "torch_backend
 NOT_IN_CI = {"test_transformers.py::test_the_example_fine_tunes_distilgpt2": "It downloads a pretrained model."}
 # Any other folder of tests runs in depth after a change of itself, of the package of its name, or of these paths.
 SOURCES = {
-    "base": ("tests/released*",),
+    "base": ("tests/released*", "pycoll/codec/*", "csrc/codec/*", "pycoll/optim/*saved*", "pycoll/optim/*checkpoint*"),
     "benchmarks": ("bench/*.py",),
-    "bootstrap": ("pycoll/environment/*", "pycoll/control/*"),
+    "bootstrap": ("pycoll/environment/*", "pycoll/control/*", "pycoll/comm/*probe.py", "pycoll/comm/world.py"),
     "cli": ("csrc/predict/*",),
     "documentation": ("README.md", "docs/*", "examples/*"),
     "jax_tests": ("pycoll/jax/*", "_pycoll_jax/*", "csrc/bind/*jax*"),
     "keras_tests": ("pycoll/keras/*",),
     "mapreduce": ("csrc/records/*",),
-    "membership": ("csrc/membership/*", "csrc/liveness/*"),
+    "membership": ("csrc/membership/*", "csrc/liveness/*", "pycoll/comm/continuing.py", "pycoll/optim/*recovery.py"),
     "systems": tuple(f"pycoll/{name}/*" for name in ("federated", "gossip", "mapreduce", "parameter_server", "pool")),
     "tools": ("tools/*", "cmake/*", "Makefile", "make/*"),
     "trace": ("csrc/trace/*",),
@@ -57,10 +57,13 @@ def function_of(item):
     return item.nodeid.partition("[")[0]
 
 
+def parameter_of(item, name):
+    return item.callspec.params.get(name) if hasattr(item, "callspec") else None
+
+
 def subject_of(item):
     """A test function, or a function in tests/workers/ that it runs."""
-    parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return function_of(item), parameters.get("case") if "start" in parameters else None
+    return function_of(item), parameter_of(item, "start") and parameter_of(item, "case")
 
 
 def mark_file(items, *, is_core, is_changed):
@@ -83,7 +86,10 @@ def mark_file(items, *, is_core, is_changed):
     for group in groups.values():
         regular = [item for item in group if not has(item, "campaign")]
         if regular and all(has(item, "slow") and not has(item, "extended") for item in regular):
-            regular[0].add_marker(pytest.mark.extended)
+            # Ranks run all cases of their start, so each of those is to report.
+            start = parameter_of(regular[0], "start")
+            for item in [item for item in items if parameter_of(item, "start") is start] if start else regular[:1]:
+                item.add_marker(pytest.mark.extended)
 
 
 def left_out(items):

@@ -179,7 +179,7 @@ def holding(kind, data):
 @pytest.mark.parametrize(
     ("kind", "wanted", "first"),
     [
-        pytest.param("pipe", 40_001, 1, marks=pytest.mark.quick),
+        ("pipe", 40_001, 1),
         ("file", 0, 0),
         ("file", 5, 1),
         ("socket", 4096, 0),
@@ -199,7 +199,6 @@ WORDS = ["--", "--t", "0.07", "--h", "-n", "3", ":", "", "a b", "'\"$x\\", "--bi
 WORDS += ["--mca", "a", "b", "-genv", "--help", "--version", "--", "--=", "pycoll-argument=", "two\nlines", "é*", "~"]
 
 
-@pytest.mark.quick
 def test_arguments_arrive_untouched(command):
     done = run([*command("import json\nnote('words', json.dumps(sys.argv[1:]))"), *WORDS])
     assert done.returncode == 0, done
@@ -325,7 +324,6 @@ def under_torchrun(tmp_path_factory):
     return variables
 
 
-@pytest.mark.quick
 @pytest.mark.skipif(not available("torchrun"), reason="no torch")
 def test_a_rank_has_the_place_that_torchrun_gives_it(command, under_torchrun):
     line = command(DUMP)

@@ -14,7 +14,7 @@ WORKERS = ("collectives", "communicator", "messages")
     Start("fork", 5, *WORKERS).slow(),
     Start("shm", 3, *WORKERS).slow(),
     Start("mpi", 2, *WORKERS),
-    Start("tcp", 2, *WORKERS),
+    Start("tcp", 2, *WORKERS).extended(),
     Start("tcp", 5, *WORKERS).campaign(),
 )
 def test_communicator(start, case):

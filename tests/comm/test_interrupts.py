@@ -67,6 +67,7 @@ def test_ctrl_c_ends_a_wait(call):
 
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
 @pytest.mark.parametrize("use", ["barrier", "close", "another group", "exit"])
+@pytest.mark.extended
 def test_a_signal_handler_may_use_the_communicator_that_it_interrupts(use, transport):
     handling = Flags()
 
@@ -103,10 +104,10 @@ def test_a_signal_handler_may_use_the_communicator_that_it_interrupts(use, trans
 
 @over_ranks(
     Start("fork", 3, "late_peers"),
-    Start("tcp", 3, "late_peers"),
+    Start("tcp", 3, "late_peers").extended(),
     Start("tcp", 10, "late_peers").slow(),
     Start("fork", 17, "late_peers").slow(),
-    Start("mpi", 3, "late_peers"),
+    Start("mpi", 3, "late_peers").extended(),
 )
 def test_a_suspended_call_resumes(start, case):
     start.check(case)
@@ -123,6 +124,7 @@ def test_a_suspended_call_resumes(start, case):
     ],
     ids=["Ctrl-C", "exit", "barrier", "close"],
 )
+@pytest.mark.extended
 def test_a_signal_ends_a_stalled_transfer(handle, raised, words, transport):
     """Rank 1 stops in a handler of its own, and so after it has come to the collective."""
 

@@ -22,7 +22,7 @@ NODES = "01012"
 
 @over_ranks(
     Start("mpi", 4, "collectives", "late_peers", RANKS_PER_NODE="2"),
-    Start("shm", 5, "collectives", "late_peers", RANKS_PER_NODE="3", PYCOLL_TRANSPORT="tcp"),
+    Start("shm", 5, "collectives", "late_peers", RANKS_PER_NODE="3", PYCOLL_TRANSPORT="tcp").extended(),
     Start("mpi", 3, "message_flow", RANKS_PER_NODE="2").slow(),
     Start("shm", 3, "message_flow", RANKS_PER_NODE="2", PYCOLL_TRANSPORT="tcp").slow(),
 )

@@ -48,7 +48,8 @@ WAITS = {
 
 
 @pytest.mark.parametrize(
-    ("size", "transport"), [(4, "auto"), (2, "tcp"), pytest.param(18, "auto", marks=pytest.mark.slow)]
+    ("size", "transport"),
+    [(4, "auto"), pytest.param(2, "tcp", marks=pytest.mark.extended), pytest.param(18, "auto", marks=pytest.mark.slow)],
 )
 @pytest.mark.parametrize("wait", WAITS)
 def test_a_receiver_that_gets_nowhere_buffers_and_says_so_once(wait, size, transport, caplog):

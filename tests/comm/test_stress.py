@@ -6,10 +6,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.effort import QUICK
 from support.launch import available, run_forked, run_group, run_ranks
 from workers import stress
 
-OPERATIONS = int(os.environ.get("PYCOLL_TEST_STRESS", "30000"))  # more of them find a smaller leak
+OPERATIONS = int(os.environ.get("PYCOLL_TEST_STRESS", 9000 if QUICK else 30000))  # More of them find a smaller leak.
 mpi = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
 
 

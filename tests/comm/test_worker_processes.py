@@ -48,6 +48,7 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.extended
 def test_a_worker_knows_its_rank(method, launcher):
     done = run("-q", "-n", "2", "--launcher", launcher, script(GUARDED), method)
     assert (done.returncode, done.stdout) == (0, "worker 1 2 1 1 2\n"), done
@@ -139,6 +140,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.extended
 def test_workers_under_launch_get_the_scripts_classes(method):
     done = python(script(LAUNCHED), method)
     assert done.returncode == 0, done

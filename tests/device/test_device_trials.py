@@ -127,6 +127,7 @@ def test_other_words_for_the_setting_are_refused(monkeypatch):
 @pytest.mark.parametrize(
     ("trouble", "words"), [("hangs", "was not done"), ("wrong", "wrong sum"), ("refuses", "unhandled system error")]
 )
+@pytest.mark.extended
 def test_an_nccl_that_does_not_work_is_not_used(trouble, words):
     def body(comm):
         begin(comm, nccl=trouble if comm.rank == 1 else "")

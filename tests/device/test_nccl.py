@@ -27,7 +27,7 @@ FOUND = {"PYCOLL_NCCL": str(cuda_stand_in.NCCL)}
 
 
 @over_ranks(
-    Start("shm", 2, "nccl", **on_device(seed=1, devices=2), **FOUND),
+    Start("shm", 2, "nccl", **on_device(seed=1, devices=2), **FOUND).extended(),
     Start("shm", 3, "nccl", **on_device(seed=2, devices=3, races=1), **FOUND).campaign(),
     Start("mpi", 2, "nccl", **on_device(seed=3, devices=2), **FOUND).slow(),
 )

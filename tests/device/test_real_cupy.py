@@ -15,6 +15,7 @@ TESTS = Path(__file__).parents[1]
 pytestmark = pytest.mark.skipif(bool(real_cupy.why_not()), reason=real_cupy.why_not())
 
 
+@pytest.mark.extended
 def test_the_example():
     example, env = TESTS.parent / "examples" / "cupy_arrays.py", cuda_stand_in.environment({"cupy": 1, "devices": 2})
     done = run_ranks(example, 2, env=env)
@@ -25,7 +26,9 @@ def test_the_example():
 
 
 @pytest.mark.skipif(not cuda_stand_in.TENSORS.exists(), reason="the stand-in was built without torch")
-@pytest.mark.parametrize("count", [210, pytest.param(5000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize(
+    "count", [35, 210, pytest.param(5000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])]
+)
 @pytest.mark.slow
 def test_devices_give_the_bits_and_errors_of_the_host(count):
     command = [sys.executable, "-m", "device_differential", "--count", str(count)]

@@ -260,6 +260,7 @@ def look_and_let_go():
 
 
 @pytest.mark.parametrize("what", ["top-k wires", "a residual on the host", "synchronize", "decode"])
+@pytest.mark.extended
 def test_a_wait_for_a_stream_that_hangs_ends(what):
     def body(comm):
         x, out = full(1, stream := Stream()), full(0, stream, 2 * COUNT)

@@ -112,6 +112,7 @@ def validation_without_eval_gives_one_loss(comm):
         validation_without_eval_gives_one_loss,
     ],
 )
+@pytest.mark.extended
 def test_at_one_megabit(loop):
     def body(comm):
         auto_codec.probe = lambda *_: Link(32e-6, 8e-6, 0.0)

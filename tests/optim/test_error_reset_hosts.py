@@ -82,6 +82,7 @@ def test_the_link_carries_one_payload_for_each_host(on_hosts, nodes):
 
 
 @pytest.mark.parametrize(("nodes", "sites"), [("0011", None), ("01001", None), ("00112", "aaaab")])
+@pytest.mark.extended
 def test_nothing_is_lost_and_neighbours_have_equal_shares_of_the_error(on_hosts, nodes, sites):
     def body(comm):
         for codec, rows in ((None, 8), (None, 256), ("int4", 8), ("int4", 1024), ("topk:0.02", 256)):
@@ -134,6 +135,7 @@ def test_a_checkpoint_resumes_bit_for_bit(on_hosts):
 
 @pytest.mark.parametrize("moment", ["wait", "merge"])
 @pytest.mark.parametrize("lost", [0, 4])
+@pytest.mark.extended
 def test_survivors_send_once_for_each_host(on_hosts, lost, moment):
     def body(comm):
         survivors = comm.split(None if comm.rank == lost else 0)

@@ -204,3 +204,17 @@ def test_a_resized_parameter_is_refused(kind):
             optimizer.step()
 
     loopback.run(2, body)
+
+
+def test_weights_that_are_replaced_in_five_rounds_cause_one_warning(caplog):
+    def body(comm):
+        run, counts = Run(comm, KINDS["diloco"]), []
+        for seed in range(1, 8):
+            run.load(draw(10 * seed + comm.rank))
+            run.train(4)
+            comm.barrier()
+            counts.append(caplog.text.count("replaced or frozen in 5 rounds"))
+            comm.barrier()
+        return counts
+
+    assert loopback.run(2, body)[0] == [0, 0, 0, 0, 1, 1, 1]

@@ -41,6 +41,7 @@ def walk(rank, weights, optimizer, steps, mask=MASK):
 @pytest.mark.parametrize(
     "codec", [None, "tiles:0.06", "topk:0.1+int8", "randomk:0.1", "shared", "int4", "int2", "sign"]
 )
+@pytest.mark.extended
 def test_they_stay_zero_and_the_others_train(kind, codec):
     def run(comm):
         weights, optimizer = make(comm, kind, codec, numbers(1) * MASK)

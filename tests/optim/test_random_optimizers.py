@@ -71,6 +71,7 @@ class Run:
         return self.weight.tolist(), self.optimizer.state[self.weight]["momentum_buffer"].tolist()
 
 
+@pytest.mark.extended
 def test_replicas_stay_equal_and_resume_exactly():
     def body(comm):
         for extra in (*map(noise, DRAWS.values()), rarely, for_later, shuffle):

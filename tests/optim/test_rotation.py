@@ -130,6 +130,7 @@ def test_one_rotated_bit_has_less_error_than_two_plain_ones(shape, dtype):
 
 
 @pytest.mark.parametrize("nodes", [[0, 1, 2], [0, 0, 0, 0, 1, 1, 1, 1], [0, 0, 1, 2, 2]], ids=str)
+@pytest.mark.extended
 def test_nothing_is_lost_when_rotations_change(nodes, tmp_path):
     def body(world):
         torch.set_num_threads(1)

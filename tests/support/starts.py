@@ -29,6 +29,11 @@ class Start:
         self.launcher, self.n, self.names, self.env = launcher, n, names, env
         self.marks: list[Any] = []
 
+    def extended(self) -> Start:
+        """Leaves this start to `make extended-test`, which CI runs."""
+        self.marks.append(pytest.mark.extended)
+        return self
+
     def slow(self) -> Start:
         """Leaves this start to `make slow-test`."""
         self.marks.append(pytest.mark.slow)

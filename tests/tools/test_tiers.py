@@ -35,7 +35,8 @@ def selected(tmp_path, monkeypatch):
         env = {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         line = [sys.executable, "-B", "-m", "pytest", "-p", "tiers", "-Wignore", "--co", "-q", "--base=main"]
         done = run_command([*line, "-m", markers], env=os.environ | env)
-        return {" ".join(each) for each in re.findall(r"test_(\w+).py::test_(\S+)", done.stdout)} or done.stderr
+        found = {" ".join(each) for each in re.findall(r"test_(\w+).py::test_(\S+)", done.stdout)}
+        return done.stderr if done.returncode else found
 
     return collect
 

@@ -14,6 +14,7 @@ from pycoll.comm.closing import closing  # noqa: E402
 
 
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
+@pytest.mark.extended
 def test_a_dropped_group_completes_receives_whose_message_is_sent(transport, monkeypatch):
     """The other receives form a cycle, and never get a message."""
     monkeypatch.setenv("PYCOLL_TRANSPORT", transport)
