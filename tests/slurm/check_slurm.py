@@ -141,7 +141,7 @@ class TestPycollRun:
 
     def test_a_loop_keeps_its_input_and_ranks_know_their_nodes(self, slurm, run):
         Path("loop.sh").write_text(f"while read n; do {run} -q -n 4 sh -c 'echo place $0 $RANK $GROUP_RANK' $n; done")
-        done = slurm.run("salloc -N2 -n4 sh loop.sh", input="a\nb\n")
+        done = slurm.run("salloc -N2 --ntasks-per-node=2 sh loop.sh", input="a\nb\n")
         wanted = [f"{job} {rank} {rank // 2}" for job in "ab" for rank in range(4)]
         assert done.returncode == 0 and sorted(re.findall(r"place (.*)", done.stdout)) == wanted, done
         assert done.stderr.count("4 ranks on 2 nodes; --launcher env keeps") == 2, done

@@ -31,7 +31,7 @@ class Channel {
         withdrawn_(filled_ + 2),
         moved_(filled_ + 3),
         stalled_(filled_ + 4),
-        claimed_(filled_ + 5),
+        resolved_(filled_ + 5),
         emptied_(reinterpret_cast<std::atomic<uint64_t>*>(at + 2 * kLine)),
         taken_(emptied_ + 1),
         ring_(at + counters),
@@ -42,8 +42,8 @@ class Channel {
     std::byte* const at = counters() + kLine;
     return {at, ring.size(), size_t(ring.data() - at)};
   }
-  // For both ends, behind an offer: the receiver claims it to answer, and the sender to take it back. One of them wins.
-  bool claim_offer() { return claimed_->exchange(place_) != place_; }
+  // Behind an offer, the receiver calls it to answer, and the sender to take the offer back. True for the first.
+  bool resolve_offer() { return resolved_->exchange(place_) != place_; }
 
   // ---- The sender's
 
@@ -178,7 +178,7 @@ class Channel {
   }
 
   // `filled_`, `restarted_` and `emptied_` count bytes since the start, always whole lines.
-  std::atomic<uint64_t>*filled_, *restarted_, *withdrawn_, *moved_, *stalled_, *claimed_, *emptied_, *taken_;
+  std::atomic<uint64_t>*filled_, *restarted_, *withdrawn_, *moved_, *stalled_, *resolved_, *emptied_, *taken_;
   std::byte* ring_;
   size_t bytes_;
   uint64_t place_ = 0, seen_ = 0;  // this end's count of bytes, and the other's

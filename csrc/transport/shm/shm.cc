@@ -352,7 +352,7 @@ bool ShmTransport::push(Queue& queue) {
     const double now = Deadline::now();
     if (queue.stalled_since == 0) queue.stalled_since = now;
     if (now - queue.stalled_since < kBusy) return false;
-    if (transfer.begun && transfer.offered && !queue.channel.claim_offer()) return false;
+    if (transfer.begun && transfer.offered && !queue.channel.resolve_offer()) return false;
     queue.overflows = true, queue.stalled_since = 0;
   }
   transfer.offered = false;
@@ -369,7 +369,7 @@ bool ShmTransport::pull(Queue& queue) {
     PYCOLL_CHECK_AS(TransportError, head->bytes == transfer.bytes, "shm: rank ", control_.world_rank(rank()), " got ",
                     head->bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted ", transfer.bytes);
     transfer.begun = true;
-    if (head->address && from->claim_offer())
+    if (head->address && from->resolve_offer())
       transfer.complete = take_offer(queue, {transfer.data, transfer.bytes}, head->address);
   }
   const Stores stores = transfer.bytes >= kUncachedBytes ? Stores::streaming : Stores::ordinary;
