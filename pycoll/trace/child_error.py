@@ -20,8 +20,14 @@ def call_at_childs_end(function: Callable[[], None], priority: int) -> None:
 
 def childs_error() -> Exception | None:
     """For those functions. Older Pythons call them while the exception is being handled, and newer ones after that."""
-    raised = sys.exc_info()[1]
-    return raised if isinstance(raised, Exception) else _seen
+    return _being_handled() or _seen
+
+
+def _being_handled() -> Exception | None:
+    """A traceback begins at the frame that handles it. Others are of a parent that forked while it handled one."""
+    _, raised, traceback = sys.exc_info()
+    is_childs = traceback is not None and traceback.tb_frame.f_code.co_name == "_bootstrap"
+    return raised if is_childs and isinstance(raised, Exception) else None
 
 
 def _watch() -> None:
@@ -38,9 +44,6 @@ def _watch() -> None:
             return
 
 
-def _note(code: CodeType, _line: int) -> None:
-    """A traceback begins at the frame that handles it. Others are of a parent that forked while it handled one."""
+def _note(_code: CodeType, _line: int) -> None:
     global _seen
-    _, raised, traceback = sys.exc_info()
-    if isinstance(raised, Exception) and traceback and traceback.tb_frame.f_code is code:
-        _seen = raised
+    _seen = _being_handled() or _seen

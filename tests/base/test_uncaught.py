@@ -44,6 +44,28 @@ def test_which_exception_counts(words, body, wanted, tmp_path, monkeypatch):
     assert f"ended by {wanted}" in done.stdout, done
 
 
+FORKS_IN_A_HANDLER = """
+import multiprocessing
+from pycoll.trace.child_error import call_at_childs_end, childs_error
+def child(error):
+    call_at_childs_end(lambda: print(repr(childs_error()), flush=True), 0)
+    if error:
+        raise error
+try:
+    1 / 0
+except ZeroDivisionError:
+    for error in (None, KeyError()):
+        process = multiprocessing.get_context("fork").Process(target=child, args=[error])
+        process.start()
+        process.join()
+"""
+
+
+@pytest.mark.quick
+def test_a_child_does_not_fail_by_what_its_parent_was_handling():
+    assert run_command([sys.executable, "-c", FORKS_IN_A_HANDLER]).stdout.split() == ["None", "KeyError()"]
+
+
 @pytest.mark.quick
 @pytest.mark.mpi
 @pytest.mark.skipif(not available("mpi"), reason="no mpirun")
