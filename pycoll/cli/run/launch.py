@@ -108,7 +108,8 @@ def _run(args: argparse.Namespace) -> int:
             # mpirun keeps the input if rank.sh may not know its rank, or if the user is to run the command.
             how_to_read = [] if mpi.vendor == "unknown" or args.dry_run else [IN_CHUNKS if has_data() else NO_INPUT]
             slots = [f"--slots={slots_of(mpi, at, hosts_of(args, entries))}"] if entries else []
-            rank = ["sh", RANK_SCRIPT, f"--python={sys.executable}", *how_to_read, *slots, *marked(program)]
+            rank = ["sh", RANK_SCRIPT, f"--python={sys.executable}", *how_to_read, *slots]
+            rank += marked(program, is_shown=args.dry_run)
             line = command(mpi, at, passed | {"PYCOLL_RUN_DIR": folder}, rank, inherited=private)
             shown = AS_ROOT if mpi.vendor == "Open MPI" and os.geteuid() == 0 else {}
         else:

@@ -126,13 +126,14 @@ def uses_ulfm(mpi: Mpi, env: Mapping[str, str]) -> bool:
     return mpi.has_ulfm and (_allows(_site_pml(mpi, env), "ob1") if mpi.ulfm is None else mpi.ulfm)
 
 
-def marked(program: Sequence[str]) -> list[str]:
+def marked(program: Sequence[str], *, is_shown: bool) -> list[str]:
     """The program's words as rank.sh takes them.
 
     Even among a program's arguments mpirun takes ":" for the start of another program, and Open MPI's acts on some of
-    its own options, or rewrites them.
+    its own options. Those vary with its version, so all options are marked, unless people are to read the command.
     """
-    return [_MARK + word if word in ("", ":") or word.startswith(("-", _MARK)) else word for word in program]
+    options = r"--?(\w*mca|(map|rank)-?by|bind-?to|runtime-options|rtos|personality|app)(=|$)" if is_shown else "-"
+    return [_MARK + word if re.match(rf":?$|{options}|{_MARK}", word) else word for word in program]
 
 
 def slots_of(mpi: Mpi, at: Placement, hosts: Sequence[Host]) -> str:
