@@ -349,6 +349,19 @@ def test_the_host_of_a_rank_under_mpirun(slots, sizes, nodes, tmp_path):
         assert check_command(line).stdout.split() == [node, str(len(set(nodes)))]
 
 
+def test_a_host_without_python_gets_the_input_and_says_that_it_reads_ahead(tmp_path):
+    line = ["env", f"PYCOLL_RUN_DIR={tmp_path}", "sh", RANK_SCRIPT, "--python=/missing", "--input=chunks", "cat"]
+    with started(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as job:
+        for count, chunk in enumerate([b"aGk=", b""], 1):
+            said = b""
+            while f"input {count};".encode() not in said:
+                said += until(job.stderr.readline)
+            assert (b"read ahead" in said) == (count == 1)
+            job.stdin.write(b"input " + chunk + b"\n")
+            job.stdin.flush()
+        assert job.communicate(timeout=DEADLINE)[0] == b"hi" and job.returncode == 0
+
+
 def test_variables(command, monkeypatch):
     odd = "a b;c,d='e' \"f\" $g:\\"
     monkeypatch.setenv("NCCL_DEBUG", odd)
