@@ -1,4 +1,4 @@
-"""Elias, error reset and SparseLoCo on twelve tasks, beside dense training, one rank alone and local SGD.
+"""Quantizers, error reset and SparseLoCo on twelve tasks, and quantizers on four stress tasks, beside dense training.
 
     sudo .venv/bin/python bench/training_suite.py --json out/training-suite.json
 
@@ -24,9 +24,9 @@ from harness.document import load, resume, save
 from harness.hosts import require_hosts
 from harness.targets import Targets
 
-from .suite.report import METHODS, Report
+from .suite.report import METHODS, STRESS_METHODS, Report
 from .suite.runs import measure
-from .suite.tasks import TASKS
+from .suite.tasks import STRESS_TASKS, TASKS
 
 SCHEMA = "pycoll-training-suite/1"
 
@@ -37,7 +37,7 @@ def main() -> None:
         report = Report(load(args.show, SCHEMA)["runs"] if args.show else run_all(args))
     except (OSError, ValueError) as error:
         fail(f"{error}")
-    print(f"\n{report.table()}\n")
+    print(f"\n{report.table()}\n\nMore steps than a dense run with the same loss:\n\n{report.table_of_steps()}\n")
     report.check(targets)
     targets.exit()
 
@@ -49,7 +49,9 @@ def run_all(args: argparse.Namespace) -> list[dict[str, Any]]:
     settings, environment = {"steps": args.steps}, machine.summary() | {"torch": torch.__version__}
     settings |= {"layout": args.layout} if args.layout else {}
     runs = resume(args.json, SCHEMA, settings).get("runs", [])
-    for seed, name, method in product(args.seeds, args.tasks, args.methods):
+    for seed, name, method in product(args.seeds, args.tasks, args.methods or METHODS):
+        if not args.methods and name in STRESS_TASKS and method not in STRESS_METHODS:
+            continue
         key = {"task": name, "method": method, "seed": seed}
         if not any(key.items() <= run.items() for run in runs):
             hosts, each = args.layout or (TASKS[name].ranks, 1)
@@ -71,7 +73,7 @@ def parse() -> argparse.Namespace:
     parser = parser_of(__doc__)
     add = parser.add_argument
     add("--tasks", nargs="+", choices=TASKS, default=list(TASKS), metavar="TASK", help="any of %(choices)s")
-    add("--methods", nargs="+", default=METHODS, metavar="METHOD", help="such as dense 'error_reset codec=int4'")
+    add("--methods", nargs="+", metavar="METHOD", help="such as dense 'error_reset codec=int4'")
     add("--seeds", nargs="+", type=int, default=[0, 1], metavar="SEED", help="seeds of the weights and batches")
     add("--steps", type=int, help="train for this many steps instead of each task's own number")
     add("--layout", type=layout, metavar="HOSTSxRANKS", help="such as 2x4, instead of each task's own ranks")

@@ -12,7 +12,7 @@ from harness import BENCH
 from harness.hosts import missing
 from harness.targets import Targets
 from training.suite.report import DEFAULT, SHORT_ROUNDS, Report
-from training.suite.tasks import TASKS
+from training.suite.tasks import ORDINARY_TASKS as TASKS
 
 from pycoll.cli.advise import evidence
 

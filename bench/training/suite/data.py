@@ -82,12 +82,36 @@ def noisy_clothes() -> Data:
     generator = torch.Generator().manual_seed(0)
 
     def with_noise(images: torch.Tensor) -> Examples:
-        clean = torch.nn.functional.avg_pool2d(images, 2).flatten(1).sub_(0.07).div_(0.65)
+        clean = _shrunk(images)
         noise = torch.randn(clean.shape, generator=generator)
         angle = torch.empty(len(clean), 1).uniform_(0.1, 1.5, generator=generator)
         return Examples(torch.cat([angle.cos() * clean + angle.sin() * noise, angle], 1), noise)
 
     return Data(with_noise(clothes().train.x), with_noise(clothes().test.x[::2]))
+
+
+@cache
+def small_clothes() -> Data:
+    """For an autoencoder: images of 14 x 14, which are their own labels."""
+    return Data(*(Examples(small, small) for small in (_shrunk(part.x) for part in clothes())))
+
+
+@cache
+def sines() -> Data:
+    """A synthetic regression without label noise, as in distillation or the surrogate of a simulation."""
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(60_000, 16, generator=generator)
+    return _hold_out(Examples(x, (x @ torch.randn(16, 16, generator=generator) / 4).sin()), 10_000)
+
+
+@cache
+def moves() -> Data:
+    """Random points in eight dimensions, and random actions."""
+    return _hold_out(Examples(*torch.rand(2, 60_000, 8, generator=torch.Generator().manual_seed(0)) - 0.5), 4096)
+
+
+def _shrunk(images: torch.Tensor) -> torch.Tensor:
+    return torch.nn.functional.avg_pool2d(images, 2).flatten(1).sub_(0.07).div_(0.65)
 
 
 def _idx(name: str, header: int) -> torch.Tensor:

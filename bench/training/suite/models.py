@@ -1,8 +1,10 @@
-"""The models of the training suite. Each but Denoiser returns logits, with the classes in the last dimension."""
+"""The models of the training suite. Classifiers return logits, with the classes in the last dimension."""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
+from itertools import pairwise
 
 import torch
 from gpt.model import GPT
@@ -110,3 +112,41 @@ def cnn(norm: Callable[[int], nn.Module]) -> nn.Module:
     for before, after in (1, 16), (16, 32), (32, 64):
         layers += [nn.Conv2d(before, after, 3, 2, 1, bias=False), norm(after), nn.ReLU()]
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(1024, 10))
+
+
+class ActorCritic(nn.Module):
+    """An action moves a point, which is to reach the origin."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.critic, self.actor = _mlp(16, 64, 64, 1), nn.Sequential(_mlp(8, 64, 64, 8), nn.Tanh())
+        self.target = copy.deepcopy(self.critic).requires_grad_(False)
+
+    @staticmethod
+    def cost(points: torch.Tensor) -> torch.Tensor:
+        return points.square().mean(1, keepdim=True)
+
+    def critic_loss(self, states: torch.Tensor, actions: torch.Tensor) -> torch.Tensor:
+        """It also moves the target network towards the critic."""
+        with torch.no_grad():
+            for slow, fast in zip(self.target.parameters(), self.critic.parameters(), strict=True):
+                slow.lerp_(fast, 0.005)
+            after = states + actions
+            values = 0.9 * self.target(torch.cat([after, self.actor(after)], 1)) - self.cost(after)
+        return nn.functional.mse_loss(self.critic(torch.cat([states, actions], 1)), values)
+
+    def actor_loss(self, states: torch.Tensor, _: torch.Tensor) -> torch.Tensor:
+        return -self.critic(torch.cat([states, self.actor(states)], 1)).mean()
+
+
+def autoencoder() -> nn.Module:
+    return nn.Sequential(_mlp(196, 96, 32), _mlp(32, 96, 196))
+
+
+def regressor() -> nn.Module:
+    return _mlp(16, 96, 96, 16, activation=nn.SiLU)
+
+
+def _mlp(*widths: int, activation: Callable[[], nn.Module] = nn.ReLU) -> nn.Module:
+    layers = [layer for before, after in pairwise(widths) for layer in (nn.Linear(before, after), activation())]
+    return nn.Sequential(*layers[:-1])

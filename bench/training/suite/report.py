@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from statistics import mean
 from typing import Any
 
 from harness.targets import Targets
 
-from .runs import ALONE, DENSE, ERROR_RESET, LOCAL_SGD, ONE_BIT, ROTATED, TWO_BITS
-from .tasks import TASKS
+from .runs import ALONE, AUTO_CODECS, DENSE, ERROR_RESET, LOCAL_SGD, ONE_BIT, ROTATED, SHORTER, SHORTER_SHARE, TWO_BITS
+from .tasks import ORDINARY_TASKS, TASKS
 
 DEFAULT, SHORT_ROUNDS = "sparseloco", "sparseloco sync_every=5"
-METHODS = (DENSE, ALONE, TWO_BITS, ROTATED, ONE_BIT, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
+STRESS_METHODS = (DENSE, SHORTER, *AUTO_CODECS)
+METHODS = (*STRESS_METHODS, ALONE, TWO_BITS, ROTATED, ONE_BIT, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
 
 
 class Report:
@@ -36,16 +39,47 @@ class Report:
         """How many times fewer bytes than dense training, with headers, acknowledgements and heartbeats."""
         return mean(dense["bytes"] / run["bytes"] for run, dense in self._pairs[task][method])
 
+    def extra_steps(self, task: str, method: str) -> float | None:
+        """How many per cent more steps the method takes than a dense run that ends at the same loss.
+
+        The dense loss is taken for a power of the number of steps, through the full and the shorter run. The result
+        is None if the shorter run is missing, or did not end higher.
+        """
+        if not {method, SHORTER} <= self._pairs[task].keys() or self.loss(task, SHORTER) <= 0:
+            return None
+        exponent = math.log1p(self.loss(task, method) / 100) / math.log1p(self.loss(task, SHORTER) / 100)
+        return 100 * (SHORTER_SHARE**-exponent - 1)
+
     def table(self) -> str:
-        methods = list(dict.fromkeys(method for pairs in self._pairs.values() for method in pairs))
+        return self._table(self._methods(), self._cell)
+
+    def table_of_steps(self) -> str:
+        """The extra steps of each method."""
+
+        def cell(task: str, method: str) -> str:
+            extra = self.extra_steps(task, method)
+            return "" if extra is None else f"{extra:+.0f} %"
+
+        return self._table([method for method in self._methods() if method not in (DENSE, SHORTER)], cell)
+
+    def _methods(self) -> list[str]:
+        return list(dict.fromkeys(method for pairs in self._pairs.values() for method in pairs))
+
+    def _table(self, methods: list[str], cell: Callable[[str, str], str]) -> str:
         rows = [["task", *methods], ["---"] * (1 + len(methods))]
-        rows += [[task, *(self._cell(task, method) for method in methods)] for task in TASKS if task in self._pairs]
+        rows += [[task, *(cell(task, method) for method in methods)] for task in TASKS if task in self._pairs]
         return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
+    def _losses(self, method: str) -> dict[str, float]:
+        """On the ordinary tasks that it ran on."""
+        return {task: self.loss(task, method) for task in ORDINARY_TASKS if method in self._pairs.get(task, ())}
+
     def check(self, targets: Targets) -> None:
+        self._check_codecs_of_auto(targets)
         self._check_averaging(targets, ROTATED, ratio=15, average=1.5, worst=3, points=1)
         self._check_averaging(targets, ONE_BIT, ratio=28, average=2, worst=4, points=1.5)
-        for task, methods in self._pairs.items():
+        for task in ORDINARY_TASKS:
+            methods = self._pairs.get(task, {})
             for baseline in ALONE, LOCAL_SGD:
                 if DEFAULT in methods and baseline in methods:
                     lead = self.loss(task, baseline) - self.loss(task, DEFAULT)
@@ -66,10 +100,22 @@ class Report:
                 else:
                     targets.check(f"{what}: % above the dense loss", self.loss(task, SHORT_ROUNDS), most=2 * tolerance)
 
+    def _check_codecs_of_auto(self, targets: Targets) -> None:
+        strongest = AUTO_CODECS[-1]
+        losses = self._losses(strongest)
+        for task, loss in losses.items():
+            targets.check(f"{task}, {strongest}: % above the dense loss", loss, most=2)
+        if len(losses) == len(ORDINARY_TASKS):
+            targets.check(f"{strongest}: mean % above the dense loss", mean(losses.values()), most=0.8)
+        for method in AUTO_CODECS:
+            if all(method in self._pairs.get(task, ()) for task in ("outliers", "autoencoder")):
+                added = self.loss("outliers", method) - self.loss("autoencoder", method)
+                targets.check(f"{method}: points that outliers add to the excess loss", added, most=3)
+
     def _check_averaging(
         self, targets: Targets, method: str, *, ratio: float, average: float, worst: float, points: float
     ) -> None:
-        losses = {task: self.loss(task, method) for task, methods in self._pairs.items() if method in methods}
+        losses = self._losses(method)
         for task, loss in losses.items():
             targets.check(f"{task}, {method}: times fewer bytes", self.ratio(task, method), least=ratio)
             if TASKS[task].classifies and loss > worst:
@@ -85,6 +131,6 @@ class Report:
         classifies = TASKS[task].classifies
         if method == DENSE:
             loss, accuracy = (mean(run[key] for run, _ in self._pairs[task][DENSE]) for key in ("loss", "accuracy"))
-            return f"{loss:.3f} ({accuracy:.1f} %)" if classifies else f"{loss:.3f}"
+            return f"{loss:.3f} ({accuracy:.1f} %)" if classifies else f"{loss:#.4g}"
         text = f"{self.loss(task, method):+.1f} %" + (f" ({self.accuracy(task, method):+.1f})" if classifies else "")
-        return text if method == ALONE else f"{text}, {self.ratio(task, method):.0f}×"
+        return text if method in (ALONE, SHORTER) else f"{text}, {self.ratio(task, method):.0f}×"

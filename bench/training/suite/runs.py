@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -11,15 +12,19 @@ from harness.hosts import bytes_sent
 
 import pycoll
 
-from .tasks import Task, loss_of
+from .tasks import Task
 
 DENSE, ALONE, LOCAL_SGD, ERROR_RESET = "dense", "alone", "local", "error_reset"
+SHORTER, SHORTER_SHARE = "shorter", 0.7  # Dense training with this share of the steps shows what a step is worth.
+AUTO_CODECS = tuple(f"{DENSE} codec={codec}" for codec in ("int8", "int4", "elias:3", "elias:2"))
 WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
 TWO_BITS, ROTATED, ONE_BIT = (f"{WITH_VECTORS} codec=elias:{bits}" for bits in (2, 1.7, 1))
 
 
 def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:
     """Returns the loss, the accuracy and the bytes that a host sent. Exits if a rank fails. each: ranks of a host."""
+    if method == SHORTER:
+        task, method = replace(task, steps=round(SHORTER_SHARE * task.steps)), DENSE
     task.data()  # The ranks are forks, so they share the data and the first weights.
     torch.manual_seed(seed)
     model, ranks = task.model(), 1 if method == ALONE else task.ranks
@@ -54,15 +59,10 @@ def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[st
     model.train()
     comm.barrier()
     before = bytes_sent(), payload()
-    for step, rows in enumerate(batches):
+    for step, (rows, factor) in enumerate(zip(batches, task.factors(comm.rank, seed), strict=True)):
         for optimizer in optimizers:
             optimizer.param_groups[0]["lr"] = task.lr_at(step)
-            optimizer.zero_grad()
-        loss_of(model(train.x[rows]), train.y[rows]).backward()
-        if task.clips:
-            torch.nn.utils.clip_grad_norm_(trained, 1.0)
-        for optimizer in optimizers:
-            optimizer.step()
+        task.step(model, optimizers, *(each[rows] * factor for each in train))
     for optimizer in optimizers if method.split()[0] not in (DENSE, ALONE, WITH_VECTORS, ERROR_RESET) else ():
         optimizer.synchronize()
     comm.barrier()

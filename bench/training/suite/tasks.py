@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
@@ -15,7 +16,10 @@ from . import data, models
 
 @dataclass(frozen=True)
 class Task:
-    """batch: examples per rank and step. classifies: the task is judged by accuracy instead of loss."""
+    """batch: examples per rank and step. classifies: the task is judged by accuracy instead of loss.
+
+    outliers: one batch in a hundred is so many times too large, as when it was not normalized.
+    """
 
     data: Callable[[], data.Data]
     model: Callable[[], nn.Module]
@@ -29,6 +33,7 @@ class Task:
     clips: bool = True
     final_lr_fraction: float = 0.0
     has_muon: bool = False
+    outliers: float = 1.0
 
     def optimizers(self, model: nn.Module) -> list[torch.optim.Optimizer]:
         """With `has_muon`, Muon takes the matrices of the model's blocks."""
@@ -51,6 +56,20 @@ class Task:
         epochs = [share[torch.randperm(len(share))] for _ in range(self.steps * self.batch // len(share) + 1)]
         return torch.cat(epochs).split(self.batch)[: self.steps]
 
+    def factors(self, rank: int, seed: int) -> list[float]:
+        """By what each step's examples are multiplied."""
+        drawn = torch.rand(self.steps, generator=torch.Generator().manual_seed(100 * seed + rank))
+        return [self.outliers if each < 0.01 else 1 for each in drawn.tolist()]
+
+    def step(self, model: nn.Module, optimizers: Sequence[Any], x: torch.Tensor, y: torch.Tensor) -> None:
+        for optimizer in optimizers:
+            optimizer.zero_grad()
+        loss_of(model(x), y).backward()
+        if self.clips:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        for optimizer in optimizers:
+            optimizer.step()
+
     @torch.no_grad()
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         """The held-out loss, and the accuracy in per cent."""
@@ -61,6 +80,24 @@ class Task:
             loss += float(loss_of(logits, y)) * y.numel()
             correct += 0 if y.is_floating_point() else int((logits.argmax(-1) == y).sum())
         return {"loss": loss / test.y.numel(), "accuracy": 100 * correct / test.y.numel()}
+
+
+class ControlTask(Task):
+    """DDPG. The actor's loss also fills the critic's gradients, which the loop discards. x: states. y: actions."""
+
+    def optimizers(self, model: Any) -> list[torch.optim.Optimizer]:
+        return [self.optimizer(network.parameters(), self.lr) for network in (model.critic, model.actor)]
+
+    def step(self, model: Any, optimizers: Sequence[Any], x: torch.Tensor, y: torch.Tensor) -> None:
+        for optimizer, loss in zip(optimizers, (model.critic_loss, model.actor_loss), strict=True):
+            optimizer.zero_grad()
+            loss(x, y).backward()
+            optimizer.step()
+
+    @torch.no_grad()
+    def evaluate(self, model: Any) -> dict[str, float]:
+        states = self.data().test.x
+        return {"loss": float(model.cost(states + model.actor(states)).mean()), "accuracy": 0.0}
 
 
 def loss_of(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -79,7 +116,7 @@ _CNN = Task(data.clothes, partial(models.cnn, nn.BatchNorm2d), _SGD, 0.05, 4, 80
 _DENOISE = Task(data.noisy_clothes, models.Denoiser, _ADAMW, 6e-3, ranks=2, steps=800, batch=16, clips=False)
 _DECAYING = partial(_PRETRAINING, weight_decay=0.1)
 
-TASKS = {
+ORDINARY_TASKS = {
     "gpt": Task(data.documentation, models.ByteModel, _DECAYING, 4e-3, 4, 2000, 4, final_lr_fraction=0.1),
     "words": _WORDS,
     "words-non-iid": replace(_WORDS, iid=False),
@@ -94,3 +131,14 @@ TASKS = {
     "distilgpt2": Task(data.verbs, models.PretrainedGPT2, _ADAMW, 1e-4, ranks=2, steps=80, batch=1),
     "lstm": Task(data.clothes, models.RowLSTM, _ADAMW, 3e-3, ranks=4, steps=800, batch=16, classifies=True),
 }
+
+_AUTOENCODER = Task(data.small_clothes, models.autoencoder, _ADAMW, 3e-3, ranks=2, steps=400, batch=64)
+
+# These are hard for error feedback. The plain autoencoder shows what the outliers add.
+STRESS_TASKS = {
+    "actor-critic": ControlTask(data.moves, models.ActorCritic, torch.optim.Adam, 2e-3, ranks=2, steps=400, batch=128),
+    "autoencoder": _AUTOENCODER,
+    "outliers": replace(_AUTOENCODER, outliers=100),
+    "regression": Task(data.sines, models.regressor, _ADAMW, 1e-2, ranks=2, steps=600, batch=256, clips=False),
+}
+TASKS = ORDINARY_TASKS | STRESS_TASKS
