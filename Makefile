@@ -20,7 +20,7 @@ CMAKE := $(if $(CMAKE_IS_THERE),cmake,.venv/bin/cmake)
 CTEST := $(if $(CMAKE_IS_THERE),ctest,../../.venv/bin/ctest)
 
 # An editable installation finds what is in a Python file at once, but must be told of new ones.
-SOURCES := $(shell find csrc cmake pycoll _pycoll_torch _pycoll_jax -type f -not -name '*.py' -not -name '*.pyc' 2>/dev/null) \
+SOURCES := $(shell find csrc cmake pycoll _pycoll_torch _pycoll_jax _pycoll_lazy -type f -not -name '*.py' -not -name '*.pyc' 2>/dev/null) \
   CMakeLists.txt pyproject.toml build/modules
 PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 # Modules are compiled when they are first imported: most never are, and all of them would take a minute.
@@ -209,7 +209,7 @@ build:
 	@mkdir -p build
 
 build/modules: always | build
-	@find pycoll _pycoll_torch _pycoll_jax -name '*.py' | sort >$@.$$PPID
+	@find pycoll _pycoll_torch _pycoll_jax _pycoll_lazy -name '*.py' | sort >$@.$$PPID
 	@cmp -s $@.$$PPID $@ && rm $@.$$PPID || mv $@.$$PPID $@
 .PHONY: always
 

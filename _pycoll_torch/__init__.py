@@ -11,11 +11,9 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from typing import Any
 
-#: Whether it is torch that imports pycoll, which then leaves out what the backend does not need. See pycoll/lazy.py.
-imports_lazily = ContextVar("imports_lazily", default=False)
+from _pycoll_lazy import imports_lazily
 
 
 @contextmanager

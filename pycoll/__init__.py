@@ -116,7 +116,7 @@ _attribute = lazy.attributes(__name__, _LATER)
 
 def __getattr__(name: str) -> Any:
     if name == "DistributedOptimizer":
-        from .optim.frameworks import LazyDistributedOptimizer, avoids_torch
+        from .optim.lazy_optimizer import LazyDistributedOptimizer, avoids_torch
 
         if avoids_torch():
             return LazyDistributedOptimizer()

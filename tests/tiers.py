@@ -12,7 +12,14 @@ CORE = ("codec/*", "comm/*", "device/*", "messages/*", "optim/*", "torch_backend
 NOT_IN_CI = {"test_transformers.py::test_the_example_fine_tunes_distilgpt2": "It downloads a pretrained model."}
 # Any other folder of tests runs in depth after a change of itself, of the package of its name, or of these paths.
 SOURCES = {
-    "base": ("tests/released*", "pycoll/codec/*", "csrc/codec/*", "pycoll/optim/*saved*", "pycoll/optim/*checkpoint*"),
+    "base": (
+        "tests/released*",
+        "pycoll/codec/*",
+        "csrc/codec/*",
+        "pycoll/optim/*saved*",
+        "pycoll/gradients/*saved*",
+        "pycoll/rank_states/*",
+    ),
     "benchmarks": ("bench/*.py",),
     "bootstrap": ("pycoll/environment/*", "pycoll/control/*", "pycoll/comm/*probe.py", "pycoll/comm/world.py"),
     "cli": ("csrc/predict/*",),

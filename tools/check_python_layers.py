@@ -23,7 +23,8 @@ BASE = set(GROUND)
 GROUND |= {"key", "security"}
 TALK = GROUND | {"messages", "codec", "trace", "comm", "membership"}
 START = {"bootstrap", "environment"}
-SYSTEM = TALK | {"data", "optim"}  # not on each other
+TRAIN = TALK | {"rank_states", "gradients"}
+SYSTEM = TRAIN | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
     "key": {"security"},
@@ -51,13 +52,15 @@ LAYERS: dict[str, set[str]] = {
     "loopback": TALK | START,
     "weights": TALK,
     "data": TALK | {"torch_internals"},
-    "optim": TALK | {"data", "environment", "torch_internals", "keras"},  # DistributedOptimizer hands it Keras's.
+    "rank_states": TALK | {"environment", "torch_internals"},
+    "gradients": TRAIN | {"environment", "torch_internals"},
+    "optim": TRAIN | {"data", "environment", "torch_internals", "keras"},  # DistributedOptimizer hands it Keras's.
     "torch_internals": GROUND | {"environment"},
-    "torch": TALK | START | {"optim", "torch_internals"},
-    "keras": TALK | {"data", "optim", "environment"},
+    "torch": TRAIN | START | {"torch_internals"},
+    "keras": TRAIN | {"data", "environment"},
     "jax": TALK | {"control", "environment"},
     "torchft": {"torch", "torch_versions"},
-    "transformers": TALK | {"optim", "torch"},
+    "transformers": TRAIN | {"optim", "torch"},
     "parameter_server": SYSTEM | {"torch_internals"},
     "federated": SYSTEM | {"control", "environment"},
     "gossip": SYSTEM,

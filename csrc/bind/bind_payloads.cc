@@ -32,14 +32,14 @@ class PyPayloads {
     return payloads_->bytes(codec, count);
   }
 
+  // rule: the bound, lead and feed of a FeedbackRule.
   void encode(const codec::Codec& codec, Array x, Array residual, const Parts& parts, Array wire, uint64_t step,
-              uint32_t stream, uint64_t index, int weight) {
+              uint32_t stream, uint64_t index, int weight, const std::array<float, 3>& rule) {
     const Borrowed in = borrow(x, DType::f32), to = borrow(wire, DType::u8);
     const std::optional<Borrowed> kept = residual_of(residual, in);
     const std::vector<codec::Part> found = parts_of(codec, parts, in, to);
-    run(in, [&] {
-      payloads_->encode(codec, in.buffer(), kept ? kept->buffer() : Buffer{}, {step, stream, index}, found, weight);
-    });
+    const codec::Moment moment{step, stream, index, {rule[0], rule[1], rule[2]}};
+    run(in, [&] { payloads_->encode(codec, in.buffer(), kept ? kept->buffer() : Buffer{}, moment, found, weight); });
   }
 
   // x = (x + residual + payloads) / divisor, with x in the place of the offset None. The residual is cleared.

@@ -61,7 +61,7 @@ class BlockCodec final : public Dense {
                        .step = moment.step,
                        .index = moment.index,
                        .stream = moment.stream},
-                      in.data(), residual, count, payload);
+                      in.data(), residual, count, payload, moment.rule);
     return seal(wire,
                 {.codec = uint8_t(format_.id),
                  .format = uint8_t(blocks_.format),

@@ -53,9 +53,9 @@ class Cast final : public Dense {
   std::string describe() const override { return concat("cast ", name_of(dtype_of(format_))); }
   size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + 2 * count; }
 
-  size_t encode(std::span<const float> in, float* residual, const Moment&, Bytes wire) const override {
+  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override {
     const Bytes payload = wire.subspan(sizeof(WireHeader), 2 * in.size());
-    kernels::halve(dtype_of(format_), in.data(), residual, in.size(), payload.data());
+    kernels::halve(dtype_of(format_), in.data(), residual, in.size(), payload.data(), moment.rule);
     return seal(wire, {.codec = uint8_t(id()), .format = uint8_t(format_), .count = in.size(), .bytes = payload.size()},
                 kernels::checksum(payload));
   }

@@ -8,14 +8,16 @@
 #include <string>
 
 #include "codec/wire.h"
+#include "kernels/feedback_rule.h"
 
 namespace pycoll::codec {
 
-// Random numbers depend on these and on the codec's seed: they make up the Philox counter.
+// What an encoding depends on beside its arrays. The first three make up the Philox counter of random numbers.
 struct Moment {
   uint64_t step = 0;    // number of the operation
   uint32_t stream = 0;  // the rank, where ranks must differ
   uint64_t index = 0;   // of the first element, in the whole array
+  kernels::FeedbackRule rule{};
 };
 
 // The allreduce that suits a codec: a row of the table in algo/registry.cc. The last three read the parameters of the

@@ -19,7 +19,8 @@ class DeviceCodecs {
                       Stream stream) = 0;
   virtual void decode(kernels::Store store, Buffer to, ConstBytes wire, const std::string& source, Stream stream) = 0;
 
-  // Of kernels/shared_scale.h; codes are i8 or i16.
+  // Of codec/shared_scale.h; codes are i8 or i16.
+  virtual void add_bounded(Buffer residual, ConstBuffer in, const kernels::FeedbackRule& rule, Stream stream) = 0;
   virtual void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream) = 0;
   virtual void snap(Buffer codes, Buffer x, ConstBuffer scales, uint32_t block, int largest, Stream stream) = 0;
   virtual void unsnap_into(Buffer out, ConstBuffer codes, ConstBuffer scales, uint32_t block, int divisor,

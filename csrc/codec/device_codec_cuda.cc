@@ -30,6 +30,9 @@ class CudaCodecs final : public DeviceCodecs {
     cuda::decode(store, {floats(to).data, to.count}, wire, source, stream);
   }
 
+  void add_bounded(Buffer residual, ConstBuffer in, const kernels::FeedbackRule& rule, Stream stream) override {
+    device::add_bounded(residual, in, rule, stream);
+  }
   void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream) override {
     device::absmax_into(scales, x, block, stream);
   }

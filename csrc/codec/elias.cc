@@ -30,10 +30,10 @@ WireHeader Elias::header(size_t count) const {
   return {.codec = uint8_t(id()), .count = count, .bytes = layout(count).bytes(), .parameter = words_};
 }
 
-size_t Elias::encode(std::span<const float> in, float* residual, const Moment&, Bytes wire) const {
+size_t Elias::encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const {
   const WireHeader front = header(in.size());
   const Bytes payload = wire.subspan(sizeof(WireHeader), front.bytes);
-  kernels::encode_elias(layout(in.size()), in.data(), residual, payload.data());
+  kernels::encode_elias(layout(in.size()), in.data(), residual, payload.data(), moment.rule);
   return seal(wire, front, kernels::checksum(payload));
 }
 

@@ -3,6 +3,7 @@
 #include <cstdint>
 
 #include "core/buffer.h"
+#include "kernels/feedback_rule.h"
 #include "kernels/topk.h"
 
 namespace pycoll::codec {
@@ -23,6 +24,7 @@ struct Feedback {
   Buffer residual;
   kernels::TopkState topk;
   Report report;
+  kernels::FeedbackRule rule{};
 };
 
 }  // namespace pycoll::codec

@@ -82,9 +82,10 @@ size_t Payloads::carried(const Codec& codec, ConstBytes payload, size_t count) c
 void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, Moment moment, std::span<const Part> parts,
                       int weight) {
   const auto kernels = fused(codec);
+  moment.rule.share = 1 / float(weight);
   if (kernels) {
-    const kernels::ChunkCodec::Encoding what{in,           floats(residual), moment.step,
-                                             moment.index, moment.stream,    float(weight)};
+    const kernels::ChunkCodec::Encoding what{in,          floats(residual), moment.step, moment.index, moment.stream,
+                                             moment.rule, float(weight)};
     in_batches(codec, parts, [&](const Chunks& to) { kernels->encode(what, to); });
     if (kernels->is_fused()) return;
   }
@@ -92,7 +93,8 @@ void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, Momen
     if (range.count == 0) continue;
     const Buffer lost = residual.data ? residual[range] : Buffer{};
     if (!kernels)
-      encode_wire(codec, in[range], lost, {moment.step, moment.stream, moment.index + range.begin}, payload);
+      encode_wire(codec, in[range], lost, {moment.step, moment.stream, moment.index + range.begin, moment.rule},
+                  payload);
     if (lost.data && weight != 1) kernels::scale_into(lost, lost, weight);
   }
 }

@@ -31,6 +31,7 @@ class Payloads {
   size_t carried(const Codec& codec, ConstBytes payload, size_t count) const;
 
   // The residual is as long as `in`, or has no data. It becomes what the payloads lack, times `weight`.
+  // Under a bound it is divided by that first. Otherwise a residual with a weight must be zero.
   // moment.index is that of the first element of `in`.
   void encode(const Codec& codec, ConstBuffer in, Buffer residual, Moment moment, std::span<const Part> parts,
               int weight = 1);

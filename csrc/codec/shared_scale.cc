@@ -5,6 +5,7 @@
 #include "core/device_stream.h"
 #include "core/dry_run.h"
 #include "core/error.h"
+#include "kernels/reduce.h"
 #include "kernels/shared_scale.h"
 
 namespace pycoll::codec {
@@ -33,6 +34,15 @@ size_t SharedScale::most_bytes(size_t) const {
 
 size_t SharedScale::encode(std::span<const float>, float*, const Moment&, Bytes) const {
   return most_bytes(0);
+}
+
+void add_bounded(Buffer residual, ConstBuffer in, const kernels::FeedbackRule& rule) {
+  if (!in.device.is_host()) return device_codecs().add_bounded(residual, in, rule, current_stream());
+  for (size_t i = 0; i < in.count; i += kernels::kMostBlock) {
+    const Range group{i, std::min<size_t>(kernels::kMostBlock, in.count - i)};
+    kernels::bound_residual(rule, floats(in[group]), floats(residual[group]), group.count, kernels::kMostBlock);
+    kernels::add_into(residual[group], in[group], ReduceOp::sum);
+  }
 }
 
 void absmax_into(Buffer scales, ConstBuffer x, uint32_t block) {

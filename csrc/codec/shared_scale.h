@@ -32,6 +32,9 @@ class SharedScale final : public Codec {
   uint32_t block_;
 };
 
+// residual += in, after the rule's bound on groups of kMostBlock elements. Both are f32, in any memory.
+void add_bounded(Buffer residual, ConstBuffer in, const kernels::FeedbackRule& rule);
+
 // kernels/shared_scale.h for arrays in any memory: x, scales and out are f32, codes i8 or i16.
 void absmax_into(Buffer scales, ConstBuffer x, uint32_t block);
 void snap(Buffer codes, Buffer x, ConstBuffer scales, uint32_t block, int largest);

@@ -6,6 +6,7 @@
 #pragma once
 #include "core/buffer.h"
 #include "core/device_meeting.h"
+#include "kernels/feedback_rule.h"
 
 namespace pycoll::kernels {
 
@@ -44,6 +45,7 @@ class ChunkCodec {
     // The counter of random numbers, as in Quantizer.
     uint64_t step, index;
     uint32_t stream;
+    FeedbackRule rule{};
     // Only fused codecs read these.
     float weight = 1;         // multiplies the new residual
     DeviceMeeting barrier{};  // ends the kernel, unless it has no ranks

@@ -4,8 +4,9 @@
 
 namespace pycoll::kernels {
 
-void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload) {
-  pick(&Tables::elias).encode(layout, in, residual, payload);
+void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload,
+                  const FeedbackRule& rule) {
+  pick(&Tables::elias).encode(layout, in, residual, payload, rule);
 }
 
 EliasFault check_elias(const EliasLayout& layout, const std::byte* payload) {

@@ -3,7 +3,7 @@
 // Identical bits on every instruction set and on CUDA.
 //
 // x is in[i], or in[i] + residual[i] rounded once. The residual becomes x - decoded, rounded once. A block with an
-// element that is not finite decodes to NaN, and its residual becomes 0.
+// element that is not finite decodes to NaN, and its residual becomes 0. A FeedbackRule changes this.
 #pragma once
 #include <cstddef>
 
@@ -32,7 +32,8 @@ struct EliasLayout {
 };
 
 // `residual` is null or as long as `in`; `payload` has layout.bytes().
-void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload);
+void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload,
+                  const FeedbackRule& rule = {});
 
 struct EliasFault {
   enum Kind : uint8_t { none, step, outside, too_long, too_large };

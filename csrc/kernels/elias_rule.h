@@ -49,8 +49,9 @@ inline constexpr uint32_t kExponentOfZero = 126;
 // highest stable learning rate.
 template <class F>
 PYCOLL_ELEMENT F value_of(F magnitude, float unit) {
-  const F value = (magnitude * 16.0f - 2.0f) * unit, most = splat<F>(0x1.fffffep127f);
-  return value < most ? value : most;
+  // Positive numbers order as their bits do, whose minimum takes one instruction.
+  const BitsOf<F> value = as<BitsOf<F>>(F((magnitude * 16.0f - 2.0f) * unit)), most = splat<BitsOf<F>>(0x7f7fffffu);
+  return as<F>(BitsOf<F>(value < most ? value : most));
 }
 
 // The bits of the shorter bitmap, if so many groups have a magnitude above 0.

@@ -32,12 +32,13 @@ size_t quantized_bytes(Grid grid, uint32_t block, size_t count) {
   return scale_bytes(block, count) + (count * kBits[int(grid)] + 7) / 8;
 }
 
-void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload) {
+void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload,
+              const FeedbackRule& rule) {
   assert(is_block(how.block));
   if (count == 0) return;  // payload may be null
   const size_t scales = (count + how.block - 1) / how.block * 4, padded = scale_bytes(how.block, count);
   std::memset(payload + scales, 0, padded - scales);
-  pick(&Tables::quantize).quantize[int(how.grid)]({how, in, residual, count, payload, payload + padded});
+  pick(&Tables::quantize).quantize[int(how.grid)]({how, in, residual, count, payload, payload + padded, rule});
 }
 
 void dequantize_into(Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count) {
@@ -50,12 +51,16 @@ void dequantize_add(Grid grid, uint32_t block, float* acc, const std::byte* payl
   pick(&Tables::quantize).add[int(grid)]({block, acc, count, payload, payload + scale_bytes(block, count)});
 }
 
-void halve(DType half, const float* in, float* residual, size_t count, std::byte* halves) {
-  pick(&Tables::quantize).halve[int(half_of(half))](in, residual, count, halves);
+void halve(DType half, const float* in, float* residual, size_t count, std::byte* halves, const FeedbackRule& rule) {
+  pick(&Tables::quantize).halve[int(half_of(half))](in, residual, count, halves, rule);
 }
 
 void halves_add(DType half, float* acc, const std::byte* halves, size_t count) {
   pick(&Tables::quantize).halves_add[int(half_of(half))](acc, halves, count);
+}
+
+void bound_residual(const FeedbackRule& rule, const float* in, float* residual, size_t count, uint32_t block) {
+  pick(&Tables::quantize).bound(rule, in, residual, count, block);
 }
 
 }  // namespace pycoll::kernels

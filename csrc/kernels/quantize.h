@@ -22,6 +22,7 @@
 #include <cstdint>
 
 #include "core/dtype.h"
+#include "kernels/feedback_rule.h"
 
 namespace pycoll::kernels {
 
@@ -46,13 +47,19 @@ struct Quantizer {
 size_t scale_bytes(uint32_t block, size_t count);
 size_t quantized_bytes(Grid grid, uint32_t block, size_t count);
 // Quantizes in, or in + residual where there is one; residual becomes what is lost, (in + residual) - decoded.
-void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload);
+// The rule's bound is applied to the residual first.
+void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload,
+              const FeedbackRule& rule = {});
 void dequantize_into(Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count);
 void dequantize_add(Grid grid, uint32_t block, float* acc, const std::byte* payload, size_t count);
 
 // halves (f16 or bf16) = in, or in + residual, rounded to nearest even; residual becomes what is lost, or 0 where the
 // half is not finite. halves_add: acc += halves.
-void halve(DType half, const float* in, float* residual, size_t count, std::byte* halves);
+void halve(DType half, const float* in, float* residual, size_t count, std::byte* halves,
+           const FeedbackRule& rule = {});
 void halves_add(DType half, float* acc, const std::byte* halves, size_t count);
+
+// Applies the rule's bound alone. A caller takes slices of kMostBlock elements, which it then finds in the cache.
+void bound_residual(const FeedbackRule& rule, const float* in, float* residual, size_t count, uint32_t block);
 
 }  // namespace pycoll::kernels

@@ -21,8 +21,10 @@ void for_runs(const TileLayout& layout, Body body) {
 
 }  // namespace
 
-void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload) {
-  for_runs(layout, [&](const TileRun& run, size_t element, size_t byte) {
+void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload,
+                  const FeedbackRule& rule) {
+  for_runs(layout, [&](TileRun run, size_t element, size_t byte) {
+    if (element == 0) run.rule = rule, run.bounded = layout.whole_tiles * layout.whole.length + layout.last.length;
     encoder_of(run.record).encode(run, in + element, residual ? residual + element : nullptr, payload + byte);
   });
   for (size_t byte = layout.record_bytes(); byte < layout.bytes(); ++byte) payload[byte] = std::byte{0};

@@ -22,8 +22,9 @@
 
 namespace pycoll::kernels {
 
-// `residual` is null or as long as `in`; `payload` has layout.bytes().
-void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload);
+// `residual` is null or as long as `in`; `payload` has layout.bytes(). The rule is for tiles that send every element.
+void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload,
+                  const FeedbackRule& rule = {});
 
 struct TileFault {
   enum Kind : uint8_t { none, scale, too_many, out_of_order, outside };

@@ -33,7 +33,7 @@ class Codec(Versioned):
     is_lossless: bool = False
     #: An element's sign is sent, but nothing of its own magnitude.
     is_sign_only: bool = False
-    #: The residual holds much of the last gradient and little of earlier ones, so it goes with a discarded gradient.
+    #: Optimizers clear the residual when the script discards a gradient. A quantizer needs no such rule.
     forgets_skipped_steps: bool = False
     #: So few bits are sent that optimizers rotate each matrix first, which makes most of its elements small.
     wants_rotation: bool = False

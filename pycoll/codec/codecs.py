@@ -102,8 +102,6 @@ class Elias(Codec):
     bits: float = 2.0
     core: _core.Encoder = field(init=False, repr=False, compare=False)
 
-    forgets_skipped_steps = True
-
     def __post_init__(self) -> None:
         check_number("Elias", "bits", self.bits, least=0.5, most=4)
         _set_core(self, _core.Encoder.elias(self.bits))

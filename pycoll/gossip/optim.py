@@ -21,10 +21,10 @@ from ..membership.recovery import Recovery
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
-from ..optim.checkpoint import state_of
 from ..optim.checks.divergence import OptionWatch
 from ..optim.local.flat import Flat
 from ..optim.local.model_averaging import ModelAveragingOptimizer
+from ..rank_states.checkpoint import state_of
 from .held import Held
 from .mixing import Gossip
 from .topology import Exponential, Topology

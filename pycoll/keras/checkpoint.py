@@ -12,10 +12,13 @@ import numpy as np
 from ..comm import Communicator
 from ..deprecated import level_of_program
 from ..formats import check_version
-from ..optim.auto_codec import CHOICES
+from ..gradients.auto_codec import CHOICES
+from ..gradients.compressor import read_entry
+from ..messages.state_dicts import Entries
 from .gradients import WHO, GradientMean
 
 VERSION = 1
+_FEEDBACK = "feedback_"  # Keras stores no dicts, so the keys of that entry begin with this.
 State = dict[str, Any]
 
 
@@ -39,7 +42,8 @@ def state_of(mean: GradientMean, comm: Communicator) -> State:
     """Does not communicate, since often only one rank saves."""
     mean.reset.wait()
     state: State = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "is_common": int(mean.is_common)}
-    state |= {"step": mean.store.step, "scale": mean.scale, "reset_step": mean.reset.step}
+    state |= {"step": mean.store.step, "scale": mean.store.scale or 1.0, "reset_step": mean.reset.step}
+    state |= {f"{_FEEDBACK}{key}": value for key, value in mean.compressor.state_dict(has_scale=False).items()}
     state |= {"choice": CHOICES.index(mean.auto.choice) if mean.auto else 0}
     arrays: dict[str, dict[int, Any]] = {
         "residual": mean.store.save("residuals"),
@@ -56,6 +60,8 @@ def state_of(mean: GradientMean, comm: Communicator) -> State:
 def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int]) -> bool:
     """True if it is this rank's own state, with which training continues exactly. sizes: empty if not yet known."""
     check_version(WHO, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
+    entry = {key.removeprefix(_FEEDBACK): np.asarray(x).item() for key, x in state.items() if key.startswith(_FEEDBACK)}
+    feedback = read_entry(Entries(WHO, {"feedback": entry} if entry else {}, comm.rank))
     fits = not sizes or list(state["sizes"]) == sizes
     is_own = fits and (state["rank"], state["ranks"]) == (comm.rank, comm.size)
     is_usable = is_own or (fits and bool(state["is_common"]))
@@ -74,7 +80,8 @@ def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int])
     mean.store.load("residuals", arrays("residual", is_usable))
     mean.store.load_factors(arrays("factor", fits))
     mean.accumulated, mean.is_common = arrays("accumulated", is_usable), bool(state["is_common"])
-    mean.store.step, mean.scale = int(state["step"]), float(state["scale"])
+    mean.compressor.load_state_dict(feedback)
+    mean.store.step, mean.store.scale = int(state["step"]), float(state["scale"])
     if mean.auto:
         mean.auto.resume(comm.rank, CHOICES[int(state["choice"])])
     mean.reset.restart([x for _, x in sorted(arrays("shared", is_own and mean.resets).items())])

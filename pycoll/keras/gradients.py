@@ -11,11 +11,13 @@ import numpy as np
 from ..codec import Codec
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..optim.auto_codec import AVERAGING, CHOICES, AutoCodec, Workload, is_auto, is_networked
-from ..optim.compression import Compression, compression_of
-from ..optim.compression.mean import CompressedMean
-from ..optim.feedback.store import FeedbackStore
-from ..optim.fragments import checked_codec, senders_of
+from ..gradients.argument import optimizer_codec, unless_useless
+from ..gradients.auto_codec import AutoCodec, Workload
+from ..gradients.compression import Compression
+from ..gradients.compressor import Compressor
+from ..gradients.fragments import senders_of
+from ..gradients.mean import CompressedMean
+from ..gradients.store import FeedbackStore
 from .error_reset import ErrorReset
 
 WHO = "DistributedOptimizer"
@@ -47,23 +49,28 @@ class GradientMean:
 
     def __init__(self, codec: Any, error_reset: bool) -> None:
         """Raises InvalidArgument."""
-        self.auto = AutoCodec(WHO, error_reset=error_reset) if is_auto(codec) else None
-        self.how = Compression(self.auto) if self.auto else compression_of(codec)
-        if self.how and (self.how.momentum or self.how.clip_norm):
+        how, self.always_resets, self._reset_codec = optimizer_codec(WHO, codec, error_reset=error_reset)
+        if how and (how.momentum or how.clip_norm):
             raise InvalidArgument(f"{WHO}: got {codec!r}, wanted momentum and clipping in the Keras optimizer instead")
-        self.always_resets, self._reset_codec = error_reset and not self.auto, None
-        if self.always_resets:
-            self._reset_codec, self.how = checked_codec(WHO, codec, self.how), None
-        self.store = FeedbackStore(self.how, is_numpy=True)
-        self.accumulated: Arrays = {}
-        self.scale = 1.0  # Residuals and accumulated gradients are multiplied by this loss scale.
-        self.is_common = True  # All ranks have the same of them.
+        self.compressor = Compressor(how, is_numpy=True, can_roll_back=False)
+        self.accumulated: Arrays = {}  # They are multiplied by the loss scale, as the residuals are.
+        self.is_common = True  # All ranks have the same of both.
 
     def connect(self, comm: Communicator) -> None:
         self._comm, self.reset = comm, ErrorReset(comm)
-        if self.auto and not is_networked(comm):
-            self.auto.announce(comm.rank, CHOICES[0], "all ranks share memory")
-            self.auto = self.how = None
+        self.compressor = Compressor(unless_useless(self.how, comm), is_numpy=True, can_roll_back=False)
+
+    @property
+    def how(self) -> Compression | None:
+        return self.compressor.how
+
+    @property
+    def auto(self) -> AutoCodec | None:
+        return self.compressor.auto
+
+    @property
+    def store(self) -> FeedbackStore:
+        return self.compressor.store
 
     @property
     def resets(self) -> bool:
@@ -77,10 +84,9 @@ class GradientMean:
     def average(self, gradients: Arrays, means: Arrays, scale: float, *, is_update: bool) -> None:
         """Writes `means`. Until an update, they are zeros, and the gradients accumulate here and not in Keras."""
         self.is_common = False
-        if scale != self.scale:
-            for array in (*self.store.tensors(), *self.accumulated.values()):
-                array *= scale / self.scale
-            self.scale = scale
+        if (change := self.compressor.follow_scale(scale)) != 1:
+            for array in self.accumulated.values():
+                array *= change
         gradients = {
             key: x + self.accumulated.pop(key) if key in self.accumulated else x for key, x in gradients.items()
         }
@@ -91,7 +97,7 @@ class GradientMean:
             return
         if self.auto:
             self.auto.timer.note_gradient(None)
-        lossy = [key for key, x in gradients.items() if self.how and self.how.takes(x)]
+        lossy = [key for key, x in gradients.items() if self.compressor.takes(x)]
         if self.reset.shared:
             for key, mean in means.items():
                 mean[...] = gradients[key]
@@ -124,7 +130,7 @@ class GradientMean:
                 matrices[key][...] = gradients[key]
             packed |= {} if is_in_place else matrices
             view = next((each for each in self.store.views if each.layout.keys == layout.keys), None)
-            mean = CompressedMean(self.how, view or self.store.view(layout))
+            mean = CompressedMean(self.compressor, view or self.store.view(layout))
             works.append(mean.start(self._comm, flat, list(matrices.values()), self.store.step))
         self.store.step += 1
         try:
@@ -138,19 +144,10 @@ class GradientMean:
 
     def _adapt(self, auto: AutoCodec, count: int) -> None:
         auto.timer.note_average()
-        if not (auto.count_step() and count):
-            return
-        work = Workload([count], np.empty(0, np.float32), senders_of(self._comm), auto.allows_error_reset)
-        link, step = auto.measure(self._comm, work)
-        # Nothing overlaps the backward pass here, so no codec is ever hidden. Error reset costs some loss, which is
-        # worth it only where int4 would still double the step. It cannot end within a compiled step.
-        is_slow = link.int8 * count / 2 > step.compute
-        allows = work.allows_error_reset and (self.resets or is_slow)
-        work = work._replace(allows_error_reset=allows, keeps_error_reset=self.resets)
-        choice = auto.decide(self._comm.rank, link, step, work)
-        if choice != auto.choice and choice not in AVERAGING[1:]:
-            self.store.load("residuals", {})  # They are a rounding error of one gradient, and would come late.
-        auto.choice = choice
+        if count:
+            like, comm = np.empty(0, np.float32), self._comm
+            work = Workload([count], like, senders_of(comm), auto.allows_error_reset, is_compiled=True)
+            self.compressor.use(self.compressor.next_choice(lambda: (comm, work)))
 
     def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
         """The mean of an embedding's sparse gradients, with each row once. length: the number of all its rows."""

@@ -17,9 +17,9 @@ from ..arguments import check_flag
 from ..comm import Communicator, init
 from ..deprecated import level_of_program
 from ..errors import Error, InvalidArgument, MismatchError
+from ..gradients.warnings import warn_if_sparse
 from ..messages.agreement import agreement, all_equal, extremes_of
-from ..optim.checks.checksums import INTERVAL, Checksums
-from ..optim.compression.sparse_warning import warn_if_sparse
+from ..rank_states.checksums import INTERVAL, Checksums
 from ..torch_versions import release_of
 from .checkpoint import Saved
 from .gradients import WHO, GradientMean

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from .. import lazy
 
 if TYPE_CHECKING:
-    from .compression import Compression
+    from ..gradients.compression import Compression
     from .distributed import DistributedOptimizer
     from .local_sgd import DiLoCo, LocalSGD, SparseLoCo
     from .sharded import ShardedOptimizer

@@ -13,10 +13,10 @@ import torch
 
 from ..torch_internals.dynamo import compiles_callees, not_traced
 from .buckets import Named, plan
+from .buckets.codec_buckets import CodecBuckets
 from .buckets.dense import dense_bucket
 from .buckets.queue import BucketQueue
 from .checks.shared_random import SharedRandom
-from .compression.gradient_codec import GradientCodec
 from .group import Group
 from .parameters.parameter_set import ParameterSet
 from .strategy import Closure, Strategy
@@ -31,7 +31,7 @@ class GradientAveraging(Strategy):
         parameters: ParameterSet,
         buckets: BucketQueue[Any],
         bucket_bytes: int,
-        codec: GradientCodec | None,
+        codec: CodecBuckets | None,
     ) -> None:
         self._group, self._parameters, self._codec = group, parameters, codec
         self._buckets, self._bucket_bytes = buckets, bucket_bytes
@@ -123,7 +123,7 @@ class GradientAveraging(Strategy):
         if (random := self._random) and random.before:
             self._group.repeat(lambda: random.end_step(self._group.comm, self._parameters.trained))
         if self._codec:
-            self._codec.store.forget()
+            self._codec.compressor.end_step()
         self._buckets.is_averaged = False
 
     def end_step(self) -> None:
@@ -140,7 +140,7 @@ class GradientAveraging(Strategy):
         if self._buckets.is_started:
             self._finish_round()
         if self._codec and self._buckets.is_averaged:
-            self._codec.discard_round()
+            self._codec.compressor.discard_step()
         self._buckets.is_averaged = False
 
     def synchronize(self) -> None:

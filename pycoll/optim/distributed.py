@@ -15,20 +15,20 @@ from ..arguments import check_flag
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
+from ..gradients.argument import compression_of, optimizer_codec, unless_useless
+from ..gradients.auto_codec import is_auto
+from ..gradients.compression import Compression
+from ..gradients.warnings import warn_if_idle, warn_if_sparse
 from ..membership.confirmation import confirm
 from ..messages.agreement import agreement
+from ..rank_states.checkpoint import entries_of, gather_states, states_of
 from ..torch_internals.dynamo import compiles_callees, not_traced
-from .auto_codec import CHOICES, AutoCodec, is_auto, is_networked
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
-from .checkpoint import entries_of, gather_states, states_of
-from .compression import Compression, compression_of, warn_if_idle
-from .compression.gradient_codec import GradientCodec, read_without_codec, state_without_codec
-from .compression.sparse_warning import warn_if_sparse
+from .buckets.codec_buckets import CodecBuckets, read_without_codec, state_without_codec
 from .data_parallel import DataParallelOptimizer
 from .error_reset_strategy import ErrorResetStrategy, read_changes
-from .fragments import checked_codec
 from .frameworks import TakesKeras
 from .local.error_reset import obstacle
 from .parameters import check_no_momentum
@@ -120,14 +120,10 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         who, comm = type(self).__name__, init() if comm is None else comm
         with agreement(comm, who) as facts:
             check_flag(who, "error_reset", error_reset)
-            how = None if is_auto(codec) else compression_of(codec)
-            facts["codec"] = f"{'auto' if is_auto(codec) else how}{' with error_reset' * error_reset}"
-            auto = _auto_codec(who, comm, on_failure, error_reset=error_reset) if is_auto(codec) else None
-            always_resets, reset_codec = error_reset and not is_auto(codec), None
-            if always_resets:
-                reset_codec, how = checked_codec(who, codec, how), None  # It compresses changes, and no gradients.
-            elif auto:
-                how = Compression(auto)
+            how, always_resets, reset_codec = optimizer_codec(who, codec, error_reset=error_reset)
+            facts["codec"] = f"{'auto' if is_auto(codec) else compression_of(codec)}{' with error_reset' * error_reset}"
+            if on_failure != "continue":  # Otherwise ranks of other hosts may join.
+                how = unless_useless(how, comm)
             self._compression = how
             facts.update(self._take(optimizer, named_parameters, bucket_bytes, on_failure))
             if always_resets and (cause := obstacle(optimizer, self._parameters.named())):
@@ -136,7 +132,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
                 check_no_momentum(optimizer)
         super().__init__(comm, on_members)
         group, parameters = self._group, self._parameters
-        self._codec = GradientCodec(how, parameters, continues=self.goes_on) if how else None
+        self._codec = CodecBuckets(how, parameters, continues=self.goes_on) if how else None
+        auto = self._codec.compressor.auto if self._codec else None
         self._switch: StrategySwitch | None = None
         self._strategy: Strategy
         if always_resets and (comm.size > 1 or self.goes_on):  # Ranks may join a single one.
@@ -168,7 +165,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         if self._group.recovery:
             self._group.recovery.note_gradient()
         if self._codec:
-            self._codec.scaling.note_pass()
+            self._codec.compressor.note_gradient()
         if self._switch and self._buckets.is_syncing:
             self._switch.auto.timer.note_gradient(parameter)
         self._strategy.on_gradient(parameter)
@@ -317,7 +314,9 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._move_buckets()
 
     def residuals(self) -> list[torch.Tensor]:
-        """This rank's error feedback residuals and their momentum, or those of error reset (not copies)."""
+        """This rank's error feedback residuals and their momentum, or those of error reset (not copies).
+
+        A quantizer's are multiplied by the scale of a GradScaler."""
         return self._strategy.residuals()
 
     def _regroup(self, comm: Communicator) -> None:
@@ -347,12 +346,3 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         super().close()
         if self._codec:
             self._codec.close()
-
-
-def _auto_codec(who: str, comm: Communicator, on_failure: str, *, error_reset: bool) -> AutoCodec | None:
-    """None where no codec can pay: all ranks share memory, and no others can join."""
-    auto = AutoCodec(who, error_reset=error_reset)
-    if is_networked(comm) or on_failure == "continue":
-        return auto
-    auto.announce(comm.rank, CHOICES[0], "all ranks share memory")
-    return None

@@ -9,13 +9,13 @@ import torch
 
 from ..codec import Codec
 from ..comm import Communicator
+from ..gradients.loss_scaling import share_overflow_
 from ..messages.state_dicts import Entries
+from ..rank_states.checkpoint import warn_of_loss
 from ..torch_internals.dynamo import compiles_callees, not_traced
 from .buckets import Named
-from .checkpoint import warn_of_loss
 from .group import Group
 from .local.error_reset import ErrorReset, read_states
-from .loss_scaling import share_overflow_
 from .parameters.parameter_set import ParameterSet
 from .strategy import Closure, Strategy
 

@@ -1,15 +1,14 @@
-"""Lets DistributedOptimizer take a Keras optimizer, also where torch is not installed."""
+"""Lets DistributedOptimizer take a Keras optimizer."""
 
 from __future__ import annotations
 
-import importlib.util
 import sys
 from typing import Any
 
 from ..errors import InvalidArgument
 
 
-def _distribute(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def distribute_keras(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """None unless these are the arguments for a Keras 3 optimizer."""
     optimizers = getattr(sys.modules.get("keras"), "optimizers", None)
     if not isinstance(args[0] if args else kwargs.get("optimizer"), getattr(optimizers, "Optimizer", ())):
@@ -25,34 +24,4 @@ class TakesKeras:
     """A base class. Python calls no __init__ for an object of another class."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        return _distribute(args, kwargs) or super().__new__(cls)
-
-
-def avoids_torch() -> bool:
-    """Whether the program is more likely one for Keras, which should not have to import torch."""
-    return not sys.modules.get("torch") and ("keras" in sys.modules or not importlib.util.find_spec("torch"))
-
-
-class LazyDistributedOptimizer:
-    """Stands for the class, and imports it for anything but a Keras optimizer."""
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return _distribute(args, kwargs) or self._load()(*args, **kwargs)
-
-    def __getattr__(self, name: str) -> Any:
-        if not importlib.util.find_spec("torch"):
-            raise AttributeError(name)
-        return getattr(self._load(), name)
-
-    def __instancecheck__(self, instance: object) -> bool:
-        return "torch" in sys.modules and isinstance(instance, self._load())
-
-    def __subclasscheck__(self, subclass: type) -> bool:
-        return "torch" in sys.modules and issubclass(subclass, self._load())
-
-    def __mro_entries__(self, _: object) -> tuple[type]:
-        return (self._load(),)
-
-    @staticmethod
-    def _load() -> Any:
-        return importlib.import_module("pycoll.optim.distributed").DistributedOptimizer
+        return distribute_keras(args, kwargs) or super().__new__(cls)

@@ -11,9 +11,9 @@ import torch
 from ..comm import Communicator
 from ..errors import Error
 from ..membership.lineage import lineage_of
+from ..rank_states.checksums import Checksums
 from .buckets import Named
 from .checks.bypass import BypassWatch
-from .checks.checksums import Checksums
 from .checks.divergence import OptionWatch
 from .recovery import StepRecovery
 

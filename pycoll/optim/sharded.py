@@ -12,17 +12,17 @@ from ..arguments import check_name
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
+from ..gradients.argument import shard_compression
+from ..gradients.compression import Compression
+from ..gradients.warnings import warn_if_idle, warn_if_sparse
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION
+from ..rank_states.checkpoint import gather_states, states_of
 from ..torch_internals.dynamo import not_traced
 from ..torch_versions import CLIPPING, check_torch
 from .broadcast import broadcast_state_dict, note_first_broadcast, on_host
 from .buckets import Named
-from .checkpoint import gather_states, states_of
-from .compression import Compression, warn_if_idle
-from .compression.sparse_warning import warn_if_sparse
 from .parameters import warn_if_coupled
-from .sharding.codecs import shard_compression
 from .sharding.compressed_bucket import Codecs
 from .sharding.divided import DividedOptimizer
 from .sharding.saved import read_carried, save_carried
@@ -169,8 +169,8 @@ class ShardedOptimizer(DividedOptimizer):
         """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
         if self._buckets.is_started:
             self._finish_round()
-        if self._buckets.is_averaged and not self._overflowed:  # After an overflow the residuals are as they were.
-            self._codecs.discard_round()
+        if self._buckets.is_averaged:
+            self._codecs.compressor.discard_step()
         self.optimizer.zero_grad(set_to_none=set_to_none)
         self._buckets.is_averaged = False
         self._forget()
@@ -191,7 +191,7 @@ class ShardedOptimizer(DividedOptimizer):
     def _carried_state(self) -> dict[str, Any]:
         if not self._codecs:
             return {}
-        return {"pycoll": save_carried(self._comm, self._codecs.store, self._compressed(), self._shards.numbers())}
+        return {"pycoll": save_carried(self._comm, self._codecs.compressor, self._compressed(), self._shards.numbers())}
 
     def _shard_state(self) -> dict[str, Any]:
         return {
@@ -232,7 +232,7 @@ class ShardedOptimizer(DividedOptimizer):
         carried = read_carried(self._comm, self._codecs.store, self._compressed(), states)
         self._shards.load(states, self._comm.rank)
         self._mode = None
-        carried.give(self._codecs.store, self._compressed(), self._shards.numbers())
+        carried.give(self._codecs.compressor, self._compressed(), self._shards.numbers())
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.

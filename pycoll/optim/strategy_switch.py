@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 
+from ..comm import Communicator
+from ..gradients.auto_codec import AutoCodec, Choice, Workload, read_choice
+from ..gradients.fragments import senders_of
 from ..messages.state_dicts import Entries
-from .auto_codec import AVERAGING, AutoCodec, Choice, Workload, read_choice
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
-from .compression.gradient_codec import GradientCodec
+from .buckets.codec_buckets import CodecBuckets
 from .error_reset_strategy import ErrorResetStrategy
-from .fragments import senders_of
 from .group import Group
 from .local.error_reset import obstacle
 from .parameters.parameter_set import ParameterSet
@@ -33,7 +33,7 @@ class StrategySwitch:
         group: Group,
         parameters: ParameterSet,
         averaging: GradientAveraging,
-        codec: GradientCodec,
+        codec: CodecBuckets,
     ) -> None:
         self.auto, self.averaging = auto, averaging
         self._group, self._parameters, self._codec = group, parameters, codec
@@ -49,17 +49,17 @@ class StrategySwitch:
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
         """Follows the wrapped optimizer's step. Now and then it is collective."""
         auto, group, buckets = self.auto, self._group, self._codec.compressed
-        if not (auto.count_step() and buckets):
+        if not buckets:
             return self._resetting or self.averaging
-        sizes = [sum(entry.parameter.numel() for entry in bucket.entries) for bucket in buckets]
-        like = buckets[0].entries[0].parameter.detach()
-        allows = auto.allows_error_reset and not obstacle(optimizer, self._parameters.trained)
 
-        def measure() -> tuple[Any, ...]:
-            work = Workload(sizes, like, senders_of(group.comm), allows)
-            return group.comm.rank, *auto.measure(group.comm, work), work
+        def describe() -> tuple[Communicator, Workload]:
+            sizes = [sum(entry.parameter.numel() for entry in bucket.entries) for bucket in buckets]
+            allows = auto.allows_error_reset and not obstacle(optimizer, self._parameters.trained)
+            return group.comm, Workload(sizes, buckets[0].entries[0].parameter.detach(), senders_of(group.comm), allows)
 
-        choice = auto.decide(*group.repeat(measure))
+        choice = self._codec.compressor.next_choice(describe, group.repeat)
+        if choice == auto.choice:
+            return self._resetting or self.averaging
         if (resetting := self._resetting) and not choice.error_reset:
 
             def reunite() -> list[torch.Tensor]:
@@ -85,9 +85,7 @@ class StrategySwitch:
         return self.resume(Choice(*self._group.comm.broadcast_object(tuple(self.auto.choice), root)))
 
     def _switch(self, choice: Choice) -> Strategy:
-        if choice != self.auto.choice and choice not in AVERAGING[1:]:
-            self._codec.store.load("residuals", {})  # They are a rounding error of one gradient, and would come late.
-        self.auto.choice = choice
+        self._codec.compressor.use(choice)
         if self._resetting and not choice.error_reset:
             self._resetting.close()
             self._resetting = None

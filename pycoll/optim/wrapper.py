@@ -11,11 +11,11 @@ import torch
 
 from ..comm import Communicator
 from ..errors import InvalidArgument
+from ..rank_states.torch_checkpoint import pack
 from ..torch_internals.checkpoint_callers import is_initializing_state
 from ..torch_internals.dynamo import not_traced
 from ..torch_versions import CLIPPING, OLDEST, check_torch
 from .checks.model_wrappers import FirstPass
-from .torch_checkpoint import pack
 
 
 def _delegated(name: str, doc: str) -> Any:

@@ -13,16 +13,16 @@ from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument, PeerFailed, error_context
+from ..gradients.saved import worker_residuals
+from ..gradients.warnings import warn_if_sparse
 from ..logger import log
 from ..membership.recovery import Recovery
 from ..messages.agreement import agreement
 from ..messages.requests import announce
 from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
-from ..optim.checkpoint import warn_of_loss
-from ..optim.compression.sparse_warning import warn_if_sparse
-from ..optim.feedback.saved import worker_residuals
 from ..optim.parameters import describe
+from ..rank_states.checkpoint import warn_of_loss
 from ..trace.journal import journal
 from ..uncaught import uncaught_exception
 from .arguments import check_arrays, check_rebuilds, check_saved, is_served, named_of

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 
 from ..codec import Codec, Identity, encode
-from ..optim.compression import Compression
-from ..optim.feedback.store import FeedbackStore
+from ..gradients.compression import Compression
+from ..gradients.store import FeedbackStore
 from ..trace.codec_span import CodecSpan
 from .partition import Piece
 from .protocol import Entry

@@ -10,8 +10,8 @@ from typing import Any
 from ..arguments import check_name, check_whole
 from ..codec import Codec, Identity, most_bytes
 from ..errors import InvalidArgument
+from ..gradients.compression import Compression
 from ..optim.buckets import Named
-from ..optim.compression import Compression
 from .partition import Piece, cut
 from .staleness import Mode, mode_of
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ..optim.compression.rotated_mean import RotatedWork
+from ..gradients.rotated_mean import RotatedWork
 from .work import Marks, Work, mark
 
 

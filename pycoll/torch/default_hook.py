@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..optim.auto_codec import is_auto
+from ..gradients.auto_codec import is_auto
 from .compression_hook import HookState
 from .group_mean import has_gpu_backend
 

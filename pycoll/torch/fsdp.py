@@ -19,14 +19,14 @@ from ..arguments import check_number
 from ..codec import Codec
 from ..comm import Communicator
 from ..errors import Error, InvalidArgument, MismatchError
+from ..gradients.argument import check_keeps_weights, shard_compression
+from ..gradients.attached import ModelFeedback
+from ..gradients.compression import Compression
+from ..gradients.saved import header, inherited, read_hook_states
+from ..gradients.warnings import warn_if_sparse
 from ..messages.agreement import agreement
 from ..messages.state_dicts import Entries
-from ..optim.checkpoint import check_residuals, entries_of, full_state
-from ..optim.compression import Compression
-from ..optim.compression.sparse_warning import warn_if_sparse
-from ..optim.feedback.attached import ModelFeedback
-from ..optim.feedback.saved import header, inherited, read_hook_states
-from ..optim.sharding.codecs import check_keeps_weights, shard_compression
+from ..rank_states.checkpoint import check_residuals, entries_of, full_state
 from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
 from .fsdp_collectives import AllGather, Link, Passes, ReduceScatter
@@ -110,6 +110,7 @@ class FSDPState(ModelFeedback):
         state["dense_replicas"] = self._dense_replicas
         for group in self._groups:
             names = group.names.values()
+            state["feedback"] = group.residuals.compressor.state_dict(has_scale=False)
             state["steps"] |= dict.fromkeys(names, group.passes.count)
             state["scales"] |= dict.fromkeys(names, group.residuals.scale)
             state["residuals"] |= group.residuals.store.save("residuals")
@@ -143,8 +144,8 @@ class FSDPState(ModelFeedback):
         residuals, shards = (inherited(rank, ranks, mine, key) for key in ("residuals", "shard_residuals"))
         for group, (count, scale, shard_scale) in zip(self._groups, progress, strict=True):
             group.passes.count = count
-            group.residuals.load(residuals, scale if saved[0]["residuals"] else shard_scale)
-            group.shard_residuals.load(shards, shard_scale)
+            group.residuals.load(residuals, scale if saved[0]["residuals"] else shard_scale, saved[0]["feedback"])
+            group.shard_residuals.load(shards, shard_scale, saved[0]["feedback"])
         # Version 3 had no codec between replicas, and a run continues as it was saved.
         self._set_all_reduces(dense=self._follows_codec and bool(saved[0].get("dense_replicas", True)))
 

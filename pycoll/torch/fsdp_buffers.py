@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from ..comm import Communicator
-from ..optim.compression import Compression
-from ..optim.sharding.codecs import block_of
+from ..gradients.argument import block_of
+from ..gradients.compression import Compression
 
 
 @dataclass(frozen=True)

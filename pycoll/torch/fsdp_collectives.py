@@ -11,8 +11,7 @@ import torch
 import torch.distributed as dist
 
 from ..comm import Communicator
-from ..optim.compression import Compression
-from ..optim.loss_scaling import LossScaling, spread_overflow_
+from ..gradients.compression import Compression
 from ..torch_internals.fsdp import has_own_all_gather, reduced_parameters
 from .fsdp_buffers import Packing, SymmetricBuffers
 from .fsdp_residuals import Residuals
@@ -118,7 +117,6 @@ class ReduceScatter:
 
     def __init__(self, group: Any, how: Compression | None, passes: Passes, link: Link, residuals: Residuals) -> None:
         self._group, self._how, self._passes, self._link, self._residuals = group, how, passes, link, residuals
-        self._scaling = LossScaling() if how else None
         self._has_input = False
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -143,12 +141,7 @@ class ReduceScatter:
         comm, rank = link.comm, link.comm.rank
         lossy, exact = _rows(packing, link, link.gradients, input_tensor)
         packing.pack(input_tensor.view(comm.size, -1), lossy, exact)
-        scale = self._scaling.scale_of_pass() if self._scaling else None
-        if scale is not None:
-            spread_overflow_(lossy)
-        feedback = self._residuals.feedback_for(packing, lossy, scale or 1.0)
-        encoding: dict[str, Any] = {"codec": how.codec.at(step), "step": step, "intra_node": how.intra_node}
-        comm.reduce_scatter(lossy, lossy[rank], feedback=feedback, **operator, **encoding)
+        comm.reduce_scatter(lossy, lossy[rank], **operator, **self._residuals.options_for(packing, lossy, step))
         if packing.exact:
             comm.reduce_scatter(exact, exact[rank], **operator)
         packing.unpack(output_tensor, lossy[rank], exact[rank])

@@ -8,8 +8,7 @@ from typing import Any
 import torch
 
 from ..comm import Communicator
-from ..optim.compression import Compression
-from ..optim.loss_scaling import LossScaling, spread_overflow_
+from ..gradients.compression import Compression
 from .fsdp_collectives import Passes, gradient_packing
 from .fsdp_residuals import Residuals
 from .reduce_op import operator_of
@@ -44,7 +43,6 @@ class AllReduce:
     ) -> None:
         self.process_group = replicas_of(group)
         self._group, self._how, self._passes, self._comms, self._residuals = group, how, passes, comms, residuals
-        self._scaling = LossScaling()
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
         """Called by dist.all_reduce. All replicas decode the same payloads, and so get the same bits."""
@@ -60,12 +58,7 @@ class AllReduce:
         lossy, exact = shards.new_empty(packing.lossy_width, dtype=torch.float32), shards.new_empty(packing.exact_width)
         packing.pack(shards, lossy, exact)
         work = exact_comm.allreduce(exact, wait=False, **operator) if packing.exact else None
-        scale = self._scaling.scale_of_pass()
-        if scale is not None:
-            spread_overflow_(lossy)
-        feedback = self._residuals.feedback_for(packing, lossy, scale or 1.0)
-        encoding: dict[str, Any] = {"codec": how.codec.at(step), "step": step, "intra_node": how.intra_node}
-        lossy_comm.allreduce(lossy, feedback=feedback, **operator, **encoding)
+        lossy_comm.allreduce(lossy, **operator, **self._residuals.options_for(packing, lossy, step))
         if work is not None:
             work.wait()
         packing.unpack(shards, lossy, exact)

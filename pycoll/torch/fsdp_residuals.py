@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from ..codec.feedback import Feedback
-from ..optim.compression import Compression
-from ..optim.feedback.store import FeedbackStore
+from ..gradients.compression import Compression
+from ..gradients.compressor import Compressor
 from .fsdp_buffers import Packing, Span
 
 
@@ -21,8 +21,8 @@ class Residuals:
     """
 
     def __init__(self, how: Compression | None, names: Mapping[Any, str]) -> None:
-        self.store = FeedbackStore(how)
-        self._how, self._names = how, names
+        self.compressor = Compressor(how, can_roll_back=False)
+        self.store, self._how, self._names = self.compressor.store, how, names
 
     @property
     def scale(self) -> float:
@@ -39,13 +39,22 @@ class Residuals:
         how = self._how
         return [name for p, name in self._names.items() if how and how.feedback and how.takes(p.sharded_param)]
 
-    def feedback_for(self, packing: Packing, rows: torch.Tensor, scale: float) -> Feedback | None:
-        """For the encoded rows of a reduce-scatter, or the flat shards of an all-reduce. scale: by which their
-        gradients are multiplied."""
+    def options_for(self, packing: Packing, rows: torch.Tensor, step: int) -> dict[str, Any]:
+        """Of the collective on the encoded rows of a reduce-scatter, or the flat shards of an all-reduce.
+
+        The parameter group's only reduction is a whole pass, and is called in the backward pass.
+        """
+        compressor = self.compressor
+        compressor.note_gradient()
+        compressor.begin_pass()
+        compressor.prepare(rows)
+        compressor.end_pass()
+        return compressor.options(self._feedback_for(packing, rows), step)
+
+    def _feedback_for(self, packing: Packing, rows: torch.Tensor) -> Feedback | None:
         store = self.store
         if "residuals" not in store.dtypes:
             return None
-        store.rescale(scale)
         spans = {self._names[span.parameter]: span for span in packing.lossy}
         if store.views and list(store.views[0].layout.keys) != list(spans):
             store.retire(store.views[0])
@@ -58,9 +67,10 @@ class Residuals:
             _clear_padding(residual[:, span.packed], span.parameter._orig_size.numel())
         return Feedback(residual=residual)
 
-    def load(self, saved: Mapping[str, torch.Tensor], scale: float) -> None:
+    def load(self, saved: Mapping[str, torch.Tensor], scale: float, feedback: Mapping[str, Any]) -> None:
         """Loads this group's residuals from those of the whole model, which are multiplied by `scale`."""
         self.store.clear()
+        self.compressor.load_state_dict(feedback)
         own = (name for name in self._names.values() if name in saved)
         self.store.load("residuals", {name: saved[name].to(self.store.dtypes["residuals"]) for name in own})
         self.store.scale = scale

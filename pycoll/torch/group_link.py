@@ -10,9 +10,9 @@ import torch
 import torch.distributed as dist
 
 from ..codec.parse import named
-from ..optim.compression import Compression
-from ..optim.feedback.layout import FlatLayout
-from ..optim.feedback.store import FeedbackStore
+from ..gradients.compression import Compression
+from ..gradients.compressor import Compressor
+from ..gradients.layout import FlatLayout
 from .group_mean import GroupMean
 
 _OPS = {"min": dist.ReduceOp.MIN, "max": dist.ReduceOp.MAX}
@@ -38,9 +38,9 @@ class GroupLink:
             dist.all_reduce(x.mul_(1 / self.size), group=self._group)
             return x
         if self._mean is None or self._made_for is not feedback:  # A first call takes longer.
-            how = Compression(named(codec))
-            view = FeedbackStore(how).view(FlatLayout.without_gaps([x]))
-            self._mean, self._made_for = GroupMean(how, view, self._group, self._hosts), feedback
+            compressor = Compressor(Compression(named(codec)))
+            view = compressor.store.view(FlatLayout.without_gaps([x]))
+            self._mean, self._made_for = GroupMean(compressor, view, self._group, self._hosts), feedback
         self._mean.average([x], 0)
         return x
 

@@ -16,8 +16,9 @@ from .. import _core
 from ..bootstrap import group as bootstrap
 from ..codec import Codec, decode, encode, most_bytes
 from ..errors import InvalidArgument, MismatchError
-from ..optim.compression import Compression
-from ..optim.feedback.store import View
+from ..gradients.compression import Compression
+from ..gradients.compressor import Compressor
+from ..gradients.store import View
 from .backend import RoutedGroup
 from .group import ProcessGroup
 from .group_chunks import Chunks
@@ -96,8 +97,10 @@ class GroupMean:
     group: None is the default one. hosts: of each rank. By default each has its own.
     """
 
-    def __init__(self, how: Compression, view: View, group: Any = None, hosts: Sequence[object] = ()) -> None:
-        self._how, self.view, self._group = how, view, group
+    def __init__(self, compressor: Compressor, view: View, group: Any = None, hosts: Sequence[object] = ()) -> None:
+        how = compressor.how
+        assert how
+        self._how, self._compressor, self.view, self._group = how, compressor, view, group
         self._rank, self._ranks = dist.get_rank(group), dist.get_world_size(group)
         self._has_levels = 1 < len(set(hosts)) < self._ranks and not how.intra_node
         count = sum(parameter.numel() for parameter in view.layout.keys)
@@ -140,13 +143,8 @@ class GroupMean:
 
     def _two_shots(self, core: Any, flat: torch.Tensor, residual: torch.Tensor | None, step: int) -> torch.Tensor:
         rank, chunks, span = self._rank, self._chunks, self._spans[self._rank]
-        if self._payloads is None:
-            self._payloads = _core.Payloads(flat)
-            if residual is not None and self._has_levels:  # In earlier buckets, this rank had other elements.
-                for part in slice(span.start), slice(span.stop, None):
-                    flat[part] += residual[part]
-                    residual[part] = 0
-        payloads = self._payloads
+        payloads = self._payloads = self._payloads or _core.Payloads(flat)
+        rule = self._compressor.rule_at(step)
         lengths = {count: payloads.bytes(core, count) for count in set(chunks.counts.values())}
         sizes = {owner: lengths[count] for owner, count in chunks.counts.items()}
 
@@ -157,17 +155,18 @@ class GroupMean:
         sums, kept = self._sums_of_host(flat), None if residual is None else residual[span]
         sent = {owner: sizes[owner] for owner in self._owners[rank] if owner != rank}
         wire = self._bytes(sum(sent.values()), flat)
-        payloads.encode(core, sums, kept, parts(list(sent), span.start), wire, step, rank, span.start, 1)
+        payloads.encode(core, sums, kept, parts(list(sent), span.start), wire, step, rank, span.start, 1, rule)
         senders = [agent for agent in self._agents if agent != rank]
         wire = self._all_to_all(wire, sent, dict.fromkeys(senders, sizes[rank]))
 
         begin, count = chunks.begins[rank], chunks.counts[rank]
         own, kept = sums.narrow(0, begin - span.start, count), None if residual is None else residual[begin:][:count]
         offsets = {sender: i * sizes[rank] for i, sender in enumerate(senders)}
-        payloads.sum(core, own, kept, [offsets.get(agent) for agent in self._agents], wire, self._ranks)
+        added = None if rule.bound else kept  # Under a bound, the encoder judges it against the sum.
+        payloads.sum(core, own, added, [offsets.get(agent) for agent in self._agents], wire, self._ranks)
         longest = max(lengths.values())
         wire = self._bytes(sizes[rank] if self._has_levels else longest, flat)
-        payloads.encode(core, own, kept, [(0, count, 0)], wire, step, _NO_RANK, begin, self._ranks)
+        payloads.encode(core, own, kept, [(0, count, 0)], wire, step, _NO_RANK, begin, self._ranks, rule)
 
         if self._has_levels:
             wire, found = self._share(wire, sizes), parts([o for owners in self._owners.values() for o in owners])

@@ -5,16 +5,15 @@ from __future__ import annotations
 
 import weakref
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 
-from ..optim.checks.model_wrappers import ddp_models_of, remove_hooks
+from ..torch_internals.ddp import ddp_models_of, remove_hooks
 
 Layout = dict[int, list[torch.Tensor]]  # the parameters of each bucket, by DDP's number
 
@@ -61,15 +60,15 @@ class SavedBuckets:
     def load(self, layout: Layout, passes: int) -> None:
         self._loaded, self._last, self.passes = layout, {}, max(passes, self._own)
 
-    def begin_pass(self, comm: Any, group: Any, one_bucket: bool) -> None:
-        """The first one is collective over `comm`, or without one over `group`."""
+    def begin_pass(self, all_have: Callable[[int], bool], one_bucket: bool) -> None:
+        """The first one is collective. all_have: tells whether a number is the same on all ranks."""
         if self._own == 0:
             model = self._model() if self._loaded else None
             early = int(one_bucket and bool(self._loaded)) if model is None else _early_passes(model)
             self._cuts = range(max(early - self.passes, 0), early)
             numbers = {parameter: i for i, parameter in enumerate(self._parameters)}
             plan = [[numbers[p] for p in members] for members in self._loaded.values()], self._cuts
-            if not _all_have(zlib.crc32(str(plan).encode()), comm, group):
+            if not all_have(zlib.crc32(str(plan).encode())):
                 self._loaded, self._cuts = {}, range(0)
         self._last = {}
         self._own += 1
@@ -130,12 +129,3 @@ def _rebuilt(model: Any, order: list[torch.Tensor]) -> list[list[torch.Tensor]]:
         limits = [model.bucket_bytes_cap]
     buckets, _ = dist._compute_bucket_assignment_by_size(order, limits, [False] * len(order), list(range(len(order))))
     return [[order[i] for i in bucket] for bucket in buckets]
-
-
-def _all_have(mark: int, comm: Any, group: Any) -> bool:
-    if comm is None:
-        marks: list[Any] = [None] * dist.get_world_size(group)
-        dist.all_gather_object(marks, mark, group)
-    else:
-        marks = np.abs(comm.allreduce(np.array([mark, -mark]), op="max")).tolist()
-    return len(set(marks)) == 1

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from . import warn_unsupported
 from .dynamo import frame_skipper, not_compiled
@@ -57,3 +58,8 @@ def _warn() -> None:
     warn_unsupported(
         "detect DistributedDataParallel", "optimizers will not warn about it, and compress_hook may not resume exactly"
     )
+
+
+def remove_hooks(handles: list[RemovableHandle]) -> None:
+    for handle in handles:
+        handle.remove()

@@ -18,10 +18,10 @@ from ..checksums import check_zip
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
-from ..optim.checkpoint import warn_of_loss
 from ..optim.distributed import DistributedOptimizer
 from ..optim.local.optimizer import LocalOptimizer
 from ..optim.sharded import ShardedOptimizer
+from ..rank_states.checkpoint import warn_of_loss
 from .replica import Replica
 
 _RESUME = "resume_from_checkpoint"

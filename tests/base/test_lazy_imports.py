@@ -14,7 +14,15 @@ from pycoll import lazy
 needs_torch = pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
 
 UNNEEDED = (
-    *("pycoll.codec", "pycoll.optim", "pycoll.data", "pycoll.security", "pycoll.cli", "pycoll.elastic"),
+    *(
+        "pycoll.codec",
+        "pycoll.gradients",
+        "pycoll.optim",
+        "pycoll.data",
+        "pycoll.security",
+        "pycoll.cli",
+        "pycoll.elastic",
+    ),
     *("pycoll.comm.world", "pycoll.comm.continuing", "pycoll.membership.join", "pycoll.bootstrap.tcp_rendezvous"),
     *("pycoll.environment.hostlist", "pycoll.trace.exporters", "pycoll.torch.fsdp", "pycoll.torch.compression_hook"),
     *("cryptography", "mpi4py", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor"),

@@ -31,7 +31,7 @@ class LateChunks final : public kernels::ChunkCodec {
     for (const kernels::Chunk& chunk : to)
       device_.enqueue(current_stream(), [what, chunk, &codec = codec_, wire = wire_of(chunk)] {
         codec.encode(floats(what.in[{chunk.begin, chunk.count}]), what.residual ? what.residual + chunk.begin : nullptr,
-                     {what.step, what.stream, what.index + chunk.begin}, wire);
+                     {what.step, what.stream, what.index + chunk.begin, what.rule}, wire);
       });
   }
   void sum(const Sum& what, const kernels::Chunks& from) override {
@@ -94,6 +94,9 @@ class LateCodecs final : public codec::DeviceCodecs, public codec::ChunkCodecs {
   void decode(kernels::Store store, Buffer to, ConstBytes wire, const std::string& source, Stream) override {
     OnStream::current().synchronize(Deadline::after(60), "decode");
     (store == kernels::Store::into ? codec::decode_into : codec::decode_add)(floats(to), wire, source);
+  }
+  void add_bounded(Buffer residual, ConstBuffer in, const kernels::FeedbackRule& rule, Stream stream) override {
+    device_.enqueue(stream, [=] { codec::add_bounded(host(residual), host(in), rule); });
   }
   void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream) override {
     device_.enqueue(stream, [=] { codec::absmax_into(host(scales), host(x), block); });

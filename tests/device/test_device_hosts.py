@@ -41,6 +41,17 @@ def test_a_script_for_nccl(start, case):
     start.check(case)
 
 
+@pytest.mark.skipif(not HAS_TORCH, reason="torch has no CUDA tensors here")
+@over_ranks(
+    on_hosts("0,0,1,1", "device_front_ends", seed=1, INIT_METHOD="mpi://"),
+    on_hosts("0,1", "device_front_ends", seed=2, INIT_METHOD="mpi://", FULL="1").campaign(),
+    on_hosts("0,0,1,1", "device_front_ends", seed=3, INIT_METHOD="mpi://", FULL="1").campaign(),
+)
+@pytest.mark.slow
+def test_loops_over_nccl(start, case):
+    start.check(case)
+
+
 @pytest.mark.skipif(cuda_stand_in.has_gpu() or not HAS_TORCH, reason="wants the stand-in's four devices, with torch")
 @pytest.mark.slow
 def test_the_tutorials_script_learns():

@@ -83,3 +83,8 @@ def test_the_oldest_keras(tmp_path):
     cases = [case for case in ALL if not case.startswith("clipping")]  # It needs steps_per_execution on torch.
     run("torch", 2, RANKS, tmp_path, *cases, **variables)
     assert not [file.read_text() for case in ALL for file in tmp_path.glob(f"{case}.*")]
+
+
+@pytest.mark.parametrize("ranks", [2, 4][: 2 - IS_QUICK])
+def test_case_of_each_loop_ends_near_dense_training(ranks, tmp_path):
+    run("torch", ranks, RANKS.with_name("loops.py"), ranks, tmp_path)

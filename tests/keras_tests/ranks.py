@@ -31,10 +31,10 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import pycoll
 from pycoll import DistributedOptimizer
+from pycoll.gradients import auto_codec
+from pycoll.gradients.link_probe import Link
 from pycoll.keras import SyncCallback
 from pycoll.keras.optimizer import wrapper_of
-from pycoll.optim import auto_codec
-from pycoll.optim.compression.link_probe import Link
 
 comm = pycoll.init()
 BACKEND, RANK, SIZE, FOLDER = keras.backend.backend(), comm.rank, comm.size, Path(sys.argv[1])

@@ -19,9 +19,9 @@ from torch import nn  # noqa: E402
 import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll import loopback  # noqa: E402
-from pycoll.optim import auto_codec  # noqa: E402
-from pycoll.optim.auto_codec import AVERAGING, CHOICES, Choice, Step, Workload, choose  # noqa: E402
-from pycoll.optim.compression.link_probe import Link  # noqa: E402
+from pycoll.gradients import auto_codec  # noqa: E402
+from pycoll.gradients.auto_codec import AVERAGING, CHOICES, Choice, Step, Workload, choose  # noqa: E402
+from pycoll.gradients.link_probe import Link  # noqa: E402
 
 NONE, INT8, INT4, RESET = CHOICES[:4]
 ANY = {"codec": "auto", "error_reset": True}  # It allows every choice.

@@ -10,8 +10,8 @@ from support.launch import run_group  # noqa: E402
 from torch import nn  # noqa: E402
 
 import pycoll  # noqa: E402
-from pycoll.optim import auto_codec  # noqa: E402
-from pycoll.optim.compression.link_probe import Link  # noqa: E402
+from pycoll.gradients import auto_codec  # noqa: E402
+from pycoll.gradients.link_probe import Link  # noqa: E402
 
 
 def make(comm, outputs=32, **options):

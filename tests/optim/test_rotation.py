@@ -16,7 +16,7 @@ from support.sum_order import regrouped  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll import _core, loopback  # noqa: E402
-from pycoll.optim.compression.rotation import Rotation, first_sketch  # noqa: E402
+from pycoll.gradients.rotation import Rotation, first_sketch  # noqa: E402
 
 SAMPLE = Path(__file__).parents[1] / "released" / "rotation-1" / "rotation.npz"
 SHAPES = [(200, 96), (16, 700), (700, 3), (5, 301), (33, 33), (4100, 17)]

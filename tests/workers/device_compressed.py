@@ -10,8 +10,24 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from numpy.testing import assert_array_equal
 from support.cases import RANK, SIZE, Cases, comm
+from support.feedback_rule import QUANTIZERS, arrays, encoded, group_of
 
-from pycoll import Cast, Chain, Elias, Feedback, Fp8, Identity, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
+from pycoll import (
+    Cast,
+    Chain,
+    Elias,
+    Feedback,
+    Fp8,
+    Identity,
+    Int2,
+    Int4,
+    Int8,
+    RandomK,
+    SharedScale,
+    Sign,
+    TileTopK,
+    TopK,
+)
 
 CASES = Cases()
 case = CASES.add
@@ -21,8 +37,11 @@ def noise(count: int, dtype: Any = np.float32) -> np.ndarray:
     return np.random.default_rng([RANK, count]).standard_normal(count, np.float32).astype(dtype)
 
 
-def compare(codec: Any, x: np.ndarray, *, feedback: bool = True, chunks: bool = True) -> None:
-    """Runs an allreduce and, with `chunks`, the other two collectives, where rank 1 owns nothing."""
+def compare(codec: Any, x: np.ndarray, *, feedback: bool = True, chunks: bool = True, left: Any = None) -> None:
+    """Runs an allreduce and, with `chunks`, the other two collectives, where rank 1 owns nothing.
+
+    left: the first residual, which is then bounded as an optimizer's is.
+    """
     device = RANK % runtime.get("cudaGetDeviceCount", ctypes.c_int)
     runtime.call("cudaSetDevice", device)
     stream, results = Stream(), []
@@ -31,7 +50,10 @@ def compare(codec: Any, x: np.ndarray, *, feedback: bool = True, chunks: bool = 
     for place in (np.array, lambda array: DeviceArray(array, device, stream)):
         total, parts, own = place(x), place(x), place(x[: counts[RANK]])
         residuals = [place(np.zeros(count, np.float32)) for count in (len(x), counts[RANK])]
+        residuals[0] = residuals[0] if left is None else place(left)
         whole, part = (Feedback(residual=each) if feedback else None for each in residuals)
+        if left is not None:
+            whole._set_rule(2, 1.1, 0.5)
         comm.allreduce(total, "avg" if feedback else "sum", codec=codec, step=1, feedback=whole)
         if chunks:
             comm.reduce_scatter(parts, own, "avg", counts=counts, codec=codec, step=2, feedback=whole)
@@ -57,6 +79,24 @@ def non_finite_values() -> None:
         RandomK(0.1),
     ):
         compare(codec, x)
+
+
+@case
+def bounded_residuals() -> None:
+    for codec in Int8(), Elias(), Int2(), SharedScale(8):
+        x, left = arrays(3 * 4096 + 700, 4096, 1)
+        compare(codec, x * np.float32(RANK + 1), chunks=codec.encodes_alone, left=left)
+    stream = Stream()
+    for codec in QUANTIZERS[RANK::SIZE]:
+        given = codec, *arrays(8 * group_of(codec) + 513, group_of(codec), 3), (2, 1.1, 0.5), 3
+        device = runtime.get("cudaGetDevice", ctypes.c_int)
+        (wire, *wanted), (payload, *came) = (
+            encoded(*given),
+            encoded(*given, lambda x, d=device: DeviceArray(x, d, stream)),
+        )
+        assert payload.get().tobytes().startswith(wire[32:].tobytes()), codec  # A device's has no header.
+        for theirs, ours in zip(wanted, came, strict=True):
+            assert_array_equal(ours.get().view("u4"), theirs.view("u4"), f"{codec}")
 
 
 @case

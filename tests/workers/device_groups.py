@@ -14,8 +14,8 @@ import pycoll.torch
 from pycoll import Compression
 from pycoll.codec import Int8, TopK
 from pycoll.codec.powersgd import PowerSGD
-from pycoll.optim.feedback.layout import FlatLayout
-from pycoll.optim.feedback.store import FeedbackStore
+from pycoll.gradients.compressor import Compressor
+from pycoll.gradients.layout import FlatLayout
 from pycoll.torch.group import make_group
 from pycoll.torch.group_mean import GroupMean
 
@@ -92,7 +92,7 @@ def ddp_compressed_by_another_backend():
 
 def group_mean(codec, like):
     how = Compression(codec)
-    return GroupMean(how, FeedbackStore(how).view(FlatLayout.without_gaps([like])))
+    return GroupMean(compressor := Compressor(how), compressor.store.view(FlatLayout.without_gaps([like])))
 
 
 @case

@@ -18,9 +18,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import pycoll.torch
-from pycoll.optim import auto_codec
-from pycoll.optim.compression.link_probe import Link
-from pycoll.torch import compression_hook, group_mean
+from pycoll.gradients import auto_codec
+from pycoll.gradients.link_probe import Link
+from pycoll.gradients.store import FeedbackStore
+from pycoll.torch import group_mean
 from pycoll.torch.default_hook import default_hook
 from pycoll.torch.group import make_group
 
@@ -184,12 +185,12 @@ def with_auto(link, steps):
 
 @case
 def auto_leaves_a_fast_link_alone():
-    views, make = [], compression_hook.FeedbackStore.view
-    compression_hook.FeedbackStore.view = lambda store, layout: views.append(len(layout.keys)) or make(store, layout)
+    views, make = [], FeedbackStore.view
+    FeedbackStore.view = lambda store, layout: views.append(len(layout.keys)) or make(store, layout)
     try:
         totals, lines = with_auto(Link(1e-10, 1e-10, 1.0), 3)
     finally:
-        compression_hook.FeedbackStore.view = make
+        FeedbackStore.view = make
     assert all(ours.equal(theirs) for ours, theirs in zip(totals, train(Tensors(1), None, 3), strict=True))
     assert set(views) <= {1}, "only the probe has a residual"
     assert len(lines) == (RANK == 0) and all('trains with codec="none"' in line for line in lines), lines

@@ -33,7 +33,7 @@ class Task:
     clips: bool = True
     final_lr_fraction: float = 0.0
     has_muon: bool = False
-    outliers: float = 1.0
+    outliers: int = 1
 
     def optimizers(self, model: nn.Module) -> list[torch.optim.Optimizer]:
         """With `has_muon`, Muon takes the matrices of the model's blocks."""
@@ -56,7 +56,7 @@ class Task:
         epochs = [share[torch.randperm(len(share))] for _ in range(self.steps * self.batch // len(share) + 1)]
         return torch.cat(epochs).split(self.batch)[: self.steps]
 
-    def factors(self, rank: int, seed: int) -> list[float]:
+    def factors(self, rank: int, seed: int) -> list[int]:
         """By what each step's examples are multiplied."""
         drawn = torch.rand(self.steps, generator=torch.Generator().manual_seed(100 * seed + rank))
         return [self.outliers if each < 0.01 else 1 for each in drawn.tolist()]

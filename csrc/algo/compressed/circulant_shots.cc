@@ -78,17 +78,17 @@ CirculantShots::CirculantShots(Net& net, const Layout& layout, const Compression
   wires_ = layout_of(bytes);
 }
 
-void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums, Buffer residual) {
+void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums) {
   if (how_.codec.properties().is_sparse)
-    add_at_owners(in, sums, residual);
+    add_at_owners(in, sums);
   else
-    add_on_the_way(in, sums, residual);
+    add_on_the_way(in, sums);
   if (sums.count) complete(sums, how_.divisor);
   report().decode += clock_.lap(trace::Phase::decode);
 }
 
 // Block i of a rank is chunk (rank + i) mod P. A rank sends every block but its own once, and keeps what that loses.
-void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual) {
+void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums) {
   const pattern::Circulant graph{net_.rank(), net_.size()};
   const size_t rank = size_t(graph.rank);
   const Layout blocks = turned(layout_, rank), wires = turned(wires_, rank);
@@ -115,15 +115,15 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual
     const bool encoded = encodes(round);
     const double unit = headroom(how_.codec, round);
     for (size_t block = size_t(graph.skip(round + 1)); block < size_t(graph.skip(round)); ++block) {
-      const Buffer sum = partial[blocks[block]], lost = residual_in(residual, chunk(block));
+      const Buffer sum = partial[blocks[block]], lost = residual_in(how_.residual, chunk(block));
       report().sent += sum.count;
       if (encoded) {
         for (const Buffer x : {sum, lost}) rescale(x, 1 / unit);
         const codec::Part part{{0, sum.count}, outgoing[wires[block]].span()};
-        how_.payloads.encode(how_.codec, sum, lost, {how_.step, uint32_t(rank), chunk(block).begin}, {&part, 1});
+        how_.payloads.encode(how_.codec, sum, lost, moment_of(how_, uint32_t(rank), chunk(block).begin), {&part, 1});
         rescale(lost, unit);
       } else {
-        move_residual(sum, lost);
+        move_residual(sum, residual_to_add(how_, chunk(block)));
       }
     }
     report().encode += clock_.lap(trace::Phase::encode);
@@ -145,11 +145,11 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual
     }
     report().decode += clock_.lap(trace::Phase::decode);
   }
-  move_residual(partial[blocks[0]], residual_in(residual, chunk(0)));
+  move_residual(partial[blocks[0]], residual_to_add(how_, chunk(0)));
   copy_into(sums, partial[blocks[0]]);
 }
 
-void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums, Buffer residual) {
+void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums) {
   const size_t rank = size_t(net_.rank()), each = wires_[rank].count, all = total_of(wires_);
   const Range own = layout_[rank];
   Scratch held = scratch_.another();
@@ -161,12 +161,12 @@ void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums, Buffer residual)
     if (peer != rank) parts.push_back({layout_[peer], outgoing[wires_[peer]].span()});
     payloads.push_back(peer == rank ? Bytes() : landed[{peer * each, each}].span());
   }
-  how_.payloads.encode(how_.codec, in, residual, {how_.step, uint32_t(rank)}, parts);
+  how_.payloads.encode(how_.codec, in, how_.residual, moment_of(how_, uint32_t(rank)), parts);
   report().sent += carried(how_, parts);
   report().encode += clock_.lap(trace::Phase::encode);
   bruck_alltoall(net_, outgoing, wires_, landed, scratch_);
   report().wire += clock_.lap();
-  if (own.count) how_.payloads.sum(how_.codec, {sums, 1, in[own], codec::floats(residual_in(residual, own))}, payloads);
+  if (own.count) how_.payloads.sum(how_.codec, {sums, 1, in[own], codec::floats(residual_to_add(how_, own))}, payloads);
 }
 
 size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {
@@ -178,7 +178,7 @@ size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual, c
   const Buffer all = borrow(scratch_, total_of(wires_), DType::u8);
   // The stream of a chunk is one that no rank has. What an average loses is kept in units of a contribution.
   const codec::Part mine{{0, own.count}, all[wires_[rank]].span()};
-  how_.payloads.encode(how_.codec, own, residual, {how_.step, ~0u, layout_[rank].begin}, {&mine, 1}, how_.divisor);
+  how_.payloads.encode(how_.codec, own, residual, moment_of(how_, ~0u, layout_[rank].begin), {&mine, 1}, how_.divisor);
   report().encode += clock_.lap(trace::Phase::encode);
   Scratch spare = scratch_.another();
   exchange(net_, all, wires_, spare);

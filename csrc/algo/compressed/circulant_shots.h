@@ -17,8 +17,8 @@ class CirculantShots {
  public:
   CirculantShots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch);
 
-  // sums = this rank's chunk of `in`, reduced. The residual is as long as `in`, and is 0 in that chunk afterwards.
-  void reduce_scatter(ConstBuffer in, Buffer sums, Buffer residual);
+  // sums = this rank's chunk of `in`, reduced. The residual is as long as `in`.
+  void reduce_scatter(ConstBuffer in, Buffer sums);
   // out = every rank's `own` chunk. The residual is as long as that. Returns the elements that this rank's payload
   // carried.
   size_t allgather(ConstBuffer own, Buffer out, Buffer residual);
@@ -27,8 +27,8 @@ class CirculantShots {
   size_t allgather(ConstBuffer own, Buffer out, Buffer residual, const DenseAllgather& exchange);
 
  private:
-  void add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual);
-  void add_at_owners(ConstBuffer in, Buffer sums, Buffer residual);
+  void add_on_the_way(ConstBuffer in, Buffer sums);
+  void add_at_owners(ConstBuffer in, Buffer sums);
   codec::Report& report() { return how_.feedback.report; }
 
   Net& net_;

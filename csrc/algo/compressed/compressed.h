@@ -3,6 +3,9 @@
 // Every rank calls with an equal codec and step. With feedback, what a rank lost when it encoded its own numbers, and
 // what the owner of a chunk lost when it encoded the sum, is kept in the residuals of the rank that lost it, in units
 // of a contribution: over all ranks, result * divisor + residuals = old residuals + inputs, but for rounding.
+//
+// Under a bound (kernels/feedback_rule.h) that holds less what is cleared, and only encoders read the residual. So an
+// owner's residual is judged against the sum of its chunk, and one of elements that this rank does not encode stays.
 #pragma once
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
@@ -31,6 +34,19 @@ struct Compression {
   int divisor;    // 1, or the number of ranks for an average
   Scratch& sums;  // of the sums; the dense allreduces inside use another one
 };
+
+inline codec::Moment moment_of(const Compression& how, uint32_t stream, uint64_t index = 0) {
+  return {how.step, stream, index, how.feedback.rule};
+}
+
+inline bool is_bounded(const Compression& how) {
+  return how.residual.data && how.feedback.rule.bound > 0;
+}
+
+// The part of the residual that joins this rank's term where that is added without being encoded. It may have no data.
+inline Buffer residual_to_add(const Compression& how, Range range) {
+  return how.residual.data && !is_bounded(how) ? how.residual[range] : Buffer{};
+}
 
 // Whether payloads take few rounds, through other ranks, in place of one message for each pair.
 inline bool relays(const Compression& how) {

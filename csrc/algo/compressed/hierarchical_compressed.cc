@@ -45,11 +45,12 @@ Compression on_rail(const Levels& levels, Compression how, Kind kind, size_t cou
   return how;
 }
 
-// The residual joins the node's sums, so that none stays in chunks that this rank does not encode.
+// An unbounded residual joins the node's sums, so that none stays in chunks that this rank does not encode.
 Buffer take_residual(ConstBuffer in, const Compression& how) {
   const Buffer sums = borrow(how.sums, in.count, DType::f32);
-  if (in.count) add_residual(sums, in, how.residual);
-  if (how.residual.count) fill_with_zeros(how.residual);
+  const Buffer residual = residual_to_add(how, {0, in.count});
+  if (in.count) add_residual(sums, in, residual);
+  if (residual.count) fill_with_zeros(residual);
   return sums;
 }
 

@@ -23,7 +23,7 @@ constexpr size_t kOneShotSegment = 64 << 10, kOneShotWindow = 128;
 
 void write_payload(ConstBuffer in, Buffer residual, int rank, const Compression& how, Bytes payload) {
   const codec::Part part{{0, in.count}, payload};
-  how.payloads.encode(how.codec, in, residual, {how.step, uint32_t(rank)}, {&part, 1});
+  how.payloads.encode(how.codec, in, residual, moment_of(how, uint32_t(rank)), {&part, 1});
 }
 
 size_t count_nonzero(std::span<const float> x) {
@@ -87,7 +87,7 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
   for (size_t segment = 0; segment < segments; ++segment) {
     if (segment >= slots) add_oldest();
     const codec::Part part{range(segment), payload(segment, net.rank())};
-    how.payloads.encode(how.codec, in, how.residual, {how.step, uint32_t(net.rank())}, {&part, 1});
+    how.payloads.encode(how.codec, in, how.residual, moment_of(how, uint32_t(net.rank())), {&part, 1});
     report.encode += clock.lap(trace::Phase::encode);
     window.exchange(peer, part.payload, peer, payload(segment, peer));
     report.wire += clock.lap();

@@ -21,7 +21,7 @@ void shared_scale_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::S
 
   // What is lost ends in the residual, or, if nobody keeps it, in `out`, where the result overwrites it.
   const Buffer work = how.residual.data ? how.residual : out;
-  add_residual(work, in, how.residual);
+  is_bounded(how) ? codec::add_bounded(work, in, how.feedback.rule) : add_residual(work, in, how.residual);
   codec::absmax_into(scales, work, codec.block());
   report.encode += clock.lap(trace::Phase::encode);
   dense_allreduce(net, how.asked, scales, scales, {ReduceOp::max}, scratch);

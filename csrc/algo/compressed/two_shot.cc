@@ -48,20 +48,20 @@ class TwoShot {
     landed_ = memory.subspan(outgoing_.size());
   }
 
-  // sums = this rank's chunk of `in`, reduced. The residual is as long as `in`, and is 0 in that chunk afterwards.
-  void reduce_scatter(ConstBuffer in, Buffer sums, Buffer residual) {
+  // sums = this rank's chunk of `in`, reduced. The residual is as long as `in`.
+  void reduce_scatter(ConstBuffer in, Buffer sums) {
     const size_t peers = size_t(net_.size() - 1);
     Window window(net_, window_);
     size_t summed = 0;
     const auto sum = [&](size_t until) {
       report().wire += clock_.lap();
-      for (; summed < until; ++summed) add(summed, in, sums, residual);
+      for (; summed < until; ++summed) add(summed, in, sums);
       report().decode += clock_.lap(trace::Phase::decode);
     };
     for (size_t i = 0; i < segments_ * peers; ++i) {
       if (batch_ > 1 && i % batch_ == 0) window.finish_all();
       sum(window.make_room() / peers);
-      if (i % batch_ == 0) encode_for_peers(i, in, residual);
+      if (i % batch_ == 0) encode_for_peers(i, in);
       const auto [to, from] = partners(i % peers);
       window.exchange(to, parts_[i % batch_].payload, from, landing(i / peers, from, rank()));
     }
@@ -123,7 +123,7 @@ class TwoShot {
   }
 
   // Leaves the payloads of a batch of exchanges in parts_.
-  void encode_for_peers(size_t first, ConstBuffer in, Buffer residual) {
+  void encode_for_peers(size_t first, ConstBuffer in) {
     const size_t peers = size_t(net_.size() - 1);
     clock_.lap();
     parts_.clear();
@@ -131,19 +131,20 @@ class TwoShot {
       const Range theirs = range(partners(i % peers).first, i / peers);
       parts_.push_back({theirs, outgoing_.subspan(i % window_ * most_, wire_bytes(theirs))});
     }
-    how_.payloads.encode(how_.codec, in, residual, {how_.step, uint32_t(rank())}, parts_);
+    how_.payloads.encode(how_.codec, in, how_.residual, moment_of(how_, uint32_t(rank())), parts_);
     report().sent += carried(how_, parts_);
     report().encode += clock_.lap(trace::Phase::encode);
   }
 
   // A segment of this rank's own chunk, whose input nobody needs any more.
-  void add(size_t segment, ConstBuffer in, Buffer sums, Buffer residual) {
+  void add(size_t segment, ConstBuffer in, Buffer sums) {
     const Range own = range(rank(), segment);
     if (own.count == 0) return;
     std::vector<ConstBytes> payloads;
     for (int peer = 0; peer < net_.size(); ++peer)
       payloads.push_back(peer == rank() ? Bytes() : landing(segment, peer, rank()));
-    how_.payloads.sum(how_.codec, {sums[in_own(segment)], how_.divisor, in[own], codec::floats(part_of(residual, own))},
+    how_.payloads.sum(how_.codec,
+                      {sums[in_own(segment)], how_.divisor, in[own], codec::floats(residual_to_add(how_, own))},
                       payloads);
   }
 
@@ -153,7 +154,7 @@ class TwoShot {
     const Range mine = in_own(segment);
     const codec::Part part{mine, outgoing_.subspan(segment % std::max<size_t>(landings_, 1) * most_, wire_bytes(mine))};
     // The stream of a chunk is one that no rank has.
-    const codec::Moment moment{how_.step, ~0u, layout_[size_t(rank())].begin};
+    const codec::Moment moment = moment_of(how_, ~0u, layout_[size_t(rank())].begin);
     how_.payloads.encode(how_.codec, own, residual, moment, {&part, 1}, how_.divisor);
     report().encode += clock_.lap(trace::Phase::encode);
     return part.payload;
@@ -195,7 +196,7 @@ void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression&
       relays(how) ? spread_layout(in.count, kLeastChunk, ranks) : layout_of(Partition{in.count, ranks});
   const Range own = layout[size_t(net.rank())];
   with_shots(net, layout, how, scratch, [&](auto&& shots) {
-    shots.reduce_scatter(in, out[own], how.residual);
+    shots.reduce_scatter(in, out[own]);
     shots.allgather(out[own], out, TwoShot::part_of(how.residual, own));
   });
 }
@@ -204,7 +205,7 @@ void compressed_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layou
                                Scratch& scratch) {
   how.feedback.report = {};
   if (largest_of(layout) == 0) return;
-  with_shots(net, layout, how, scratch, [&](auto&& shots) { shots.reduce_scatter(in, out, how.residual); });
+  with_shots(net, layout, how, scratch, [&](auto&& shots) { shots.reduce_scatter(in, out); });
   how.feedback.report.kept = out.count;
 }
 

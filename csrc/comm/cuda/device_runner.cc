@@ -88,7 +88,7 @@ void DeviceRunner::run_through_leaders(const Call& call, const Plan& plan, Deadl
   const Buffer in = on_host(call.in, short_in_);
   if (!call.is_resumed) copy(in, call.in);
   if (!call.is_resumed && kept) {
-    short_feedback_ = {on_host(kept->residual, short_residual_), kept->topk, {}};
+    short_feedback_ = {on_host(kept->residual, short_residual_), kept->topk, {}, kept->rule};
     copy(short_feedback_.residual, kept->residual);
   }
   Call staged = call;
@@ -98,7 +98,7 @@ void DeviceRunner::run_through_leaders(const Call& call, const Plan& plan, Deadl
   if (call.kind != Kind::reduce || world_.rank() == call.root) copy(call.out, staged.out);
   if (!kept) return;
   copy(kept->residual, short_feedback_.residual);
-  *kept = {kept->residual, short_feedback_.topk, short_feedback_.report};
+  kept->topk = short_feedback_.topk, kept->report = short_feedback_.report;
 }
 
 // A device's input cannot travel with the handshake, so it follows. The sum has the host's order.

@@ -25,7 +25,8 @@ class PeerCollective {
     const Chunks payloads = exchange(on_.scratch).scatter(chunks_of(layout), own, encoder(whole_input()));
     report_.encode += clock_.lap(trace::Phase::encode);
     kernels::ChunkCodec::Sum sum{sums, how_.divisor};
-    if (own == PeerExchange::Own::left_out) sum.own = on_.in[mine], sum.residual = codec::floats(residual_of(mine));
+    if (own == PeerExchange::Own::left_out)
+      sum.own = on_.in[mine], sum.residual = codec::floats(residual_to_add(how_, mine));
     if (mine.count) kernels_.sum(sum, payloads);
     report_.decode += clock_.lap(trace::Phase::decode);
     report_.sent = carried(layout) - carried({mine}), report_.kept = mine.count;
@@ -83,7 +84,9 @@ class PeerCollective {
 
   PeerExchange exchange(Scratch& scratch) const { return {node_, kernels_, scratch, on_.net.deadline()}; }
   Buffer residual_of(Range range) const { return how_.residual.data ? how_.residual[range] : Buffer{}; }
-  Encoding whole_input() const { return {on_.in, codec::floats(how_.residual), how_.step, 0, uint32_t(rank_)}; }
+  Encoding whole_input() const {
+    return {on_.in, codec::floats(how_.residual), how_.step, 0, uint32_t(rank_), how_.feedback.rule};
+  }
   PeerExchange::Write encoder(Encoding what) const {
     return [this, what](const Chunks& to, const DeviceMeeting& barrier) mutable {
       what.barrier = barrier;
@@ -112,7 +115,8 @@ class PeerCollective {
 
   // The random stream and the weight of the residual are those of TwoShot::encode_own().
   void gather_chunks(ConstBuffer own, Buffer residual, const Layout& layout) {
-    const Encoding what{own, codec::floats(residual), how_.step, layout[rank_].begin, ~0u, float(how_.divisor)};
+    Encoding what{own, codec::floats(residual), how_.step, layout[rank_].begin, ~0u, how_.feedback.rule};
+    what.weight = float(how_.divisor), what.rule.share = 1 / what.weight;
     decode(exchange(on_.scratch).gather(chunks_of(layout), encoder(what)));
     if (!kernels_.is_fused() && residual.count && how_.divisor != 1)
       kernels::scale_into(residual, residual, how_.divisor);

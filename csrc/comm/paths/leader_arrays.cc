@@ -67,9 +67,9 @@ ConstBuffer LeaderPath::result_for(const Call& call, Range subtree) const {
 
 // Replaces this rank's input by its subtree's.
 void LeaderPath::combine(const Call& call) {
-  // Only top leaders encode, so the other ranks pass on any residual that they have from another layout.
+  // Only top leaders encode, so the other ranks pass on an unbounded residual that they have from another layout.
   const codec::Feedback* const feedback = tree_.is_top() ? nullptr : call.compression.feedback;
-  lost_ = residual_.begin(feedback ? feedback->residual : Buffer());
+  lost_ = residual_.begin(feedback && feedback->rule.bound == 0 ? feedback->residual : Buffer());
   if (!count_ || (children_.empty() && !tree_.is_top() && !lost_.count)) return;
   const Buffer combined = gathered_[{0, input_of(call, tree_.own).count}];
   if (reduces(call.kind)) {

@@ -56,6 +56,25 @@ size_t compact(uint32_t* symbols, size_t count, const uint32_t* kept, int shift)
   return size_t(to - symbols);
 }
 
+// A source whose input and residual have the weights of a FeedbackRule.
+struct Weighted : Fed {
+  float lead, feed;
+  template <class F>
+  F at(size_t i) const {
+    return lead * load_floats<F>(in + i) + feed * load_floats<F>(residual + i);
+  }
+};
+
+// What is lost unless it is sent.
+template <class F, class Source>
+F owed(const Source& x, size_t i) {
+  return x.template at<F>(i);
+}
+template <class F>
+F owed(const Weighted& x, size_t i) {
+  return x.Fed::at<F>(i);
+}
+
 template <class Isa>
 class Encoder {
  public:
@@ -71,11 +90,15 @@ class Encoder {
       store(record_, kNotFinite);
       for (size_t i = 0; i < padded_; i += lanes) x.lose(i, F{});
     } else if (as<float>(largest) < kLeastSize) {
-      for (size_t i = 0; i < padded_; i += lanes) x.lose(i, x.template at<F>(i));
+      for (size_t i = 0; i < padded_; i += lanes) x.lose(i, owed<F>(x, i));
     } else {
       UnitSearch search(as<float>(largest), length, 32 * (words - 1));
       size_t fetched = 0;
-      while (!search.note(bits_with(1 / search.unit(), x, fetched))) fetched += kBlock / 4;
+      const auto bits = [&](float inverse_unit) {
+        return rounding_ < 0.5f ? bits_with<true>(inverse_unit, x, fetched)
+                                : bits_with<false>(inverse_unit, x, fetched);
+      };
+      while (!search.note(bits(1 / search.unit()))) fetched += kBlock / 4;
       quantize(x, search.unit());
       write(search.unit());
     }
@@ -98,14 +121,14 @@ class Encoder {
     const auto larger = [](S a, S b) { return a > b ? a : b; };
     const auto of_pairs = [](S a, S b) { return larger_of_pairs(a, b, std::make_index_sequence<lanes>()); };
     F weights = weight_at(iota<F>());
+    const float fall = weight_at(float(lanes)) - weight_at(0.0f);  // All these numbers are exact.
     S most{};
     for (size_t i = 0, end = padded_; i < end; i += 4 * lanes) {
       S sizes[4];
 #pragma GCC unroll 4
-      for (size_t v = 0; v < 4; ++v) {
-        sizes[v] = as<S>(F(x.template at<F>(i + v * lanes) * weights)) & 0x7fffffff;
-        weights += weight_at(float(lanes)) - weight_at(0.0f);  // All these numbers are exact.
-      }
+      for (size_t v = 0; v < 4; ++v)
+        sizes[v] = as<S>(F(x.template at<F>(i + v * lanes) * (v ? weights + float(v) * fall : weights))) & 0x7fffffff;
+      weights += 4 * fall;
 #pragma GCC unroll 4
       for (size_t v = 0; v < 4; ++v) store(bytes_at(sizes_ + i + v * lanes), sizes[v]);
       const S groups = of_pairs(of_pairs(sizes[0], sizes[1]), of_pairs(sizes[2], sizes[3]));
@@ -115,17 +138,20 @@ class Encoder {
     return uint32_t(fold<int(lanes) / 2>(most, larger));
   }
 
-  // The length of the code. The search leaves memory idle, so each trial fetches a quarter of the next block.
-  template <class Source>
+  // The length of the code. The search leaves memory idle, so it fetches half of the next block, and quantize() the
+  // rest. They fetch into the second cache, since the first holds the sizes.
+  template <bool has_dead_zone, class Source>
   uint32_t bits_with(float inverse_unit, Source x, size_t fetched) const {
     const float rounding = rounding_;
     U exponents{};
     S groups{};
     for (size_t i = 0; i < padded_; i += kRun) {
-      x.prefetch(kBlock + fetched % kBlock + i / 4);
+      x.template prefetch<Cache::second>(kBlock + fetched % (kBlock / 2) + i / 4);
 #pragma GCC unroll 16
-      for (size_t j = 0; j < kRun; j += lanes)
-        exponents += as<U>(at_least_half(rounded_up(sizes_at(i + j), inverse_unit, rounding))) >> 23;
+      for (size_t j = 0; j < kRun; j += lanes) {
+        const F rounded = rounded_up(sizes_at(i + j), inverse_unit, rounding);
+        exponents += as<U>(has_dead_zone ? at_least_half(rounded) : rounded) >> 23;
+      }
 #pragma GCC unroll 4
       for (size_t j = 0; j < kRun / 4; j += lanes)
         groups -= rounded_up(load<F>(bytes_at(groups_ + i / 4 + j)), inverse_unit, rounding) >= 1.0f;
@@ -139,13 +165,14 @@ class Encoder {
   void quantize(Source x, float unit) {
     const float inverse_unit = 1 / unit, rounding = rounding_;
     for (size_t i = 0, end = padded_; i < end; i += kGroup) {
+      x.template prefetch<Cache::second>(kBlock + kBlock / 2 + i / 2);
       uint32_t marks = 0;
 #pragma GCC unroll 8
       for (size_t j = 0; j < kGroup; j += lanes) {
-        const F value = x.template at<F>(i + j);
+        const F value = x.template at<F>(i + j), total = owed<F>(x, i + j);
         const S magnitude = converted<S>(rounded_up(sizes_at(i + j), inverse_unit, rounding));
         const U decoded = as<U>(value_of(converted<F>(magnitude), unit)) | (as<U>(value) & 0x80000000u);
-        x.lose(i + j, F(magnitude > 0 ? value - as<F>(decoded) : value));
+        x.lose(i + j, F(magnitude > 0 ? total - as<F>(decoded) : total));
         store(bytes_at(sizes_ + i + j), U(as<U>(S(magnitude + magnitude)) | as<U>(value) >> 31));
         marks |= Isa::signs(as<U>(S(-magnitude))) << j;
       }
@@ -200,22 +227,36 @@ class Encoder {
 };
 
 template <class Isa>
-void encode(const EliasLayout& layout, const float* in, float* residual, std::byte* payload) {
+void encode(const EliasLayout& layout, const float* in, float* residual, std::byte* payload, const FeedbackRule& rule) {
   Encoder<Isa> encoder(rounding_for(layout.words));
-  const size_t whole = layout.count / kBlock * kBlock;
-  for (size_t i = 0; i < whole; i += kBlock, payload += 4 * layout.words) {
-    if (residual)
-      encoder.encode(Fed{in + i, residual + i}, kBlock, layout.words, payload);
+  Bound<Isa> bound(rule, in, residual, layout.count, kBlock);
+  const auto encode_block = [&](const float* x, float* lost, uint32_t length) {
+    const uint32_t words = layout.words_for(length);
+    if (!residual)
+      encoder.encode(Plain{x}, length, words, payload);
+    else if (rule.has_weights())
+      encoder.encode(Weighted{{x, lost}, rule.lead, rule.feed}, length, words, payload);
     else
-      encoder.encode(Plain{in + i}, kBlock, layout.words, payload);
+      encoder.encode(Fed{x, lost}, length, words, payload);
+    payload += 4 * words;
+  };
+  const size_t whole = layout.count / kBlock * kBlock;
+  for (size_t i = 0; i < whole; i += kBlock) {
+    bound.reach(i + kBlock);
+    encode_block(in + i, residual ? residual + i : nullptr, kBlock);
   }
   const uint32_t length = uint32_t(layout.count - whole);
   if (length == 0) return;
-  float values[kBlock];
-  for (size_t i = 0; i < length; ++i) values[i] = residual ? in[whole + i] + residual[whole + i] : in[whole + i];
-  memset(values + length, 0, (kRun - length % kRun) % kRun * 4);
-  encoder.encode(InPlace{values}, length, layout.words_for(length), payload);
-  if (residual) memcpy(residual + whole, values, length * 4);
+  bound.reach(layout.count);
+  const auto pad = [&](float* to, const float* from) {
+    memcpy(to, from, length * 4);
+    memset(to + length, 0, (kRun - length % kRun) % kRun * 4);
+  };
+  float values[kBlock], lost[kBlock];
+  pad(values, in + whole);
+  if (residual) pad(lost, residual + whole);
+  encode_block(values, lost, length);
+  if (residual) memcpy(residual + whole, lost, length * 4);
 }
 
 }  // namespace elias

@@ -5,7 +5,7 @@
 namespace pycoll::kernels {
 
 struct EliasTable {
-  void (*encode)(const EliasLayout&, const float* in, float* residual, std::byte* payload);
+  void (*encode)(const EliasLayout&, const float* in, float* residual, std::byte* payload, const FeedbackRule&);
   EliasFault (*check)(const EliasLayout&, const std::byte* payload);
   void (*into)(const EliasLayout&, float* out, const std::byte* payload);
   void (*add)(const EliasLayout&, float* acc, const std::byte* payload);

@@ -3,6 +3,7 @@
 //
 // In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
 #pragma once
+#include "kernels/cpu/bound_body.h"
 #include "kernels/cpu/checksum_body.h"
 #include "kernels/cpu/dequantize_body.h"
 #include "kernels/cpu/philox_body.h"
@@ -14,6 +15,8 @@ namespace {
 
 inline constexpr size_t kLineFloats = 16, kPrefetched = 512;  // elements of a cache line, and ahead of the loads
 
+enum class Cache { second = 2, first = 3 };  // These are the levels as __builtin_prefetch numbers them.
+
 // What is quantized: in, or in + residual, which then takes what is lost.
 struct Plain {
   const float* in;
@@ -23,7 +26,10 @@ struct Plain {
   }
   template <class F>
   void lose(size_t, F) const {}
-  void prefetch(size_t i) const { __builtin_prefetch(in + i); }
+  template <Cache to = Cache::first>
+  void prefetch(size_t i) const {
+    __builtin_prefetch(in + i, 0, int(to));
+  }
   Plain from(size_t i) const { return {in + i}; }
 };
 
@@ -38,7 +44,10 @@ struct Fed {
   void lose(size_t i, F lost) const {
     store_floats(residual + i, lost);
   }
-  void prefetch(size_t i) const { __builtin_prefetch(in + i), __builtin_prefetch(residual + i); }
+  template <Cache to = Cache::first>
+  void prefetch(size_t i) const {
+    __builtin_prefetch(in + i, 0, int(to)), __builtin_prefetch(residual + i, 0, int(to));
+  }
   Fed from(size_t i) const { return {in + i, residual + i}; }
 };
 
@@ -119,7 +128,9 @@ template <class Isa, class Grid, class Source, class Rounding>
 [[gnu::always_inline]] inline void encode(Source x, size_t count, Rounding rounding, float scale, std::byte* codes) {
   using F = Floats<Isa>;
   const F scales = splat<F>(scale), inverses = splat<F>(Grid::has_scale_of_mean ? 1 : 1 / scale);
+  const size_t ahead = 2 * count + 2 * kPrefetched;  // The next block's scale and bound have been found already.
   for (size_t i = 0; i < count; i += kGroup) {
+    x.prefetch(ahead + i), x.prefetch(ahead + i + kLineFloats);
     Codes<Isa> group;
 #pragma GCC unroll 8
     for (size_t v = 0; v < kGroup / kLanes<Isa>; ++v) {
@@ -147,10 +158,12 @@ template <class Isa, class Grid, class Source, class Rounding>
 // The scale of a block is computed before the block in front of it is encoded: its divisions take as long as half of
 // that, and nothing waits for them. rounding_of(x, count) gives the rounding of each block in turn.
 template <class Isa, class Grid, class Source>
-void encode_whole(const Quantization& job, Source x, size_t blocks, auto rounding_of) {
+void encode_whole(const Quantization& job, Source x, size_t blocks, Bound<Isa>& bound, auto rounding_of) {
   const size_t block = job.how.block;
+  bound.reach(block);
   float scale = blocks ? scale_of<Isa, Grid>(x, block, block) : 0;
   for (size_t b = 0; b < blocks; ++b, x = x.from(block)) {
+    bound.reach((b + 2) * block);
     const float next = b + 1 < blocks ? scale_of<Isa, Grid>(x.from(block), block, block) : 0;
     encode_block<Isa, Grid>(x, block, rounding_of(x, block), scale, job.codes + b * block * Grid::bits / 8);
     store(job.scales + b * 4, scale);
@@ -184,10 +197,11 @@ void encode_padded(const Quantization& job, size_t blocks, auto rounding_of) {
 template <class Isa, class Grid>
 void encode_blocks(const Quantization& job, auto rounding_of) {
   const size_t blocks = job.count / job.how.block;
+  Bound<Isa> bound(job.rule, job.in, job.residual, job.count, job.how.block);
   if (job.residual) {
-    encode_whole<Isa, Grid>(job, Fed{job.in, job.residual}, blocks, rounding_of);
+    encode_whole<Isa, Grid>(job, Fed{job.in, job.residual}, blocks, bound, rounding_of);
   } else {
-    encode_whole<Isa, Grid>(job, Plain{job.in}, blocks, rounding_of);
+    encode_whole<Isa, Grid>(job, Plain{job.in}, blocks, bound, rounding_of);
   }
   if (job.count % job.how.block) encode_padded<Isa, Grid>(job, blocks, rounding_of);
 }
@@ -220,18 +234,23 @@ void halve_at(const Source& x, size_t i, std::byte* halves) {
 template <class Isa, class E, class Source>
 void halve_all(const Source& x, size_t count, std::byte* halves) {
   size_t i = 0;
-  for (; i + kLanes<Isa> <= count; i += kLanes<Isa>) halve_at<E, Floats<Isa>>(x, i, halves);
+  for (; i + kLanes<Isa> <= count; i += kLanes<Isa>) {
+    if (i % kLineFloats == 0) x.prefetch(2 * kPrefetched + i);
+    halve_at<E, Floats<Isa>>(x, i, halves);
+  }
   for (; i < count; ++i) {
     opaque(i);
     halve_at<E, float>(x, i, halves);
   }
 }
 template <class Isa, class E>
-void halve(const float* in, float* residual, size_t count, std::byte* halves) {
-  if (residual) {
-    halve_all<Isa, E>(Fed{in, residual}, count, halves);
-  } else {
-    halve_all<Isa, E>(Plain{in}, count, halves);
+void halve(const float* in, float* residual, size_t count, std::byte* halves, const FeedbackRule& rule) {
+  if (!residual) return halve_all<Isa, E>(Plain{in}, count, halves);
+  constexpr size_t group = FeedbackRule::kLeastGroup;
+  Bound<Isa> bound(rule, in, residual, count, group);
+  for (size_t i = 0; i < count; i += group) {
+    bound.reach(i + group);
+    halve_all<Isa, E>(Fed{in + i, residual + i}, count - i < group ? count - i : group, halves + 2 * i);
   }
 }
 
@@ -264,6 +283,7 @@ constexpr QuantizeTable quantize_table_of() {
   fill_grid<Isa, BitGrid>(table, kernels::Grid::bit);
   fill_halves<Isa, Float16<Isa>>(table, Half::f16);
   fill_halves<Isa, BFloat16<Isa>>(table, Half::bf16);
+  table.bound = bound_residual<Isa>;
   table.mixed_sum = mixed_sum<Isa>;
   return table;
 }

@@ -10,6 +10,7 @@ struct Quantization {
   float* residual;
   size_t count;
   std::byte *scales, *codes;
+  FeedbackRule rule;
 };
 
 struct Dequantization {
@@ -25,8 +26,9 @@ struct QuantizeTable {
   void (*quantize[kGrids])(const Quantization&);
   void (*into[kGrids])(const Dequantization&);
   void (*add[kGrids])(const Dequantization&);
-  void (*halve[2])(const float* in, float* residual, size_t count, std::byte* halves);  // by Half
+  void (*halve[2])(const float* in, float* residual, size_t count, std::byte* halves, const FeedbackRule&);  // by Half
   void (*halves_add[2])(float* acc, const std::byte* halves, size_t count);
+  void (*bound)(const FeedbackRule&, const float* in, float* residual, size_t count, uint32_t block);
   uint32_t (*mixed_sum)(const std::byte* part, size_t bytes, uint32_t first);
 };
 

@@ -8,6 +8,9 @@ namespace pycoll::kernels {
 struct TileRun {
   TileRecord record;
   size_t tiles;
+  // An encoder applies the rule to so many elements. A group can have whole tiles and the last one, of the next run.
+  FeedbackRule rule{};
+  size_t bounded = 0;
 };
 
 struct TilesEncoder {

@@ -157,15 +157,17 @@ float root_mean_square(const Source& x, size_t count) {
 
 // Tiles of whole groups. Each step ends in divisions, so the three work on successive tiles and none waits.
 template <class Isa, class Source>
-void encode_all(const TileRun& run, const Source& x, std::byte* records) {
+void encode_all(const TileRun& run, const Source& x, Bound<Isa>& bound, std::byte* records) {
   const size_t length = run.record.length, bytes = run.record.bytes;
   const auto codes = [&](size_t t) {
     return TwoBits{length, records + t * bytes + 4, records + t * bytes + 4 + length / 8};
   };
+  bound.reach(length);
   float last = 0, threshold = root_mean_square<Isa>(x, length);
   for (size_t t = 0; t <= run.tiles; ++t) {
+    bound.reach((t + 2) * length);
     const float next = t + 1 < run.tiles ? root_mean_square<Isa>(x.from((t + 1) * length), length) : 0;
-    for (size_t i = 0; i < length; i += kLineFloats) x.prefetch((t + 2) * length + kPrefetched + i);
+    for (size_t i = 0; i < length; i += kLineFloats) x.prefetch((t + 2) * length + 2 * kPrefetched + i);
     if (t < run.tiles) store(records + t * bytes, classify<Isa>(x.from(t * length), threshold, codes(t)));
     if (t > 0) finish<Isa>(x.from((t - 1) * length), last, load<uint32_t>(records + (t - 1) * bytes), codes(t - 1));
     last = threshold, threshold = next;
@@ -175,8 +177,11 @@ void encode_all(const TileRun& run, const Source& x, std::byte* records) {
 template <class Isa>
 void encode_dense(const TileRun& run, const float* in, float* residual, std::byte* records) {
   const size_t length = run.record.length;
+  Bound<Isa> bound(run.rule, in, residual, run.bounded, uint32_t(length));
   if (length % kGroup == 0)
-    return residual ? encode_all<Isa>(run, Fed{in, residual}, records) : encode_all<Isa>(run, Plain{in}, records);
+    return residual ? encode_all<Isa>(run, Fed{in, residual}, bound, records)
+                    : encode_all<Isa>(run, Plain{in}, bound, records);
+  bound.reach(length);
   float values[kMostTile];  // of the last tile
   std::byte record[kMostTile / 4 + 16];
   for (size_t i = 0; i < length; ++i) values[i] = residual ? in[i] + residual[i] : in[i];

@@ -55,7 +55,7 @@ PYCOLL_DEVICE uint32_t narrow_tile(C& on, const Source& from, const Numbers<form
   const uint64_t first = first_element(on, tile);
   Packs<float> x;
   Packs<typename Written<format>::Stored> y;
-  from.load(first, x);
+  from.load_for(on, kSpan, first, x);
   PYCOLL_UNROLL
   for (uint32_t i = 0; i < kRows * kPack; ++i)
     y[i / kPack][i % kPack] = Written<format>::narrow(x[i / kPack][i % kPack]);

@@ -105,7 +105,7 @@ struct SumChunks {
     for (uint32_t rank = 0; rank < from.size; ++rank) {
       Packs<float> x;
       std::byte* const payload = from.of[rank].payload;
-      payload ? reader.load(payload + half, out.count, first, x) : own.load(first, x);
+      payload ? reader.load(payload + half, out.count, first, x) : own.load_for(on, kSpan, first, x);
       PYCOLL_UNROLL
       for (uint32_t i = 0; i < kRows * kPack; ++i) sum[i / kPack][i % kPack] += x[i / kPack][i % kPack];
     }

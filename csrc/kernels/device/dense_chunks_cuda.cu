@@ -54,7 +54,7 @@ class DenseChunkCodec final : public ChunkCodec {
     Quantizer how = how_;
     how.step = what.step, how.index = what.index, how.stream = what.stream;
     const uint32_t tiles = tiles_of(to, how.grid == Grid::bit ? device::bit_tile(reader_.log_block) : kTile);
-    const device::FloatSource from{FloatArray::of(what.in), what.residual, what.weight};
+    const device::FloatSource from{FloatArray::of(what.in), what.residual, what.weight, what.rule};
     const DeviceExchange exchange{.meeting = what.barrier, .closes = true};
     machine_.run(device::blocks_for_tiles(to.size * tiles),
                  device::EncodeChunks<Encoder>{how, from, to, reader_.log_block, tiles, exchange});

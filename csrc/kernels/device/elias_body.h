@@ -49,6 +49,7 @@ struct EncodeElias {
   const float* in;
   float* residual;  // or null
   uint32_t* payload;
+  FeedbackRule rule{};
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
@@ -56,24 +57,44 @@ struct EncodeElias {
     uint32_t* const record = on.template shared<EliasWords>().of;
     const uint64_t first = uint64_t(on.block()) * EliasLayout::kBlock;
     const uint32_t length = layout.length_of(on.block()), words = layout.words_for(length);
-    for (uint32_t i = on.thread(); i < EliasLayout::kBlock; i += kThreads)
-      values[i] = i >= length ? 0 : residual ? in[first + i] + residual[first + i] : in[first + i];
+    Packs<float> owed;
+    load(on, first, length, values, owed);
     for (uint32_t w = on.thread(); w < words; w += kThreads) record[w] = 0;
     on.sync();
     float sizes[kNeighbours];
     const uint32_t largest = measure(on, values, sizes);
-    if (largest >= 0x7f800000) {
-      if (on.thread() == 0) record[0] = elias::kNotFinite;
-    } else if (as<float>(largest) >= elias::kLeastSize) {
+    const bool is_finite = largest < 0x7f800000, is_sent = is_finite && as<float>(largest) >= elias::kLeastSize;
+    if (!is_finite && on.thread() == 0) record[0] = elias::kNotFinite;
+    if (is_sent) {
       elias::UnitSearch search(as<float>(largest), length, 32 * (words - 1));
       while (!search.note(bits_with(on, sizes, 1 / search.unit(), length))) continue;
       write(on, record, values, sizes, search.unit(), length);
     }
     on.sync();
-    for (uint32_t i = on.thread(); residual && i < length; i += kThreads)
-      residual[first + i] = largest < 0x7f800000 ? values[i] : 0;
+    if (residual) {
+      for_held(on, owed, [&](float& x, uint32_t i) { x = is_sent ? x - values[i] : is_finite ? x : 0; });
+      Floats{residual + first, length}.store(first_element(on, 0), owed);
+    }
     for (uint32_t w = on.thread(); w < words; w += kThreads)
       payload[uint64_t(on.block()) * layout.words + w] = record[w];
+  }
+
+  // `values` gets what is encoded, and `owed` what is lost unless it is sent.
+  template <class C>
+  PYCOLL_DEVICE void load(C& on, uint64_t first, uint32_t length, EliasValues& values, Packs<float>& owed) const {
+    Packs<float> x;
+    Floats{const_cast<float*>(in) + first, length}.load(first_element(on, 0), x);
+    if (residual) {
+      Floats{residual + first, length}.load(first_element(on, 0), owed);
+      bound_residual(on, rule, EliasLayout::kBlock, x, owed);
+      const float lead = rule.has_weights() ? rule.lead : 1, feed = rule.has_weights() ? rule.feed : 1;
+      PYCOLL_UNROLL
+      for (uint32_t i = 0; i < kRows * kPack; ++i) {
+        const float fresh = x[i / kPack][i % kPack], kept = owed[i / kPack][i % kPack];
+        x[i / kPack][i % kPack] = lead * fresh + feed * kept, owed[i / kPack][i % kPack] = fresh + kept;
+      }
+    }
+    for_held(on, x, [&](float value, uint32_t i) { values[i] = value; });
   }
 
   // Returns the bits of the block's largest size.
@@ -109,7 +130,7 @@ struct EncodeElias {
     return elias::bitmap_bits(length, both >> 16) + 2 * (both & 0xffff);
   }
 
-  // Leaves what is lost in `values`.
+  // Replaces `values` by what they decode to.
   template <class C>
   PYCOLL_DEVICE void write(C& on, uint32_t* record, EliasValues& values, const float (&sizes)[kNeighbours], float unit,
                            uint32_t length) const {
@@ -119,7 +140,7 @@ struct EncodeElias {
       float& x = values[on.thread() * kNeighbours + j];
       const uint32_t magnitude = uint32_t(elias::rounded_up(sizes[j], 1 / unit, elias::rounding_for(layout.words)));
       const uint32_t sign = as<uint32_t>(x) >> 31;
-      if (magnitude) x -= as<float>(as<uint32_t>(elias::value_of(float(magnitude), unit)) | sign << 31);
+      x = magnitude ? as<float>(as<uint32_t>(elias::value_of(float(magnitude), unit)) | sign << 31) : 0;
       symbols[j] = 2 * magnitude + sign, marks |= uint32_t(magnitude > 0) << j;
     }
     const Prefix groups = prefix_of(on, bits_of(groups_of(marks)));

@@ -25,7 +25,7 @@ class EliasChunkCodec final : public ChunkCodec {
     for (const Chunk& chunk : to) {
       float* const residual = what.residual ? what.residual + chunk.begin : nullptr;
       batch.add(layout_of(chunk).blocks(), {layout_of(chunk), floats(what.in) + chunk.begin, residual,
-                                            reinterpret_cast<uint32_t*>(chunk.payload)});
+                                            reinterpret_cast<uint32_t*>(chunk.payload), what.rule});
     }
     batch.launch(machine_);
   }

@@ -2,6 +2,7 @@
 // that it does not multiply the kernels.
 #pragma once
 #include "core/buffer.h"
+#include "kernels/device/bound.h"
 #include "kernels/device/cast_body.h"
 
 namespace pycoll::kernels::device {
@@ -53,16 +54,20 @@ struct FloatSource {
   FloatArray in;
   float* residual;  // or null
   float weight;     // multiplies the new residual
+  FeedbackRule rule{};
 
   PYCOLL_DEVICE FloatSource slice(uint64_t begin, uint64_t length) const {
-    return {in.slice(begin, length), residual ? residual + begin : nullptr, weight};
+    return {in.slice(begin, length), residual ? residual + begin : nullptr, weight, rule};
   }
 
-  PYCOLL_DEVICE void load(uint64_t first, Packs<float>& x) const {
+  // For a codec with blocks of so many elements. All threads of the block call it.
+  template <class C>
+  PYCOLL_DEVICE void load_for(C& on, uint32_t block, uint64_t first, Packs<float>& x) const {
     in.load(first, x);
     if (!residual) return;
     Packs<float> lost;
     Floats{residual, in.count}.load(first, lost);
+    bound_residual(on, rule, block, x, lost);
     PYCOLL_UNROLL
     for (uint32_t i = 0; i < kRows * kPack; ++i) Add::take(x[i / kPack][i % kPack], lost[i / kPack][i % kPack]);
   }
@@ -74,12 +79,26 @@ struct FloatSource {
     Floats{residual, in.count}.store(first, x);
   }
 
-  PYCOLL_DEVICE void load_column(uint64_t i, float (&x)[kColumn]) const {
+  // What load_column() is to take of the residual, in a group of spans that one warp has to itself.
+  template <class C>
+  PYCOLL_DEVICE float share_of(C& on, uint64_t begin, uint32_t spans) const {
+    if (!residual || !(rule.bound > 0)) return 1;
+    float excess = 0;
+    for (uint32_t span = 0; span < spans; ++span) {
+      const uint64_t first = begin + span * kSpan + lane(on) * kPack;
+      Packs<float> x, lost;
+      in.load(first, x), Floats{residual, in.count}.load(first, lost);
+      excess += excess_of_span(on, rule.limit(), x, lost);
+    }
+    return share_for(rule, excess);
+  }
+  PYCOLL_DEVICE void load_column(uint64_t i, float share, float (&x)[kColumn]) const {
     PYCOLL_UNROLL
     for (uint32_t r = 0; r < kColumn; ++r) x[r] = i + r * kWarp < in.count ? in[i + r * kWarp] : 0;
     if (!residual) return;
     PYCOLL_UNROLL
-    for (uint32_t r = 0; r < kColumn; ++r) x[r] += i + r * kWarp < in.count ? residual[i + r * kWarp] : 0;
+    for (uint32_t r = 0; r < kColumn; ++r)
+      x[r] += i + r * kWarp < in.count ? kept_of(residual[i + r * kWarp], share) : 0;
   }
   PYCOLL_DEVICE void lose(uint64_t i, float lost) const {
     if (i < in.count) residual[i] = lost * weight;

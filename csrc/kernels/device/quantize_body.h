@@ -92,7 +92,7 @@ PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& 
   using Codes = CodesOf<grid>;
   const uint64_t first = first_element(on, tile);
   Packs<float> x;
-  from.load(first, x);
+  from.load_for(on, 1u << to.log_block, first, x);
   uint32_t size[kRows], codes[kRows];
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) size[r] = size_of(on, x[r]);

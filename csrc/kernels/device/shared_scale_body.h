@@ -1,10 +1,29 @@
 // Numbers on a grid that is given: the contract of kernels/shared_scale.h.
 #pragma once
+#include "kernels/device/bound.h"
 #include "kernels/device/codes.h"
 #include "kernels/device/share.h"
 
 namespace pycoll::kernels::device {
 namespace {
+
+// A block takes a tile.
+struct AddBounded {
+  Floats residual, in;
+  FeedbackRule rule;
+
+  template <class C>
+  PYCOLL_DEVICE void operator()(C& on) const {
+    const uint64_t first = first_element(on, on.block());
+    Packs<float> x, sum;
+    in.load(first, x), residual.load(first, sum);
+    bound_residual(on, rule, kTile, x, sum);
+    PYCOLL_UNROLL
+    for (uint32_t i = 0; i < kRows * kPack; ++i)
+      sum[i / kPack][i % kPack] = canonical(sum[i / kPack][i % kPack] + x[i / kPack][i % kPack]);
+    residual.store(first, sum);
+  }
+};
 
 // A warp for each block of elements.
 struct LargestOfBlocks {

@@ -41,6 +41,12 @@ void unsnap_into(Buffer out, ConstBuffer codes, ConstBuffer scales, uint32_t blo
 
 }  // namespace
 
+void add_bounded(Buffer residual, ConstBuffer in, const FeedbackRule& rule, Stream stream) {
+  const device::AddBounded body{
+      {at<float>(residual), in.count}, {const_cast<float*>(at<const float>(in)), in.count}, rule};
+  Machine(stream).run((in.count + device::kTile - 1) / device::kTile, body);
+}
+
 void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream) {
   run(scales.count * device::kWarp, device::LargestOfBlocks{at<float>(scales), at<const float>(x), x.count, block},
       stream);

@@ -2,10 +2,12 @@
 #pragma once
 #include "core/buffer.h"
 #include "kernels/device/runtime_cuda.h"
+#include "kernels/feedback_rule.h"
 
 namespace pycoll::kernels::cuda {
 
 // x, scales and out are f32, codes i8 or i16; memory of the current device.
+void add_bounded(Buffer residual, ConstBuffer in, const FeedbackRule& rule, Stream stream);
 void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream);
 void snap(Buffer codes, Buffer x, ConstBuffer scales, uint32_t block, int largest, Stream stream);
 void unsnap_into(Buffer out, ConstBuffer codes, ConstBuffer scales, uint32_t block, int divisor, Stream stream);

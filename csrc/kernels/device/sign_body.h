@@ -26,9 +26,10 @@ PYCOLL_DEVICE uint32_t quantize_bits(C& on, const Source& from, const Payload& t
   const uint32_t block = 1u << to.log_block, log_rows = to.log_block - 5, rows = 1u << log_rows;
   const uint32_t chunks = block > kSpan ? block / kSpan : 1;
   const uint64_t begin = (tile * kWarps + warp(on)) * chunks * kSpan;
+  const float share = from.share_of(on, begin, chunks);
   float x[kColumn], sum = 0, scale = 0;  // lane r: the scale of row r
   for (uint32_t chunk = 0; chunk < chunks; ++chunk) {
-    from.load_column(begin + chunk * kSpan + lane(on), x);
+    from.load_column(begin + chunk * kSpan + lane(on), share, x);
     PYCOLL_UNROLL
     for (uint32_t r = 0; r < kColumn; ++r) {
       sum += as<float>(size_of(x[r]));
@@ -43,7 +44,7 @@ PYCOLL_DEVICE uint32_t quantize_bits(C& on, const Source& from, const Payload& t
   uint32_t check = lane(on) < kColumn ? store_scale(to, begin + lane(on) * kWarp, scale) : 0;
   for (uint32_t chunk = 0; chunk < chunks; ++chunk) {
     const uint64_t at = begin + chunk * kSpan;
-    if (chunks > 1) from.load_column(at + lane(on), x);
+    if (chunks > 1) from.load_column(at + lane(on), share, x);
     uint32_t word = 0;  // lane r: the codes of row r
     PYCOLL_UNROLL
     for (uint32_t r = 0; r < kColumn; ++r) {

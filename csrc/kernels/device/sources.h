@@ -2,7 +2,8 @@
 //
 // A source has load(), this thread's packs from `first` on, 0 behind the end; feeds(), whether it wants to know what
 // the payload does not carry of them; and lose(), which is told. Those that can be coded by signs load columns as well:
-// elements i, i + kWarp, ...
+// elements i, i + kWarp, ... Quantizers call load_for(), share_of() and load_column(), by which a source can bound its
+// residual. These two have no bound.
 #pragma once
 #include "kernels/device/payload.h"
 #include "kernels/topk.h"
@@ -28,10 +29,18 @@ struct Array {
       sum = canonical(sum + lost[i / kPack][i % kPack]);
     }
   }
+  template <class C>
+  PYCOLL_DEVICE void load_for(C&, uint32_t, uint64_t first, Packs<float>& x) const {
+    load(first, x);
+  }
   PYCOLL_DEVICE bool feeds() const { return residual.data; }
   PYCOLL_DEVICE void lose(uint64_t first, const Packs<float>& lost) const { residual.store(first, lost); }
 
-  PYCOLL_DEVICE void load_column(uint64_t i, float (&x)[kColumn]) const {
+  template <class C>
+  PYCOLL_DEVICE float share_of(C&, uint64_t, uint32_t) const {
+    return 1;
+  }
+  PYCOLL_DEVICE void load_column(uint64_t i, float, float (&x)[kColumn]) const {
     PYCOLL_UNROLL
     for (uint32_t r = 0; r < kColumn; ++r) x[r] = i + r * kWarp < in.count ? in.data[i + r * kWarp] : 0;
     if (!residual.data) return;
@@ -50,6 +59,10 @@ struct Values {
   float* residual;
 
   PYCOLL_DEVICE void load(uint64_t first, Packs<float>& x) const { Floats{from.value, entries}.load(first, x); }
+  template <class C>
+  PYCOLL_DEVICE void load_for(C&, uint32_t, uint64_t first, Packs<float>& x) const {
+    load(first, x);
+  }
   PYCOLL_DEVICE bool feeds() const { return residual; }
   PYCOLL_DEVICE void lose(uint64_t first, const Packs<float>& lost) const {
     PYCOLL_UNROLL

@@ -19,7 +19,7 @@ class TileChunkCodec final : public ChunkCodec {
 
   size_t payload_bytes(const Chunk& chunk) const override { return layout_of(chunk).bytes(); }
   void encode(const Encoding& what, const Chunks& to) override {
-    tiling_.entries ? encode_by<device::EncodeTiles>(what, to) : encode_by<device::EncodeInt2>(what, to);
+    tiling_.entries ? encode_by<device::EncodeTiles>(what, to) : encode_by<device::EncodeInt2>(what, to, what.rule);
   }
   void decode(Buffer out, const Chunks& from) override {
     tiling_.entries ? decode_by<device::DecodeTiles>(out, from) : decode_by<device::DecodeInt2>(out, from);
@@ -43,13 +43,13 @@ class TileChunkCodec final : public ChunkCodec {
     return (chunk.count + step - 1) / step;
   }
 
-  template <class Body>
-  void encode_by(const Encoding& what, const Chunks& to) {
+  template <class Body, class... Rule>
+  void encode_by(const Encoding& what, const Chunks& to, const Rule&... rule) {
     device::Batch<Body> batch;
     for (const Chunk& chunk : to) {
       float* const residual = what.residual ? what.residual + chunk.begin : nullptr;
       const auto payload = reinterpret_cast<decltype(Body::payload)>(chunk.payload);
-      batch.add(blocks_of(chunk), {layout_of(chunk), {floats(what.in) + chunk.begin, residual}, payload});
+      batch.add(blocks_of(chunk), {layout_of(chunk), {floats(what.in) + chunk.begin, residual}, payload, rule...});
     }
     batch.launch(machine_);
   }

@@ -3,6 +3,7 @@
 #pragma once
 #include <cmath>
 
+#include "kernels/device/bound.h"
 #include "kernels/device/sinks.h"
 #include "kernels/device/tile_selection.h"
 #include "kernels/quantize.h"
@@ -15,12 +16,15 @@ struct TileSource {
   float* residual;  // or null
 
   // Loads this thread's share of `length` elements from `first` on, padded with zeros.
+  // rule: for a quantizer with blocks of `block` elements.
   template <class C>
-  PYCOLL_DEVICE void load(C& on, uint64_t first, uint32_t length, Packs<float>& x) const {
+  PYCOLL_DEVICE void load(C& on, uint64_t first, uint32_t length, Packs<float>& x, const FeedbackRule& rule = {},
+                          uint32_t block = 0) const {
     Floats{const_cast<float*>(in) + first, length}.load(first_element(on, 0), x);
     if (!residual) return;
     Packs<float> kept;
     Floats{residual + first, length}.load(first_element(on, 0), kept);
+    bound_residual(on, rule, block, x, kept);
     PYCOLL_UNROLL
     for (uint32_t i = 0; i < kRows * kPack; ++i) Add::take(x[i / kPack][i % kPack], kept[i / kPack][i % kPack]);
   }
@@ -45,6 +49,7 @@ struct EncodeInt2 {
   TileLayout layout;
   TileSource source;
   uint32_t* payload;  // whole records are whole words, and so is the padded last one
+  FeedbackRule rule{};
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
@@ -53,7 +58,7 @@ struct EncodeInt2 {
     const uint32_t count = left < kTile ? uint32_t(left) : kTile;
     const uint32_t words = tile_of(count) * stride() + (count < kTile ? (layout.last.bytes + 3) / 4 : 0);
     Packs<float> x;
-    source.load(on, first, count, x);
+    source.load(on, first, count, x, rule, layout.whole.length);
     for_held(on, x, [&](float value, uint32_t i) { memory.x[i] = value; });
     for (uint32_t w = on.thread(); w < words; w += kThreads) memory.records[w] = 0;
     on.sync();

@@ -93,8 +93,8 @@ def _imported(script: Path) -> Iterator[ModuleType]:
 def of_parameters_of(model: Any) -> list[Bucket]:
     """The buckets of a torch model: those that a codec takes, and those that stay dense."""
     from ...codec import Cast
+    from ...gradients.compression import Compression
     from ...optim.buckets import plan
-    from ...optim.compression import Compression
 
     takes = Compression(Cast()).takes
     trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]

@@ -19,12 +19,12 @@ from ...arguments import check_number, check_whole, wait_limit
 from ...comm import Communicator, init
 from ...comm.lifetime import forked
 from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
+from ...gradients.attached import feedback_of
 from ...logger import log
 from ...membership.lineage import record
 from ...messages.agreement import agreement, describe
 from ...messages.requests import announce
-from ...optim.checkpoint import warn_of_loss
-from ...optim.feedback.attached import feedback_of
+from ...rank_states.checkpoint import warn_of_loss
 from ...security.data_keys import Encrypt, Keys
 from ...threads import start_thread
 from ...uncaught import uncaught_exception

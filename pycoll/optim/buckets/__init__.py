@@ -41,22 +41,3 @@ def plan(
         last[kind] = i
     closed += [(last[kind], bucket) for kind, (_, bucket) in filling.items()]
     return [bucket for _, bucket in sorted(closed, key=lambda entry: entry[0])]
-
-
-def is_dense(tensor: torch.Tensor) -> bool:
-    """True if the elements fill their memory without gap or overlap, in whatever order (channels_last, transposed)."""
-    expected = 1
-    for stride, extent in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
-        if extent != 1:
-            if stride != expected:
-                return False
-            expected *= extent
-    return True
-
-
-def view_of(memory: torch.Tensor, begin: int, parameter: torch.Tensor) -> torch.Tensor:
-    """The parameter's place in flat memory, with its shape, and its strides where they leave no gaps."""
-    # A gradient with its parameter's strides keeps the optimizer's elementwise loops fast.
-    if is_dense(parameter):
-        return memory.as_strided(parameter.shape, parameter.stride(), memory.storage_offset() + begin)
-    return memory[begin : begin + parameter.numel()].view(parameter.shape)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
 from ...comm import Communicator
 from ...comm.internal import node_of
-from . import Named, drop_non_finite_, is_frozen, view_of
+from ...gradients.layout import view_of
+from . import Named, drop_non_finite_, is_frozen
 from .base import BucketBase, Entry
 
 ALIGNMENT = 64  # bytes: a gradient starts on its own cache line
@@ -24,7 +25,7 @@ class Bucket(BucketBase):
 
     momentum: above 0, gradients become velocities: momentum * velocity + mean, as torch.optim.SGD has them.
     velocities: one for each parameter, with momentum.
-    watched: parameters of other buckets. Each has such an element too, which is 0 where it is frozen.
+    watched: parameters of other buckets. Each has such an element too, which is 0 where is_absent() is true.
     """
 
     def __init__(
@@ -34,6 +35,7 @@ class Bucket(BucketBase):
         momentum: float = 0.0,
         velocities: Sequence[torch.Tensor] = (),
         watched: Sequence[torch.Tensor] = (),
+        is_absent: Callable[[torch.Tensor], bool] = is_frozen,
     ) -> None:
         super().__init__()
         dtype, device = named[0][1].dtype, named[0][1].device
@@ -54,7 +56,7 @@ class Bucket(BucketBase):
         self._momentum, self._velocities = momentum, velocities
         self.waiting = len(named)
         self._begins = begins
-        self.watched = watched
+        self.watched, self._is_absent = watched, is_absent
 
     def move(self, comm: Communicator) -> None:
         """Averages over other ranks from now on, in memory that these reach. Collective over them."""
@@ -83,7 +85,7 @@ class Bucket(BucketBase):
                 if not entry.ready and not entry.fill():
                     self._present[i] = 0
         for i, parameter in enumerate(self.watched, len(self.entries)):
-            if is_frozen(parameter):
+            if self._is_absent(parameter):
                 self._present[i] = 0
         self._work = self._comm.allreduce(self._memory, op="avg", wait=False)
 
@@ -101,10 +103,10 @@ class Bucket(BucketBase):
                 entry.view.copy_(velocity)
                 drop_non_finite_(velocity)
 
-    def frozen_on_all_ranks(self) -> list[torch.Tensor]:
-        """The watched parameters that were frozen on all ranks in the round that has finished."""
+    def absent_on_all_ranks(self) -> list[torch.Tensor]:
+        """The watched parameters that were absent on all ranks in the round that has finished."""
         flags = self._present[len(self.entries) :].tolist()
-        return [parameter for parameter, trained in zip(self.watched, flags, strict=True) if not trained]
+        return [parameter for parameter, present in zip(self.watched, flags, strict=True) if not present]
 
 
 class InPlaceBucket(Bucket):
@@ -169,10 +171,11 @@ def dense_bucket(
     momentum: float = 0.0,
     velocities: Sequence[torch.Tensor] = (),
     watched: Sequence[torch.Tensor] = (),
+    is_absent: Callable[[torch.Tensor], bool] = is_frozen,
     *,
     continues: bool,
 ) -> Bucket:
     """The kind that suits these parameters. continues: rounds may have to be repeated."""
     if InPlaceBucket.suits(named) and not continues and not momentum:
         return InPlaceBucket(comm, *named[0])
-    return Bucket(comm, named, momentum, velocities, watched)
+    return Bucket(comm, named, momentum, velocities, watched, is_absent)

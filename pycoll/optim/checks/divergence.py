@@ -12,7 +12,7 @@ from ...comm import Communicator
 from ...errors import MismatchError
 from ...messages.agreement import agreement, all_equal, extremes_of
 from ...messages.fingerprint import fingerprint
-from .checksums import INTERVAL, Checksums
+from ...rank_states.checksums import INTERVAL, Checksums
 
 
 class OptionWatch:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 
-from ...torch_internals.ddp import averages_any, ddp_models_of, watch_ddp
+from ...torch_internals.ddp import averages_any, ddp_models_of, remove_hooks, watch_ddp
 from ...torch_internals.fsdp import sharded_shapes
 
 
@@ -74,11 +74,6 @@ def _on_first_forward(model: torch.nn.Module) -> None:
 
 # This runs on import, since compress_hook calls ddp_models_of() too, and has no optimizer.
 watch_ddp(_on_first_forward)
-
-
-def remove_hooks(handles: list[RemovableHandle]) -> None:
-    for handle in handles:
-        handle.remove()
 
 
 def _is_distributed() -> bool:

@@ -17,13 +17,13 @@ from ...codec import Codec
 from ...codec.feedback import Feedback
 from ...comm import Communicator
 from ...errors import Error
+from ...gradients.fragments import FRAGMENTS, HostMean, start_mean
+from ...gradients.masked_weights import MaskedWeights
+from ...gradients.saved import header, inherited, read_hook_states
 from ...messages.state_dicts import Entries
 from ..buckets import Named
-from ..feedback.saved import header, inherited, read_hook_states
-from ..fragments import FRAGMENTS, HostMean, start_mean
 from .forward_watch import ForwardWatch
 from .fragment_buffers import FragmentBuffers
-from .masked_weights import MaskedWeights
 from .step_gain import StepGain
 from .two_weights import TwoWeights
 

@@ -10,16 +10,16 @@ import numpy as np
 import torch
 
 from ...comm import Communicator
+from ...gradients.compression import Compression
+from ...gradients.layout import FlatLayout
+from ...gradients.masked_weights import CommonFlags, MaskedWeights
+from ...gradients.mean import start_encoded
+from ...gradients.store import FeedbackStore
 from ...messages.fingerprint import fingerprint
 from ...messages.state_dicts import Entries
-from ..checkpoint import check_torch_state
-from ..compression import Compression
-from ..compression.mean import CompressedMean
-from ..feedback.layout import FlatLayout
-from ..feedback.store import FeedbackStore
+from ...rank_states.checkpoint import check_torch_state
 from ..orthogonal import is_matrix
 from .flat import Flat
-from .masked_weights import CommonFlags, MaskedWeights
 from .resets import Resets
 from .rounds import Rounds
 from .update_rule import UpdateRule
@@ -47,7 +47,7 @@ class Fragment:
         self._outer_optimizer = outer_optimizer([self.shared])
         compression = Compression(rounds.codec, rounds.feedback) if rounds.codec else None
         view = FeedbackStore(compression).view(FlatLayout.without_gaps([self.shared]))
-        self._compressed = CompressedMean(compression, view) if compression else None
+        self._feedback = view.feedback
         self.residual = view.residual
         self.resets = Resets(self._flat, self.shared, self._outer_optimizer, self.residual, rounds.sync_every)
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
@@ -88,11 +88,12 @@ class Fragment:
         self._unmasked = []
         if self._update_rule.fills_zeros:
             self._trained_zeros.post(self._comm, self._changed_all_zeros)
-        if self._compressed:
+        if self._codec:
             if self.residual is not None and self._update_rule.decay < 1:
                 self.residual.mul_(self._update_rule.decay)
             self._masked.start(self._comm, self._codec, self._unchanged_zeros)
-            self._work = self._compressed.start(self._comm, self._mean, [self._mean], self._rounds)
+            options = {"codec": self._codec.at(self._rounds), "feedback": self._feedback, "step": self._rounds}
+            self._work = start_encoded(self._comm, self._mean, [self._mean], options)
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
         self._rounds += 1

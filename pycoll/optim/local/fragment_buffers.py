@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import torch
 
-from ..fragments import FRAGMENTS, fragment_of
+from ...gradients.fragments import FRAGMENTS, fragment_of
 from .tensor_groups import Segments
 from .two_weights import Tensors, TwoWeights
 

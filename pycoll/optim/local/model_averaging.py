@@ -11,13 +11,13 @@ from ...codec import Codec
 from ...comm import Communicator
 from ...device_arrays import lacks_storage
 from ...errors import InvalidArgument
+from ...rank_states.checkpoint import entries_of, gather_states, states_of
 from ...torch_internals.checkpoint_callers import is_in_set_state_dict
 from ...torch_internals.checkpoint_planners import PARAMETERS
 from ...torch_internals.dynamo import compiles_callees, not_traced
 from ...torch_internals.fsdp import modules_of
 from ..broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..buckets import Named
-from ..checkpoint import entries_of, gather_states, states_of
 from ..checks.bypass import BypassWatch
 from ..parameters import check_named, check_parameters, describe, warn_of_added
 from ..skipped_steps import unscale

@@ -15,14 +15,22 @@ from ...comm import Communicator, ContinuingCommunicator, init
 from ...comm.continuing import recovery_of
 from ...environment.settings import on_divergence
 from ...errors import InvalidArgument
+from ...gradients.saved import inherited
 from ...membership.lineage import lineage_of
 from ...messages.agreement import agreement
 from ...messages.state_dicts import VERSION
+from ...rank_states.checkpoint import (
+    check_rank,
+    check_residuals,
+    check_torch_state,
+    dicts_in,
+    entries_of,
+    states_of,
+    warn_of_loss,
+)
+from ...rank_states.checksums import Checksums
 from ...trace.journal import journal
 from ..buckets import Named
-from ..checkpoint import check_rank, check_residuals, check_torch_state, dicts_in, entries_of, states_of, warn_of_loss
-from ..checks.checksums import Checksums
-from ..feedback.saved import inherited
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
 from .round_watch import RoundWatch

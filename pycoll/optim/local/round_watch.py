@@ -9,7 +9,7 @@ import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ..checks.checksums import Checksums
+from ...rank_states.checksums import Checksums
 from ..checks.divergence import OptionWatch
 from .resets import Resets
 

@@ -11,7 +11,8 @@ import torch
 from ...deprecated import level_of_program
 from ...device_arrays import lacks_storage
 from ...errors import InvalidArgument
-from ..buckets import Named, is_dense
+from ...gradients.layout import is_dense
+from ..buckets import Named
 
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
 

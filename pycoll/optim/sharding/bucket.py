@@ -11,7 +11,8 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ..buckets import Named, view_of
+from ...gradients.layout import view_of
+from ..buckets import Named
 from ..buckets.base import BucketBase, Entry, recast_error
 
 # Bytes: two vectors of AVX-512. Torch's elementwise loops take so much at once, and the rest of an array one by one,

@@ -10,15 +10,13 @@ import torch
 
 from ...comm import Communicator
 from ...comm.internal import await_devices
+from ...gradients.argument import block_of
+from ...gradients.compression import Compression
+from ...gradients.compressor import Compressor
+from ...gradients.layout import FlatLayout
 from ..buckets import Named
 from ..checks.samples import sample_indices, sample_of
-from ..compression import Compression
-from ..feedback.layout import FlatLayout
-from ..feedback.scaling import FeedbackScaling
-from ..feedback.store import FeedbackStore
-from ..loss_scaling import spread_overflow_
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket
-from .codecs import block_of
 
 
 class Codecs:
@@ -26,8 +24,8 @@ class Codecs:
 
     def __init__(self, gradients: Compression | None, weights: Compression | None) -> None:
         self.gradients, self.weights = gradients, weights
-        self.store = FeedbackStore(gradients)  # Its step counts the optimizer's, and serves both codecs.
-        self.scaling = FeedbackScaling(self.store, is_on=gradients is not None)
+        self.compressor = Compressor(gradients)
+        self.store = self.compressor.store  # Its step counts the optimizer's, and serves both codecs.
 
     def __bool__(self) -> bool:
         return bool(self.gradients or self.weights)
@@ -41,13 +39,8 @@ class Codecs:
         """Elements, at a multiple of which the parameter is to begin."""
         return math.lcm(*map(block_of, self.of(parameter)))
 
-    def discard_round(self) -> None:
-        """Keeps gradients that the script does not step with from arriving later, through the residuals."""
-        if self.gradients and self.gradients.codec.forgets_skipped_steps:
-            self.store.load("residuals", {})
-
     def options(self, how: Compression) -> dict[str, Any]:
-        """Of a collective of this step."""
+        """Of this step's gather."""
         return {"codec": how.codec.at(self.store.step), "step": self.store.step, "intra_node": how.intra_node}
 
 
@@ -117,7 +110,7 @@ class CompressedShardedBucket(ShardedBucket):
         return {
             "parameters": [entry.name for entry in self.entries],
             "elements": sum(entry.parameter.numel() for entry in self.entries),
-            "residual_norm": self._state.residual_norm(torch.float32),
+            "residual_norm": self._codecs.compressor.residual_norm(self._state, torch.float32),
             **{key: report[key] for key in ("wire_bytes", "encode_seconds", "wire_seconds", "decode_seconds")},
         }
 
@@ -128,19 +121,18 @@ class CompressedShardedBucket(ShardedBucket):
             return super()._scatter(memory)
         # What lies between parameters has a say in their scales, and is in no checkpoint.
         memory.index_fill_(0, self._gaps, 0)
-        if (residual := self._state.residual) is not None:
+        compressor, residual = self._codecs.compressor, self._state.residual
+        if residual is not None:
             residual.index_fill_(0, self._gaps, 0)
+        if residual is not None and compressor.holds_gradients:
             # A parameter that no rank has a gradient for is skipped, and what was sent for it would be lost.
             absent = [self._state.layout.read(residual, entry.parameter) for entry in self.entries if not entry.present]
             self._aside = [(view, view.clone()) for view in absent]
             for view, _ in self._aside:
                 view.zero_()
-        if self._codecs.store.scale is not None:
-            spread_overflow_(memory)
-        options = self._codecs.options(self._for_gradients)
-        return self._comm.reduce_scatter(
-            memory, self._means, "avg", counts=self._counts, feedback=self._state.feedback, wait=False, **options
-        )
+        compressor.prepare(memory)
+        options = compressor.options(self._state.feedback, compressor.store.step)
+        return self._comm.reduce_scatter(memory, self._means, "avg", counts=self._counts, wait=False, **options)
 
     def finish(self) -> None:
         super().finish()

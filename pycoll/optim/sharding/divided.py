@@ -14,14 +14,16 @@ import torch
 from ...comm import Communicator
 from ...comm.internal import is_invariant, node_of
 from ...errors import Error
+from ...gradients.compressor import read_entry
+from ...gradients.loss_scaling import all_finite
 from ...membership.backup import Kept
 from ...membership.confirmation import confirm
 from ...membership.replicas import keepers
+from ...rank_states.checkpoint import entries_of
 from ..broadcast import on_host
 from ..buckets import Named, plan
 from ..buckets.queue import BucketQueue
 from ..data_parallel import DataParallelOptimizer
-from ..loss_scaling import all_finite
 from ..modes import intercept_modes
 from ..parameters import check_none_added
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
@@ -105,7 +107,7 @@ class DividedOptimizer(DataParallelOptimizer):
         return [bucket for bucket in self._buckets if isinstance(bucket, CompressedShardedBucket)]
 
     def residuals(self) -> list[torch.Tensor]:
-        """This rank's error feedback residuals, as flat tensors (not copies)."""
+        """This rank's error feedback residuals, as flat tensors (not copies). A quantizer's have the loss scale."""
         return self._codecs.store.tensors()
 
     # A step.
@@ -115,18 +117,11 @@ class DividedOptimizer(DataParallelOptimizer):
             raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
         if self._group.recovery:
             self._group.recovery.note_gradient()
-        self._codecs.scaling.note_pass()
+        self._codecs.compressor.note_gradient()
         if self._buckets.receive(parameter):
             while self._buckets.is_next_full:
-                self._begin_scaling()
+                self._codecs.compressor.begin_pass()
                 self._buckets.launch_next()  # It starts a reduce-scatter in the background.
-
-    def _begin_scaling(self) -> None:
-        if self._codecs.scaling.due and not self._buckets.launched:
-            self._codecs.scaling.begin()
-
-    def _is_scaled(self) -> bool:
-        return self._codecs.store.scale is not None
 
     def _average(self) -> None:
         self._group.check_open()
@@ -147,13 +142,12 @@ class DividedOptimizer(DataParallelOptimizer):
 
     @torch.no_grad()
     def _finish_buckets(self) -> None:
-        self._begin_scaling()
+        self._codecs.compressor.begin_pass()
         self._overflowed = True  # unless the round comes to its end
         try:
             self._group.run_round(self._scatter, self._rewind)
         finally:
-            if self._is_scaled():
-                self._codecs.store.rollback() if self._overflowed else self._codecs.store.commit()
+            self._codecs.compressor.end_pass(has_overflowed=self._overflowed)
 
     def _rewind(self) -> None:
         self._buckets.rewind()
@@ -180,7 +174,7 @@ class DividedOptimizer(DataParallelOptimizer):
 
     def _overflows(self) -> bool:
         """True if a GradScaler will skip this step for what is in this rank's means, and residuals must forget it."""
-        if not self._is_scaled():
+        if not self._codecs.compressor.checks_overflow:
             return False
         for bucket in self._buckets:
             bucket.wait()
@@ -205,7 +199,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._group.end_step(self._parameters.trained)
         self._forget()
         self._codecs.store.step += 1
-        self._codecs.store.forget()
+        self._codecs.compressor.end_step()
         return result
 
     @torch.no_grad()
@@ -284,11 +278,14 @@ class DividedOptimizer(DataParallelOptimizer):
     def common_state(self) -> Any:
         """Returns the parameter group options, and with a codec the step; move() transfers all other state."""
         groups = self._shards.groups()
-        return {"groups": groups, "step": self._codecs.store.step} if self._codecs else groups
+        if not self._codecs:
+            return groups
+        return {"groups": groups, "step": self._codecs.store.step, "feedback": self._codecs.compressor.state_dict()}
 
     def load_common_state(self, state: Any) -> None:
         """Loads another rank's common_state()."""
         if isinstance(state, dict):
+            self._codecs.compressor.load_state_dict(read_entry(entries_of(state, self._comm.rank)))
             state, self._codecs.store.step = state["groups"], state["step"]
         for group, options in zip(self.param_groups, state, strict=True):
             group.update({**options, "params": group["params"]})

@@ -12,10 +12,11 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
+from ...gradients.compressor import Compressor, read_entry
+from ...gradients.saved import by_key, by_name, header, inherited, read_hook_states
+from ...gradients.store import FeedbackStore
 from ...messages.state_dicts import Entries
-from ..checkpoint import entries_of, warn_of_loss
-from ..feedback.saved import by_key, by_name, header, inherited, read_hook_states
-from ..feedback.store import FeedbackStore
+from ...rank_states.checkpoint import entries_of, warn_of_loss
 from .compressed_bucket import CompressedShardedBucket
 
 _WHO = "ShardedOptimizer"
@@ -24,16 +25,16 @@ Lag = tuple[int, torch.Tensor]  # of a parameter's elements from that one on, in
 
 
 def save_carried(
-    comm: Communicator, store: FeedbackStore, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
+    comm: Communicator, compressor: Compressor, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
 ) -> dict[str, Any]:
     """Copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters' ids."""
-    residuals = by_name(store.save("residuals"), _names(buckets))
+    residuals = by_name(compressor.save_residuals(), _names(buckets))
     lags = {
         numbers[id(piece.entry.parameter)]: (piece.begin, lag.to("cpu", copy=True))
         for bucket in buckets
         for piece, lag in bucket.lags()
     }
-    own = header(comm.rank, comm.size, store.step)
+    own = header(comm.rank, comm.size, compressor.store.step) | {"feedback": compressor.state_dict()}
     return {**own, "residuals": residuals, "velocities": {}, "seen": list(residuals), "lags": lags}
 
 
@@ -44,13 +45,15 @@ class Carried:
     step: int
     residuals: dict[str, torch.Tensor]
     lags: dict[int, list[Lag]]
+    feedback: dict[str, Any]
 
     def give(
-        self, store: FeedbackStore, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
+        self, compressor: Compressor, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
     ) -> None:
         """Overwrites what the buckets carry; with zeros where nothing was saved."""
-        store.load("residuals", by_key(self.residuals, _names(buckets)))
-        store.step = self.step
+        compressor.store.load("residuals", by_key(self.residuals, _names(buckets)))
+        compressor.store.step = self.step
+        compressor.load_state_dict(self.feedback)
         for bucket in buckets:
             bucket.forget_samples()
             for piece, lag in bucket.lags():
@@ -83,9 +86,10 @@ def read_carried(
     if kept and not parts:
         warn_of_loss(_WHO, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
     if not buckets or not parts:
-        return Carried(0, {}, {})
+        return Carried(0, {}, {}, read_entry(None))
     saved = read_hook_states(comm.rank, comm.size, kept, [part.state for part in parts], kept, _WHO)
-    return Carried(max(state["step"] for state in saved), inherited(comm.rank, comm.size, saved, "residuals"), lags)
+    residuals = inherited(comm.rank, comm.size, saved, "residuals")
+    return Carried(max(state["step"] for state in saved), residuals, lags, saved[0]["feedback"])
 
 
 def _names(buckets: Sequence[CompressedShardedBucket]) -> dict[torch.Tensor, str]:

@@ -11,7 +11,7 @@ import torch
 
 from ...errors import InvalidArgument
 from ...messages.state_dicts import Entries
-from ..checkpoint import check_groups, check_rank, entries_of
+from ...rank_states.checkpoint import check_groups, check_rank, entries_of
 from .bucket import Piece, ShardedBucket
 from .state_parts import Elements, Part, State, assemble, missing
 

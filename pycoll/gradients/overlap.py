@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
-from ...comm import Communicator
-from ..auto_codec import is_networked
-from . import Compression
+from ..comm import Communicator
+from .auto_codec import is_networked
+from .compression import Compression
 
 
 class BucketOverlap:

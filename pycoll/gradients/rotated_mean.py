@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 import torch
 
-from ...comm import Communicator
-from ...errors import MismatchError
-from ...trace.codec_span import CodecSpan
-from ..feedback.store import View
-from . import Compression
+from ..comm import Communicator
+from ..errors import MismatchError
+from ..trace.codec_span import CodecSpan
+from .compressor import Compressor
 from .mean import CompressedMean
 from .overlap import BucketOverlap
 from .rotation import DIRECTIONS, Rotation, first_sketch, is_sketch
+from .store import View
 
 _INTERVAL = 16  # Rotations change once in so many steps, and more often at the start.
 _FIRST_STEPS = (1, 2, 4, 8)
@@ -25,15 +25,16 @@ _FIRST_STEPS = (1, 2, 4, 8)
 class RotatedMean(CompressedMean):
     """The sketches are the feedback's factors, which checkpoints and retries follow. Residuals are kept rotated."""
 
-    def __init__(self, how: Compression, view: View, overlap: BucketOverlap | None = None, number: int = 0) -> None:
-        super().__init__(how, view, overlap, number)
+    def __init__(self, compressor: Compressor, view: View, overlap: BucketOverlap, number: int) -> None:
+        super().__init__(compressor, view, overlap, number)
         self._parameters = list(view.layout.keys)
         self._sizes = [parameter.numel() for parameter in self._parameters]
         self._shapes = {i: shape for i, p in enumerate(self._parameters) if (shape := matrix_shape(p))}
         self._rotations: dict[int, Rotation] = {}
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> RotatedWork:
-        codec, given, learns = self._how.codec, matrices, _learns(step)
+        assert self._compressor.how
+        codec, given, learns = self._compressor.how.codec, matrices, _learns(step)
         with CodecSpan("encode", codec):
             if given[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
                 flat = torch.cat([matrix.view(-1) for matrix in given]).float()
@@ -50,8 +51,9 @@ class RotatedMean(CompressedMean):
                     checksum = (31 * checksum + rotation.checksum) % 2**31
             # A new rotation has spread the residual, but a rank with neighbours on its host sends only a part of it.
             if _learns(step - 1) and self.view.residual is not None:
+                bound, norm = self._compressor.rule_at(step).bound, torch.linalg.vector_norm
                 for matrix, residual in zip(matrices, self.view.residual.split(self._sizes), strict=True):
-                    matrix.view(-1).add_(residual)
+                    matrix.view(-1).add_(residual.masked_fill_(~(norm(residual) <= bound * norm(matrix)), 0))
                 self.view.residual.zero_()
         stream = torch.cuda.current_stream(given[0].device) if given[0].is_cuda else None
 
@@ -120,6 +122,12 @@ class RotatedMean(CompressedMean):
             if new := self._rotation(i):
                 new.apply_(matrix)
             residual.copy_(matrix.view(-1))
+
+
+def mean_for(compressor: Compressor, view: View, overlap: BucketOverlap, number: int) -> CompressedMean:
+    """The kind that suits the codec."""
+    rotates = compressor.how is not None and compressor.how.codec.wants_rotation
+    return (RotatedMean if rotates else CompressedMean)(compressor, view, overlap, number)
 
 
 class RotatedWork:

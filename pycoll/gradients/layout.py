@@ -1,4 +1,4 @@
-"""Where each parameter's residual lies in the array that a collective takes."""
+"""Where each parameter's gradient or residual lies in the array that a collective takes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
-
-from ..buckets import view_of
 
 
 class Layout(Protocol):
@@ -58,3 +56,22 @@ class RowMajorLayout(FlatLayout):
 
     def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
         return array.narrow(0, self._offsets[key], key.numel()).view(key.shape)
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    """True if the elements fill their memory without gap or overlap, in whatever order (channels_last, transposed)."""
+    expected = 1
+    for stride, extent in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
+        if extent != 1:
+            if stride != expected:
+                return False
+            expected *= extent
+    return True
+
+
+def view_of(memory: torch.Tensor, begin: int, parameter: torch.Tensor) -> torch.Tensor:
+    """The parameter's place in flat memory, with its shape, and its strides where they leave no gaps."""
+    # A gradient with its parameter's strides keeps the optimizer's elementwise loops fast.
+    if is_dense(parameter):
+        return memory.as_strided(parameter.shape, parameter.stride(), memory.storage_offset() + begin)
+    return memory[begin : begin + parameter.numel()].view(parameter.shape)

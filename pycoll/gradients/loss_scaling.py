@@ -16,9 +16,8 @@ from ..torch_internals.grad_scaler import in_backward_pass, iterations, scaler_o
 class LossScaling:
     """Follows the GradScaler of the backward passes: its scale, its iterations and the optimizers that it steps."""
 
-    def __init__(self, *, patches: bool = True) -> None:
-        if patches:
-            watch_scalers()
+    def __init__(self) -> None:
+        watch_scalers()
         self._scaler: Any = None
         self._iteration: list[Any] | None = None  # of the last average
         self._steps = 0  # of that iteration, before the last average
@@ -27,11 +26,6 @@ class LossScaling:
         """Called in a backward pass. A rank that has none in some step goes by the scaler of its last one."""
         if in_backward_pass():
             self._scaler = scaler_of_pass()
-
-    def scale_of_pass(self) -> float | None:
-        """Called in a backward pass, instead of all else: by what its gradients are multiplied, if they are."""
-        self.note_pass()
-        return None if self._scaler is None else float(self._scaler.get_scale())
 
     @property
     def is_scaled(self) -> bool:
@@ -51,11 +45,6 @@ class LossScaling:
         is_first = iteration is not self._iteration
         self._iteration, self._steps = iteration, len(iteration)
         return float(self._scaler.get_scale()), is_first
-
-
-def spread_overflow_(gradients: torch.Tensor) -> None:
-    """Makes all elements NaN if one is not finite, so that all ranks hear of it whichever elements a codec sends."""
-    gradients.masked_fill_(~gradients.isfinite().all(), math.nan)
 
 
 def share_overflow_(comm: Communicator, gradients: Sequence[torch.Tensor]) -> bool:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from ...arguments import check_name, check_number
-from ...codec import Codec
-from ...codec.parse import named
-from ...deprecated import has_former_fields
-from ...errors import InvalidArgument
-from ...formats import Versioned
+from ..arguments import check_name, check_number
+from ..codec import Codec
+from ..codec.parse import named
+from ..deprecated import has_former_fields
+from ..errors import InvalidArgument
+from ..formats import Versioned
 
 if TYPE_CHECKING:
     import torch
@@ -72,30 +71,9 @@ class Compression(Versioned):
         return math.prod(parameter.shape) * width >= self.dense_below
 
 
-def compression_of(codec: Any) -> Compression | None:
-    """What the argument `codec` of an optimizer means. Raises InvalidArgument."""
-    codec = named(codec)
-    if codec is None or isinstance(codec, Compression):
-        return codec
-    if not isinstance(codec, Codec):
-        raise InvalidArgument(
-            f"codec is {codec!r}, wanted one of pycoll.codec, pycoll.TopK(0.01) for example, or a pycoll.Compression"
-        )
-    return Compression(codec)
-
-
-def warn_if_idle(operation: str, how: Compression, parameters: Iterable[torch.Tensor]) -> None:
-    """Warns if the codec compresses none of these parameters."""
-    codec = how.codec
-    taken = [parameter for parameter in parameters if how.takes(parameter)]
-    if codec.is_lossless or any(codec.compresses(p.shape) for p in taken):
-        return
-    if taken:
-        cause = "no matrix is larger than its factors"
-    else:
-        shape = " with two or more dimensions" if how.dense_vectors else ""
-        cause = f"none is float32, float16 or bfloat16{shape} and has at least dense_below={how.dense_below} bytes"
-    warnings.warn(f"{operation}: {codec!r} compresses no parameter, since {cause}", UserWarning, stacklevel=3)
+Compression.__module__ = (
+    "pycoll.optim.compression"  # Pickles name this, and torch.load compares its safe globals to it.
+)
 
 
 def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | None = None) -> None:
@@ -113,6 +91,3 @@ def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | None = 
     factor = torch.clamp(norm / (total + 1e-6), max=1.0)
     for gradient in present:
         gradient.mul_(factor)
-
-
-__all__ = ["Compression"]

@@ -10,9 +10,8 @@ from ..codec import Codec, TileTopK
 from ..codec.feedback import Feedback
 from ..comm import Communicator
 from ..comm.internal import await_devices, error_reset_per_rank, expects_losses, node_of, site_of
-from ..errors import InvalidArgument, PeerFailed
+from ..errors import PeerFailed
 from ..logger import log
-from .compression import Compression
 
 # A step sends from one of so many fragments, at as many times the ratio. Positions then take fewer bits, and the
 # buffers of the exchange are smaller. docs/performance/training.md has the losses.
@@ -24,13 +23,6 @@ def fragment_of(tensor: Any, step: int) -> Any:
     """A fragment has a share of each tensor's rows, so that all are of about the same size."""
     rows, fragment = tensor if tensor.ndim else tensor[None], step % FRAGMENTS
     return rows[len(rows) * fragment // FRAGMENTS : len(rows) * (fragment + 1) // FRAGMENTS]
-
-
-def checked_codec(who: str, codec: Any, how: Compression | None) -> Codec | None:
-    """The codec of `how`, which the argument `codec` has become. Raises InvalidArgument if it does not suit."""
-    if isinstance(codec, Compression) or (how and how.codec.needs_matrices):
-        raise InvalidArgument(f"{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD")
-    return how.codec if how else None
 
 
 def codec_of_fragment(codec: Codec) -> Codec:

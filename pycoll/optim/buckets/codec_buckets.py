@@ -1,4 +1,4 @@
-"""All that a codec adds to a DistributedOptimizer."""
+"""The buckets of a DistributedOptimizer with a codec: which parameters each takes, and what they save."""
 
 from __future__ import annotations
 
@@ -6,57 +6,67 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import torch
+
 from ...comm import Communicator
-from ..auto_codec import AutoCodec
-from ..buckets import Named, plan
-from ..buckets.dense import Bucket, dense_bucket
-from ..feedback.saved import broadcast_feedback, common_feedback, load_feedback, read_feedback, save_feedback
-from ..feedback.scaling import FeedbackScaling
-from ..feedback.store import FeedbackStore
-from ..loss_scaling import all_finite
+from ...gradients.compression import Compression, clip_
+from ...gradients.compressor import Compressor
+from ...gradients.feedback_rule import Weights
+from ...gradients.loss_scaling import all_finite
+from ...gradients.overlap import BucketOverlap
+from ...gradients.rotated_mean import RotatedMean
+from ...gradients.saved import common_feedback, load_feedback, read_feedback, save_feedback
+from ...gradients.store import FeedbackStore
+from ...rank_states.checkpoint import warn_of_residuals
+from ..broadcast import broadcast_tensors
 from ..parameters.parameter_set import ParameterSet
-from . import Compression, clip_
-from .bucket import CompressedBucket, UsedParameters
-from .overlap import BucketOverlap
-from .rotated_mean import RotatedMean
+from . import Named, is_frozen, plan
+from .compressed import CompressedBucket, UsedParameters
+from .dense import Bucket, dense_bucket
 
 _BUCKETS, _LEAST_BUCKET = 8, 1 << 20  # With "auto", all but the last of so many buckets overlap the backward pass.
 
 
-class GradientCodec:
-    """Owns the residuals, and follows a GradScaler's scale with them. continues: rounds may have to be repeated."""
+class CodecBuckets:
+    """The wrapper's side of a Compressor. continues: rounds may have to be repeated."""
 
     def __init__(self, how: Compression, parameters: ParameterSet, *, continues: bool) -> None:
         self.how, self._parameters, self._continues = how, parameters, continues
-        self.store = FeedbackStore(how)
-        self.scaling = FeedbackScaling(self.store)
+        self.compressor = Compressor(how)
+        self.store = self.compressor.store
+        # A residual that holds gradients is still due to a parameter that gets no new one.
+        self._is_absent = is_frozen if self.compressor.holds_gradients else _lacks_gradient
         self.compressed: list[CompressedBucket] = []
         self._dense: list[Bucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._overlap = BucketOverlap(how, continues=continues)
-        self._is_rolled_back = False
 
     def make_buckets(self, comm: Communicator, trained: list[Named], size: int) -> list[Bucket | CompressedBucket]:
         """Buckets of at most `size` bytes for new parameters. Collective."""
         how = self.how
-        if isinstance(how.codec, AutoCodec):
+        if self.compressor.auto:
             total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
             size = min(size, max(total // _BUCKETS, _LEAST_BUCKET))
         buckets: list[Bucket | CompressedBucket] = []
         unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
-        for members in plan(trained, size, lambda p: (p.dtype, how.takes(p))):
+        planned = plan(trained, size, lambda p: (p.dtype, how.takes(p)))
+        waits = bool(unwatched) and self._is_absent is _lacks_gradient
+        if waits:  # The dense bucket that reports on the others can know their gradients only if it starts after them.
+            dense = [i for i, members in enumerate(planned) if not how.takes(members[0][1])]
+            planned += [planned.pop(i) for i in dense[-1:]]
+        for members in planned:
             if how.takes(members[0][1]):
-                self.compressed.append(CompressedBucket(comm, members, how, self.store, self._overlap))
+                self.compressed.append(CompressedBucket(comm, members, self.compressor, self._overlap))
                 buckets.append(self.compressed[-1])
-            else:
-                velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if how.momentum]
-                self._dense.append(
-                    dense_bucket(comm, members, how.momentum, velocities, unwatched, continues=self._continues)
-                )
-                buckets.append(self._dense[-1])
-                if self._dense[-1].watched:
-                    unwatched = []
+                continue
+            velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if how.momentum]
+            watched = [] if waits and members is not planned[-1] else unwatched
+            arguments = how.momentum, velocities, watched, self._is_absent
+            self._dense.append(dense_bucket(comm, members, *arguments, continues=self._continues))
+            buckets.append(self._dense[-1])
+            if self._dense[-1].watched:
+                unwatched = []
         self._watch_use(comm)
         if len(self.compressed) > 1:
             self._overlap.open(comm, self.compressed[0].entries[0].view)
@@ -67,7 +77,9 @@ class GradientCodec:
         if not entries:
             return
         seen = self._seen()
-        self._used = UsedParameters(comm, entries, [bucket for bucket in self._dense if bucket.watched])
+        self._used = UsedParameters(
+            comm, entries, [bucket for bucket in self._dense if bucket.watched], self._is_absent
+        )
         self._used.note(seen)
         # Recovery from a failure follows one communicator only.
         if not self._used.all_watched and comm.size > 1 and not self._continues:
@@ -80,35 +92,23 @@ class GradientCodec:
         return self.how.clip_norm > 0 and self.how.clip == when
 
     def before_first_launch(self) -> None:
-        """Brings the residuals to the scale of the gradients."""
-        if self.scaling.due:
-            self.scaling.begin((self._used, self._used.progress if self._used else None))
+        """Begins the compressor's pass."""
+        self.compressor.begin_pass(self._used.save if self._used else None)
 
     @contextmanager
     def around_average(self) -> Iterator[None]:
-        """Surrounds the wait for all buckets. It clips, and rolls the residuals back if a GradScaler will skip."""
-        scale, steps = self.store.scale, False
+        """Surrounds the wait for all buckets. It clips, and ends the compressor's pass."""
+        compressor, has_overflowed = self.compressor, True
         try:
-            self._clip("before", scale)
+            self._clip("before")
             yield
             if self._used:
                 self._used.finish()
-            self._clip("after", scale)
+            self._clip("after")
             # These are means, so all ranks find the same.
-            steps = scale is not None and all_finite(self._parameters.gradients())
+            has_overflowed = compressor.checks_overflow and not all_finite(self._parameters.gradients())
         finally:
-            self._is_rolled_back = scale is not None and not steps
-            if steps:
-                self.store.commit()
-            elif scale is not None:
-                used, progress = self.store.rollback()
-                if used:
-                    used.progress = progress
-
-    def discard_round(self) -> None:
-        """Keeps gradients that the script does not step with from arriving later, through the residuals."""
-        if self.how.codec.forgets_skipped_steps and not self._is_rolled_back:
-            self.store.load("residuals", {})
+            compressor.end_pass(has_overflowed=has_overflowed)
 
     def launch(self) -> None:
         """Follows the last bucket's launch: asks which compressed parameters have a gradient on some rank."""
@@ -120,9 +120,9 @@ class GradientCodec:
         if self._used:
             self._used.wait()
 
-    def _clip(self, when: str, scale: float | None) -> None:
+    def _clip(self, when: str) -> None:
         if self.clips(when):
-            clip_(self._parameters.gradients(), self.how.clip_norm, scale)
+            clip_(self._parameters.gradients(), self.how.clip_norm, self.compressor.scale)
 
     def move(self, comm: Communicator) -> None:
         """Follows the buckets to other ranks."""
@@ -133,8 +133,9 @@ class GradientCodec:
 
     def state_dict(self, comm: Communicator, *, is_common: bool) -> dict[str, Any]:
         """is_common: only what is the same on all ranks."""
-        save = common_feedback if is_common else save_feedback
-        return {**save(comm, self.store, self._names()), "seen": self._seen()}
+        names = self._names()
+        state = common_feedback(comm, self.store, names) if is_common else save_feedback(comm, self.compressor, names)
+        return {**state, "seen": self._seen(), "feedback": self.compressor.state_dict()}
 
     def read(self, comm: Communicator, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Checks an optimizer's states, and returns what load() takes. Changes nothing."""
@@ -142,13 +143,20 @@ class GradientCodec:
 
     def load(self, comm: Communicator, saved: list[dict[str, Any]]) -> None:
         """Takes this rank's share of the residuals."""
-        load_feedback(comm, self.store, self._names(), saved)
+        load_feedback(comm, self.compressor, self._names(), saved)
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
 
     def broadcast(self, comm: Communicator, root: int) -> None:
         """Takes from rank `root` what all ranks must have in common. Collective."""
-        broadcast_feedback(comm, self.store, root)
+        broadcast_tensors(comm, self.store.dense_velocities.values(), root)
+        for view in self.store.views:
+            step = torch.tensor([view.step])
+            broadcast_tensors(comm, [step], root)
+            if view.step == 0 < int(step) and view.residual is not None:  # Only the root has loaded a checkpoint.
+                warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
+            view.step = int(step)
+        self.compressor.weights = Weights(*comm.broadcast_object(tuple(self.compressor.weights), root))
         for bucket in self.compressed:
             if isinstance(bucket.mean, RotatedMean):
                 bucket.mean.broadcast(comm, root)
@@ -177,11 +185,15 @@ class GradientCodec:
         return self._used.seen() if self._used else []
 
 
+def _lacks_gradient(parameter: torch.Tensor) -> bool:
+    return parameter.grad is None
+
+
 def state_without_codec(comm: Communicator) -> dict[str, Any]:
-    """The entries of GradientCodec.state_dict() that every entry "pycoll" has."""
+    """The entries of CodecBuckets.state_dict() that every entry "pycoll" has."""
     return {**common_feedback(comm, FeedbackStore(None), {}), "seen": []}
 
 
 def read_without_codec(comm: Communicator, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Checks an optimizer's states as GradientCodec.read() does, and warns if they have residuals."""
+    """Checks an optimizer's states as CodecBuckets.read() does, and warns if they have residuals."""
     return read_feedback(comm, FeedbackStore(None), {}, states)

@@ -2,35 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 
 from ...comm import Communicator
+from ...gradients.compressor import Compressor
+from ...gradients.layout import FlatLayout
+from ...gradients.overlap import BucketOverlap
+from ...gradients.rotated_mean import mean_for
 from ...logger import log
 from ...trace.codec_span import CodecSpan
-from ..buckets import Named, drop_non_finite_, is_frozen
-from ..buckets.base import BucketBase, Entry
-from ..buckets.dense import Bucket
-from ..feedback.layout import FlatLayout
-from ..feedback.store import FeedbackStore
-from ..loss_scaling import spread_overflow_
-from . import Compression
-from .mean import CompressedMean
-from .overlap import BucketOverlap
-from .rotated_mean import RotatedMean
+from . import Named, drop_non_finite_
+from .base import BucketBase, Entry
+from .dense import Bucket
 
 
 class CompressedBucket(BucketBase):
     """Parameters of one dtype without gaps, their mean by an encoded allreduce, and the residual of each."""
 
     def __init__(
-        self, comm: Communicator, named: Sequence[Named], how: Compression, store: FeedbackStore, overlap: BucketOverlap
+        self, comm: Communicator, named: Sequence[Named], compressor: Compressor, overlap: BucketOverlap
     ) -> None:
         super().__init__()
-        self._comm, self._how, self._store = comm, how, store
+        assert compressor.how
+        self._comm, self._how, self._compressor, store = comm, compressor.how, compressor, compressor.store
         first = named[0][1]
         self._memory = torch.zeros(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
         layout = FlatLayout.without_gaps([parameter for _, parameter in named])
@@ -39,7 +37,7 @@ class CompressedBucket(BucketBase):
         self._matrices = [part.view(p.shape) for part, (_, p) in zip(parts, named, strict=True)]
         number = len(store.views)  # Each compressed bucket has one.
         self._state = store.view(layout)
-        self.mean = (RotatedMean if how.codec.wants_rotation else CompressedMean)(how, self._state, overlap, number)
+        self.mean = mean_for(compressor, self._state, overlap, number)
         self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
         self.waiting = len(named)
         self._dense = False  # some sparse payload of the last operation travelled dense
@@ -50,8 +48,7 @@ class CompressedBucket(BucketBase):
             for entry in self.entries:
                 if not entry.ready:
                     entry.fill()
-        if self._store.scale is not None:
-            spread_overflow_(self._memory)
+        self._compressor.prepare(self._memory)
         if self._state.velocity is not None:
             with CodecSpan("encode", self._how.codec):
                 self._correct_momentum(self._state.velocity)
@@ -111,7 +108,7 @@ class CompressedBucket(BucketBase):
             "parameters": [entry.name for entry in self.entries],
             "elements": count,
             "density": report["kept"] / count if count else 0.0,
-            "residual_norm": self._state.residual_norm(torch.float64),
+            "residual_norm": self._compressor.residual_norm(self._state, torch.float64),
             **report,
         }
 
@@ -119,13 +116,19 @@ class CompressedBucket(BucketBase):
 class UsedParameters:
     """Which parameters of compressed buckets have a gradient on some rank: asked for exactly, beside lossy codecs.
 
-    One that has had a gradient goes on receiving its residual, unless it is frozen on all ranks. `carriers` are dense
-    buckets that report this, which saves a message in every step. Without them that message goes on `duplicate`,
+    One that has had a gradient goes on receiving its residual, unless is_absent() is true on all ranks. `carriers` are
+    dense buckets that report this, which saves a message in every step. Without them that message goes on `duplicate`,
     where it travels beside the gradients instead of costing a round trip after them.
     """
 
-    def __init__(self, comm: Communicator, entries: Sequence[Entry], carriers: Sequence[Bucket]) -> None:
-        self._carriers = carriers
+    def __init__(
+        self,
+        comm: Communicator,
+        entries: Sequence[Entry],
+        carriers: Sequence[Bucket],
+        is_absent: Callable[[torch.Tensor], bool],
+    ) -> None:
+        self._carriers, self._is_absent = carriers, is_absent
         self.duplicate: Communicator | None = None
         self.all_watched = sum(len(bucket.watched) for bucket in carriers) == len(entries)
         self._comm = comm
@@ -139,15 +142,15 @@ class UsedParameters:
         """Names of the parameters that have had a gradient on this rank."""
         return [entry.name for entry, seen in zip(self._entries, self._seen, strict=True) if seen]
 
-    @property
-    def progress(self) -> tuple[Any, bool]:
-        """What operations change."""
-        return self._seen.copy(), self._all_here
+    def save(self) -> Callable[[], None]:
+        """Returns a function that undoes what operations change from now on."""
+        seen, all_here = self._seen.copy(), self._all_here
 
-    @progress.setter
-    def progress(self, progress: tuple[Any, bool]) -> None:
-        self._seen[:] = progress[0]
-        self._all_here &= progress[1]  # move() may have cleared it since
+        def restore() -> None:
+            self._seen[:] = seen
+            self._all_here &= all_here  # move() may have cleared it since
+
+        return restore
 
     def note(self, names: Container[str]) -> None:
         """Says that these had one before: in the run that a checkpoint is of."""
@@ -160,7 +163,7 @@ class UsedParameters:
             return
         for i, entry in enumerate(self._entries):
             self._seen[i] |= entry.parameter.grad is not None
-            self._here[i] = self._seen[i] and not is_frozen(entry.parameter)
+            self._here[i] = self._seen[i] and not self._is_absent(entry.parameter)
         comm = self.duplicate if self.duplicate and self._all_here else self._comm
         self._work = comm.allreduce(self._here, op="max", wait=False)
 
@@ -179,9 +182,9 @@ class UsedParameters:
             self._work.wait()
             self._work = None
             self._all_here |= bool(self._here.all())
-        frozen = set()
-        if any(is_frozen(entry.parameter) for entry in self._entries):  # Reading the flags would block on a GPU.
-            frozen = {parameter for bucket in self._carriers for parameter in bucket.frozen_on_all_ranks()}
+        absent = set()
+        if any(self._is_absent(entry.parameter) for entry in self._entries):  # Reading the flags would block on a GPU.
+            absent = {parameter for bucket in self._carriers for parameter in bucket.absent_on_all_ranks()}
         for entry, present in zip(self._entries, self._here, strict=True):
-            if entry.parameter.grad is None and present and entry.parameter not in frozen:
+            if entry.parameter.grad is None and present and entry.parameter not in absent:
                 entry.parameter.grad = entry.view

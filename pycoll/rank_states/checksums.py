@@ -7,16 +7,14 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ...comm import Communicator
-from ...deprecated import level_of_program
-from ...environment.settings import on_divergence
-from ...errors import MismatchError
-from ...logger import counted, named_ranks
+from ..comm import Communicator
+from ..deprecated import level_of_program
+from ..environment.settings import on_divergence
+from ..errors import MismatchError
+from ..logger import counted, named_ranks
 
 if TYPE_CHECKING:
     import torch
-
-    from ..buckets import Named
 
 INTERVAL = 32  # Steps from one comparison of ranks to the next.
 
@@ -35,7 +33,7 @@ class Checksums:
         self._names: list[str] = []
         self._sums: torch.Tensor | None = None
 
-    def advance(self, steps: int, named: Iterable[Named]) -> None:
+    def advance(self, steps: int, named: Iterable[tuple[str, torch.Tensor]]) -> None:
         """Counts steps, and takes new checksums of these tensors when they are due. Does not wait for a device."""
         self._steps += steps
         if not self.is_on or self._steps < INTERVAL:

@@ -7,12 +7,10 @@ from typing import Any, Protocol
 
 import torch
 
-from ...comm import Communicator
-from ...errors import InvalidArgument
-from ...messages.parameter_names import match_names
-from ...messages.state_dicts import VERSION, Entries
-from ..broadcast import broadcast_tensors
-from ..checkpoint import (
+from ..errors import InvalidArgument
+from ..messages.parameter_names import match_names
+from ..messages.state_dicts import VERSION, Entries
+from ..rank_states.checkpoint import (
     check_rank,
     check_residuals,
     check_torch_state,
@@ -21,7 +19,8 @@ from ..checkpoint import (
     warn_of_loss,
     warn_of_residuals,
 )
-from ..compression.rotation import check_sketches
+from .compressor import Compressor, read_entry
+from .rotation import check_sketches
 from .store import FeedbackStore, Tensors
 
 BY_NAME = ("residuals", "velocities")  # the entries that have a tensor for each parameter's name
@@ -61,10 +60,11 @@ def common_feedback(comm: Position, store: FeedbackStore, names: Names) -> dict[
     return {**header(comm.rank, comm.size, step), "residuals": {}, "velocities": velocities}
 
 
-def save_feedback(comm: Position, store: FeedbackStore, names: Names) -> dict[str, Any]:
+def save_feedback(comm: Position, compressor: Compressor, names: Names) -> dict[str, Any]:
     """A DistributedOptimizer's residuals, velocities and factors on this rank, by parameter name."""
+    store = compressor.store
     state = common_feedback(comm, store, names)
-    state["residuals"] = by_name(store.save("residuals"), names)
+    state["residuals"] = by_name(compressor.save_residuals(), names)
     state["velocities"] = by_name(by_key(state["velocities"], names) | store.save("velocities"), names)
     if factors := store.save_factors():
         state["factors"] = by_name(factors, names)
@@ -123,7 +123,7 @@ def _read(
         (name for part in parts for key in kept for name in part.get(key)),
         (name for own in kept.values() for name in own),
     )
-    saved = [dict(part.state) for part in parts]
+    saved = [{**part.state, "feedback": read_entry(part)} for part in parts]
     for key, own in kept.items():
         if key not in BY_NAME:
             for state in saved:
@@ -218,8 +218,9 @@ def _weighted_sum(terms: Iterable[tuple[Mapping[str, torch.Tensor], float]]) -> 
     return total
 
 
-def load_feedback(comm: Position, store: FeedbackStore, names: Names, states: Sequence[dict[str, Any]]) -> None:
+def load_feedback(comm: Position, compressor: Compressor, names: Names, states: Sequence[dict[str, Any]]) -> None:
     """Loads this rank's share of what read_feedback() returned."""
+    store = compressor.store
     store.forget()
     compressed = {key: name for key, name in names.items() if key not in store.dense_velocities}
     for kind in store.dtypes:
@@ -230,14 +231,4 @@ def load_feedback(comm: Position, store: FeedbackStore, names: Names, states: Se
     store.load_factors(by_key(states[0]["factors"], names) if states else {})
     for view in store.views:
         view.step = max((state["step"] for state in states), default=0)
-
-
-def broadcast_feedback(comm: Communicator, store: FeedbackStore, root: int) -> None:
-    """Overwrites step counters and dense velocities, which all ranks share, with rank `root`'s. Collective."""
-    broadcast_tensors(comm, store.dense_velocities.values(), root)
-    for view in store.views:
-        step = torch.tensor([view.step])
-        broadcast_tensors(comm, [step], root)
-        if view.step == 0 < int(step) and view.residual is not None:  # Only the root has loaded a checkpoint.
-            warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
-        view.step = int(step)
+    compressor.load_state_dict(states[0]["feedback"] if states else read_entry(None))

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ...codec.feedback import Feedback
-from ...comm import Communicator
-from ...comm.internal import await_devices
+from ..codec.feedback import Feedback
+from ..comm import Communicator
+from ..comm.internal import await_devices
 
 _FIRST, _MOST = 1 << 14, 1 << 21  # These are elements.
 _SECONDS = 0.02  # A shorter probe would measure the latency, and the burst that a rate limiter lets through.

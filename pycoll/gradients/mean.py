@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ...comm import Communicator
-from ...trace.codec_span import CodecSpan
-from ..feedback.store import View
-from . import Compression
+from ..comm import Communicator
+from ..trace.codec_span import CodecSpan
+from .compressor import Compressor
+from .store import View
 
 if TYPE_CHECKING:
     import torch
@@ -21,32 +21,29 @@ class CompressedMean:
     number: of the bucket, by which `overlap` chooses its communicator.
     """
 
-    def __init__(self, how: Compression, view: View, overlap: BucketOverlap | None = None, number: int = 0) -> None:
-        self._how, self.view, self._overlap, self._number = how, view, overlap, number
+    def __init__(
+        self, compressor: Compressor, view: View, overlap: BucketOverlap | None = None, number: int = 0
+    ) -> None:
+        self._compressor, self.view, self._overlap, self._number = compressor, view, overlap, number
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> Any:
         """Starts to average in place; returns the Work. The same memory is given twice, since PowerSGD is about
         matrices, and for all others a bucket is best one array: `flat`, or a list of such."""
-        codec = self._how.codec.at(step)
-        if codec is None:  # "auto" has chosen none.
+        options = self._compressor.options(self.view.feedback, step)
+        if not options:
             return comm.allreduce(flat, op="avg", wait=False)
-        widens = codec.needs_matrices and any(matrix.itemsize != 4 for matrix in matrices)
-        wide = matrices
-        if widens:
-            with CodecSpan("encode", codec):
-                wide = [matrix.float() for matrix in matrices]
-        if self._overlap:
-            comm = self._overlap.communicator(comm, self._number)
-        work = comm.allreduce(
-            wide if codec.needs_matrices else flat,
-            op="avg",
-            codec=codec,
-            feedback=self.view.feedback,
-            step=step,
-            intra_node=self._how.intra_node,
-            wait=False,
-        )
-        return _Widened(work, wide, matrices) if widens else work
+        comm = self._overlap.communicator(comm, self._number) if self._overlap else comm
+        return start_encoded(comm, flat, matrices, options)
+
+
+def start_encoded(comm: Communicator, flat: Any, matrices: list[torch.Tensor], options: dict[str, Any]) -> Any:
+    """As CompressedMean.start(). options: those of an allreduce with a codec."""
+    codec = options["codec"]
+    if not codec.needs_matrices or all(matrix.itemsize == 4 for matrix in matrices):
+        return comm.allreduce(matrices if codec.needs_matrices else flat, op="avg", wait=False, **options)
+    with CodecSpan("encode", codec):
+        wide = [matrix.float() for matrix in matrices]
+    return _Widened(comm.allreduce(wide, op="avg", wait=False, **options), wide, matrices)
 
 
 class _Widened:

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from ...codec.feedback import Feedback
-from ...membership.backup import Kept
-from ..compression import Compression
+from ..codec.feedback import Feedback
+from ..membership.backup import Kept
+from .compression import Compression
 
 if TYPE_CHECKING:
     import torch
@@ -87,7 +87,6 @@ class _Snapshot:
     factors: Tensors
     dense_velocities: Tensors
     step: int
-    extra: Any
 
 
 class FeedbackStore:
@@ -95,11 +94,11 @@ class FeedbackStore:
 
     Under a GradScaler there are two ways to use it. With begin() and commit() or rollback(), the state is unscaled
     between collectives, and a skipped step is undone exactly, which takes one copy. With rescale(), it stays scaled,
-    and a skipped step clears it, which takes no copy.
+    which takes no copy.
     """
 
     def __init__(self, how: Compression | None, *, is_numpy: bool = False) -> None:
-        """is_numpy: its layouts make NumPy's arrays. Such a store needs no torch, and neither scales nor rolls back."""
+        """is_numpy: its layouts make NumPy's arrays. Such a store needs no torch, and does not roll back."""
         self.dtypes: dict[Kind, Any] = {}
         name = "bfloat16" if how and how.residual == "bf16" else "float32"
         if how and how.feedback:
@@ -181,6 +180,12 @@ class FeedbackStore:
                 _fill(view.layout, view.arrays[kind], saved)
             self._unplaced[kind] = {key: tensor for key, tensor in saved.items() if key not in self._view_of}
 
+    def zero_residuals(self) -> None:
+        """No rollback brings them back."""
+        scale = self.scale
+        self.load("residuals", {})
+        self.scale = scale
+
     def save_factors(self) -> Tensors:
         """PowerSGD's factors in host memory."""
         factors = dict(self._factors)
@@ -196,8 +201,8 @@ class FeedbackStore:
 
     # Loss scaling. The state is multiplied by the scale, since gradients divided by it could underflow.
 
-    def begin(self, scale: float, extra: Any = None) -> None:
-        """Scales the state for one pass over the gradients. extra: the caller's own state, which rollback() returns.
+    def begin(self, scale: float) -> None:
+        """Scales the state for one pass over the gradients.
 
         A step may have several passes and is skipped as a whole, so only the first call after forget() takes a copy.
         """
@@ -208,7 +213,6 @@ class FeedbackStore:
                 factors=dict(self._factors),
                 dense_velocities=_cloned(self.dense_velocities),
                 step=self.step,
-                extra=extra,
             )
         self.scale = scale
         for tensor in self._scaled():
@@ -221,7 +225,7 @@ class FeedbackStore:
             tensor.div_(self.scale)
         self.scale = None
 
-    def rollback(self) -> Any:
+    def rollback(self) -> None:
         """Ends a pass that overflowed, and returns to the state before the step, even if views have changed since."""
         before = self._snapshot
         assert before is not None
@@ -243,19 +247,16 @@ class FeedbackStore:
         for kind, tensors in self._unplaced.items():
             _overwrite(tensors, moved[kind])
         _overwrite(self.dense_velocities, before.dense_velocities)
-        return before.extra
 
     def forget(self) -> None:
         """Makes the present state final, because the optimizer has stepped."""
         self.scale, self._snapshot = None, None
 
-    def rescale(self, scale: float) -> None:
+    def rescale(self, scale: float | None) -> None:
         """Follows the scale of the next gradients, instead of begin() and commit()."""
-        before, self.scale = self.scale or 1.0, scale
-        if scale != before:
-            # A scaler lowers its scale when it skips a step, and nothing of that step's gradients may be sent later.
-            for tensor in self._scaled():
-                tensor.zero_() if scale < before else tensor.mul_(scale / before)
+        factor, self.scale = (scale or 1.0) / (self.scale or 1.0), scale
+        for tensor in self._scaled() if factor != 1 else ():
+            tensor *= factor
 
     def _scaled(self) -> list[torch.Tensor]:
         return [*self.tensors(), *self.dense_velocities.values()]

@@ -1,0 +1,97 @@
+"""What the argument `codec` means to each front end. All functions raise InvalidArgument for what it cannot use."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from ..codec import Codec
+from ..codec.parse import named
+from ..comm import Communicator
+from ..errors import InvalidArgument
+from .auto_codec import AVERAGING, AutoCodec, is_auto, is_networked
+from .compression import Compression
+
+
+def compression_of(codec: Any) -> Compression | None:
+    """Of a codec, its name, a Compression, or None."""
+    codec = named(codec)
+    if codec is None or isinstance(codec, Compression):
+        return codec
+    if not isinstance(codec, Codec):
+        raise InvalidArgument(
+            f"codec is {codec!r}, wanted one of pycoll.codec, pycoll.Int8() for example, or a pycoll.Compression"
+        )
+    return Compression(codec)
+
+
+class OptimizerCodec(NamedTuple):
+    """how: compresses gradients. always_resets: every step takes error reset, which sends with `reset_codec`."""
+
+    how: Compression | None
+    always_resets: bool = False
+    reset_codec: Codec | None = None
+
+
+def optimizer_codec(who: str, codec: Any, *, error_reset: bool) -> OptimizerCodec:
+    """Of a DistributedOptimizer, for torch or for Keras."""
+    if is_auto(codec):
+        return OptimizerCodec(Compression(AutoCodec(who, error_reset=error_reset)))
+    how = compression_of(codec)
+    if not error_reset:
+        return OptimizerCodec(how)
+    if isinstance(codec, Compression) or (how and how.codec.needs_matrices):
+        raise InvalidArgument(f"{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD")
+    return OptimizerCodec(None, True, how.codec if how else None)
+
+
+def unless_useless(how: Compression | None, comm: Communicator) -> Compression | None:
+    """None for "auto" where all ranks share memory, so that no codec can pay. The user is told."""
+    if how and isinstance(how.codec, AutoCodec) and not is_networked(comm):
+        how.codec.announce(comm.rank, AVERAGING[0], "all ranks share memory")
+        return None
+    return how
+
+
+def hook_compression(codec: Any) -> Compression:
+    """Of the DDP hook, where None is refused."""
+    how = optimizer_codec("compress_hook", codec, error_reset=False).how
+    if how is None or how.momentum or how.clip_norm:
+        raise InvalidArgument(
+            f"state: codec is {codec!r}, wanted a codec, or a Compression without momentum and clip_norm: a hook sees "
+            "one bucket at a time"
+        )
+    return how
+
+
+def hook_compression_or_none(codec: Any) -> Compression | None:
+    return hook_compression(codec) if is_auto(codec) or named(codec) is not None else None
+
+
+def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compression | None:
+    """Of ShardedOptimizer and FSDP2, whose chunks must be able to travel by it."""
+    got = f"{who}: rank {rank} got {argument}={codec!r}"
+    try:
+        how = compression_of(codec)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{who}: rank {rank} got an invalid {argument}: {error}") from None
+    if how and not how.codec.encodes_alone:
+        raise InvalidArgument(
+            f"{got}, wanted a codec that encodes an array by itself: any but PowerSGD and SharedScale"
+        )
+    if how and (how.momentum or how.clip_norm):
+        raise InvalidArgument(f"{got}, wanted a Compression without momentum and clip_norm, which need whole gradients")
+    return how
+
+
+def check_keeps_weights(who: str, rank: int, how: Compression | None) -> None:
+    """Raises InvalidArgument for a codec that would leave nothing of most weights."""
+    if how and not how.codec.keeps_every_element:
+        raise InvalidArgument(
+            f"{who}: rank {rank} got weight_codec={how.codec!r}, wanted one that rounds every weight: Int8, Int4, Fp8, "
+            "Cast or Identity"
+        )
+
+
+def block_of(how: Compression | None) -> int:
+    """Elements that share a scale. Parameters begin at multiples of it, or a large one would round a small one away."""
+    return int(getattr(how.codec, "block", 1)) if how else 1

@@ -1,0 +1,202 @@
+"""The rules of a compressed training step, for every front end."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ..codec.feedback import Feedback
+from ..comm import Communicator
+from ..messages.state_dicts import Entries
+from .auto_codec import AVERAGING, AutoCodec, Choice, Workload
+from .compression import Compression
+from .feedback_rule import PLAIN_WEIGHTS, FeedbackRule, Weights, is_quantizer, rule_for
+from .store import FeedbackStore, Tensors, View
+
+if TYPE_CHECKING:
+    import torch
+
+VERSION = 1  # It is that of the entry "feedback" in a state dict.
+
+
+class Compressor:
+    """Owns the residuals, the loss scale and the choice of "auto". how: None compresses nothing.
+
+    A front end supplies buckets and their collective. For each backward pass whose gradients it sends, it calls
+    begin_pass(), then prepare() and options() for each bucket, and end_pass() when the means are there.
+
+    is_numpy: the arrays are NumPy's, and the front end calls follow_scale(), since there is no GradScaler to watch.
+    can_roll_back: there is memory for a second residual. Without it, a step that overflows clears the first.
+    """
+
+    def __init__(self, how: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
+        self.how, self.store, self.weights = how, FeedbackStore(how, is_numpy=is_numpy), Weights()
+        self.auto = how.codec if how and isinstance(how.codec, AutoCodec) else None
+        #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
+        self.holds_gradients = how is not None and (bool(how.momentum) or not is_quantizer(how.codec))
+        self.scale: float | None = None  # A GradScaler has multiplied the gradients of the last pass by this.
+        self._rolls_back = self.holds_gradients and can_roll_back
+        self._is_in_pass = self._is_rolled_back = False
+        self._undo: Callable[[], None] | None = None
+        self._scaling = None
+        if how and not is_numpy:
+            from .loss_scaling import LossScaling
+
+            self._scaling = LossScaling()
+
+    def takes(self, parameter: Any) -> bool:
+        """True if the parameter's gradient is compressed."""
+        return self.how is not None and self.how.takes(parameter)
+
+    @property
+    def is_idle(self) -> bool:
+        """True while "auto" has chosen no codec."""
+        return self.auto is not None and self.auto.choice == AVERAGING[0]
+
+    # A pass.
+
+    def note_gradient(self) -> None:
+        """Called in a backward pass, where its GradScaler can be found."""
+        if self._scaling:
+            self._scaling.note_pass()
+
+    def begin_pass(self, save: Callable[[], Callable[[], None]] | None = None) -> None:
+        """Brings the state to the scale of the gradients. Further calls before end_pass() do nothing.
+
+        save: remembers the front end's own state, and returns the function that restores it in a rollback.
+        """
+        if self._is_in_pass or self._scaling is None:
+            return
+        self._is_in_pass, self._is_rolled_back, self.scale = True, False, None
+        if self.is_idle:  # There is no residual, and reading the scale would wait for a GPU.
+            return
+        if self._scaling.is_scaled:
+            has_stepped = self._scaling.has_stepped(self.store)  # One of several optimizers may have.
+            self.scale, is_first = self._scaling.begin_average()
+            if self._rolls_back:
+                if is_first or has_stepped:
+                    self.end_step()
+                self._undo = self._undo or (save() if save else None)
+                self.store.begin(self.scale)
+        if not self._rolls_back:
+            # A scaler lowers its scale when it skips a step, and nothing of that step is to be sent later.
+            if self.scale is not None and self.scale < (self.store.scale or 0):
+                self.store.zero_residuals()
+            self.store.rescale(self.scale)
+
+    def prepare(self, gradients: torch.Tensor) -> None:
+        """Makes all elements NaN if a scaled one has overflowed, and the codec might not send that one."""
+        if self.scale is not None and self.holds_gradients:
+            gradients.masked_fill_(~gradients.isfinite().all(), math.nan)
+
+    def rule_at(self, step: int) -> FeedbackRule:
+        """For a front end that encodes by itself."""
+        codec = self.how.codec.at(step) if self.how else None
+        return rule_for(codec, self.weights) if codec else FeedbackRule()
+
+    def options(self, feedback: Feedback | None, step: int) -> dict[str, Any]:
+        """The arguments that make a collective compress. No other may be using `feedback`."""
+        codec = self.how.codec.at(step) if self.how else None
+        if not (self.how and codec):
+            return {}
+        if feedback is not None:
+            feedback._set_rule(*rule_for(codec, self.weights))
+        return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.how.intra_node}
+
+    @property
+    def checks_overflow(self) -> bool:
+        """Whether end_pass() needs to know if the means of this pass are finite."""
+        return self._is_in_pass and self._rolls_back and self.scale is not None
+
+    def end_pass(self, *, has_overflowed: bool = False) -> None:
+        """has_overflowed: the same on all ranks. The state then returns to where it was before the step."""
+        if self.checks_overflow:
+            self._is_rolled_back = has_overflowed
+            self.store.rollback() if has_overflowed else self.store.commit()
+            if has_overflowed and self._undo:
+                self._undo()
+        self._is_in_pass = False
+
+    def end_step(self) -> None:
+        """The optimizer has stepped, so no overflow can undo the passes so far."""
+        if self._rolls_back:
+            self.store.forget()
+            self._undo = None
+
+    def discard_step(self) -> None:
+        """The script has dropped the means of the last pass. Only a user's codec can ask to forget them."""
+        if self.how and self.how.codec.forgets_skipped_steps and not self._is_rolled_back:
+            self.store.zero_residuals()
+
+    def follow_scale(self, scale: float) -> float:
+        """For a front end that sends nothing of a step that overflows. Returns by how much the scale has changed."""
+        change = scale / (self.store.scale or 1.0)
+        self.store.rescale(scale)
+        return change
+
+    # "auto".
+
+    def next_choice(
+        self, describe: Callable[[], tuple[Communicator, Workload]], repeat: Callable[[Any], Any] = lambda work: work()
+    ) -> Choice:
+        """Called once between two steps. Now and then it is collective. The front end passes the result to use().
+
+        repeat: runs collective work, and again if ranks are lost in it.
+        """
+        auto = self.auto
+        assert auto
+        if not auto.count_step():
+            return auto.choice
+
+        def measure() -> tuple[Any, ...]:
+            comm, work = describe()
+            return comm.rank, *auto.measure(comm, work), work
+
+        return auto.decide(*repeat(measure))
+
+    def use(self, choice: Choice) -> None:
+        assert self.auto
+        if choice != self.auto.choice and choice not in AVERAGING[1:]:
+            self.store.zero_residuals()  # They are a rounding error of one gradient, and would come late.
+        self.auto.choice = choice
+
+    # Checkpoints and statistics.
+
+    def residual_norm(self, view: View, dtype: torch.dtype) -> float:
+        """The Euclidean norm without the loss scale, computed in `dtype`."""
+        return view.residual_norm(dtype) / (self.store.scale or 1.0)
+
+    def save_residuals(self) -> Tensors:
+        """Copies in host memory, without the loss scale."""
+        scale = self.store.scale
+        if scale is None or math.frexp(scale)[0] == 0.5:
+            saved = self.store.save("residuals")
+            return saved if scale is None else {key: residual.div_(scale) for key, residual in saved.items()}
+        # Only a power of two divides exactly. So this run rounds as one that resumes will.
+        self.store.rescale(None)
+        saved = self.store.save("residuals")
+        self.store.rescale(scale)
+        return saved
+
+    def state_dict(self, *, has_scale: bool = True) -> dict[str, Any]:
+        """The entry "feedback": what a run needs besides its residuals to continue as it would have.
+
+        has_scale: False for a front end that saves its residuals with their scale.
+        """
+        scale = self.store.scale if has_scale and not self._rolls_back else None
+        return {"version": VERSION, **self.weights._asdict(), **({"scale": scale} if scale else {})}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Takes what read_entry() returned, after residuals without a loss scale have been loaded."""
+        self.weights, self._undo = Weights(state["lead"], state["feed"]), None
+        if not self._rolls_back:
+            self.store.rescale(state.get("scale"))
+
+
+def read_entry(saved: Entries | None) -> dict[str, Any]:
+    """The checked entry "feedback" of a rank's state. None stands for a new run. Raises InvalidArgument."""
+    if saved is None or "feedback" not in saved.state:
+        return (PLAIN_WEIGHTS if saved else Weights())._asdict()
+    entry = saved.part("feedback").versioned(VERSION)
+    return {key: entry.positive(key) for key in (*Weights._fields, *({"scale"} & entry.state.keys()))}

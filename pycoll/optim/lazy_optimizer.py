@@ -1,0 +1,39 @@
+"""Stands for DistributedOptimizer in a program for Keras, also where torch is not installed."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from typing import Any
+
+from .frameworks import distribute_keras
+
+
+def avoids_torch() -> bool:
+    """Whether the program is more likely one for Keras, which should not have to import torch."""
+    return not sys.modules.get("torch") and ("keras" in sys.modules or not importlib.util.find_spec("torch"))
+
+
+class LazyDistributedOptimizer:
+    """Stands for the class, and imports it for anything but a Keras optimizer."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return distribute_keras(args, kwargs) or self._load()(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if not importlib.util.find_spec("torch"):
+            raise AttributeError(name)
+        return getattr(self._load(), name)
+
+    def __instancecheck__(self, instance: object) -> bool:
+        return "torch" in sys.modules and isinstance(instance, self._load())
+
+    def __subclasscheck__(self, subclass: type) -> bool:
+        return "torch" in sys.modules and issubclass(subclass, self._load())
+
+    def __mro_entries__(self, _: object) -> tuple[type]:
+        return (self._load(),)
+
+    @staticmethod
+    def _load() -> Any:
+        return importlib.import_module("pycoll.optim.distributed").DistributedOptimizer

@@ -1,0 +1,131 @@
+"""Gradient averaging in DDP's hook. DDP hands over each full bucket during the backward pass, its all-reduce starts at
+once, and DDP waits for all of them at the end of that pass.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+
+from ..comm import Communicator
+from ..gradients.auto_codec import Workload
+from ..gradients.compressor import Compressor
+from ..gradients.layout import RowMajorLayout
+from ..gradients.loss_scaling import all_finite
+from .hook_carriers import Carrier, Gradients, GroupCarrier
+from .saved_buckets import BucketPlaces, SavedBuckets
+from .work import Work
+
+
+class HookAveraging:
+    """The step of the compressor's store counts backward passes."""
+
+    def __init__(self, compressor: Compressor, carrier: Carrier, layout: SavedBuckets) -> None:
+        self._compressor, self._carrier, self._layout = compressor, carrier, layout
+        self._places = BucketPlaces()
+        self._means: dict[int, Any] = {}  # by the number of DDP's bucket
+        self._index, self._is_last = math.inf, False  # of the last bucket that came
+        # These are of the present pass.
+        self._buckets: dict[int, list[torch.Tensor]] = {}
+        self._unsent: Gradients = {}
+        self._unchecked: list[tuple[Work, torch.Tensor]] = []
+
+    # The hook.
+
+    def start(self, bucket: Any) -> Any:
+        """Returns the future that DDP wants."""
+        compressor, buffer = self._compressor, bucket.buffer()
+        index, is_last = self._places.of(bucket) if compressor.how else (bucket.index(), bucket.is_last())
+        if index <= self._index and compressor.how:
+            self._begin_pass(buffer, is_last)
+        self._index, self._is_last, self._buckets[index] = index, is_last, bucket.parameters()
+        if compressor.auto:
+            compressor.auto.timer.note_gradient(buffer)
+        work = self._average(index, is_last, buffer)
+        if compressor.checks_overflow:
+            self._unchecked.append((work, buffer))
+        if is_last:
+            self._end_pass()
+        auto = compressor.auto if is_last else None
+
+        def result(future: Any) -> Any:
+            if auto:
+                auto.timer.note_average()
+            return future.value()[0]
+
+        return work.get_future().then(result)
+
+    def parameters_of_pass(self) -> list[torch.Tensor]:
+        """Empty unless the last bucket has ended its pass."""
+        return [parameter for members in self._buckets.values() for parameter in members] if self._is_last else []
+
+    # A pass.
+
+    def _begin_pass(self, buffer: torch.Tensor, has_one_bucket: bool) -> None:
+        compressor = self._compressor
+        compressor.end_pass()  # The last one may have raised before its end.
+        if compressor.auto and any(compressor.takes(p) for members in self._buckets.values() for p in members):
+            compressor.use(compressor.next_choice(self._describe))
+        self._layout.begin_pass(self._carrier.all_have, has_one_bucket)
+        if self._buckets:  # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
+            self._carrier.overlap_buckets(buffer)
+        self._buckets, self._unchecked = {}, []
+        compressor.note_gradient()
+        compressor.begin_pass()
+
+    def _describe(self) -> tuple[Communicator, Workload]:
+        taken = [list(filter(self._compressor.takes, members)) for _, members in sorted(self._buckets.items())]
+        like = next(members[0].detach() for members in taken if members)
+        sizes = [sum(parameter.numel() for parameter in members) for members in taken if members]
+        comm = self._carrier.link(like.device)
+        return comm, Workload(sizes, like, comm.size, allows_error_reset=False)
+
+    def _end_pass(self) -> None:
+        """An overflow in one bucket may take back what all have left in the residuals. Only then does it wait."""
+        self._compressor.store.step += 1
+        unchecked, self._unchecked, has_overflowed = self._unchecked, [], True
+        try:
+            for work, _ in unchecked:
+                work.wait()
+            has_overflowed = not all_finite(buffer for _, buffer in unchecked)
+        finally:
+            self._compressor.end_pass(has_overflowed=has_overflowed)
+        if has_overflowed:  # A scaler judges each optimizer by its own gradients, and none may step with these.
+            for _, buffer in unchecked:
+                buffer.fill_(math.nan)
+
+    # The all-reduce.
+
+    def _average(self, index: int, is_last: bool, buffer: torch.Tensor) -> Work:
+        parameters, carrier = self._buckets[index], self._carrier
+        parts = self._layout.cut(index, is_last, parameters)
+        if self._compressor.is_idle and isinstance(carrier, GroupCarrier):
+            return carrier.start_as_ddp(buffer)
+        self._compressor.prepare(buffer)
+        is_late = bool(self._unsent)
+        self._unsent.update(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
+        works = [work for number, members in parts.items() for work in self._start_part(number, members)]
+        work = carrier.work_for(works, buffer)
+        if is_late:  # DDP takes the buckets before this one for finished, and reads them once this call returns.
+            work.wait()
+        return work
+
+    def _start_part(self, number: int, parameters: list[torch.Tensor]) -> list[Any]:
+        lossy = {p: self._unsent.pop(p) for p in parameters if self._compressor.takes(p)}
+        dense = [self._unsent.pop(p) for p in parameters if p not in lossy]
+        mean = self._mean(number, list(lossy)) if lossy else None
+        return self._carrier.start(mean, lossy, dense, self._compressor.store.step)
+
+    def _mean(self, number: int, parameters: list[torch.Tensor]) -> Any:
+        """What averages these parameters' gradients. It is replaced after a load, or when DDP rebuilds its buckets."""
+        store, known = self._compressor.store, self._means.get(number)
+        if known and known.view in store.views:
+            if list(map(id, known.view.layout.keys)) == list(map(id, parameters)):
+                return known
+            store.retire(known.view)
+        view = store.view(RowMajorLayout.without_gaps(parameters))
+        self._means = {i: mean for i, mean in self._means.items() if mean.view in store.views}
+        self._means[number] = self._carrier.make_mean(self._compressor, view, number)
+        return self._means[number]
