@@ -11,19 +11,19 @@ from typing import NamedTuple
 from ..codec import Codec, Elias
 
 # Each bound is well above the length of the residual that ordinary gradients leave.
-_FINE_BOUND, _BOUND, _COARSE_BOUND = 0.25, 2.0, 8.0  # These are for 8 bits and more, for 2 to 4, and for fewer.
+_BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
 _SAMPLE = 4096  # So many elements show a codec's bits.
 
 
 class Weights(NamedTuple):
     """Elias at two bits encodes lead * gradient + feed * residual, and the rest stays in the residual.
 
-    Its values decode low, which delays a tenth of each gradient, and the lead makes up for that. Feeding back half of
-    the residual spreads each error over more steps, so that it inflates Adam's second moment less.
+    Its values decode low, which delays a tenth of each gradient, and the lead makes up for that. Feeding back only a
+    part of the residual spreads each error over more steps, so that it inflates Adam's second moment less.
     """
 
     lead: float = 1.1
-    feed: float = 0.5
+    feed: float = 0.25
 
 
 PLAIN_WEIGHTS = Weights(1.0, 1.0)  # Checkpoints that name none were trained with these.
@@ -45,9 +45,9 @@ def is_quantizer(codec: Codec) -> bool:
 def rule_for(codec: Codec, weights: Weights) -> FeedbackRule:
     if codec.is_lossless or not is_quantizer(codec):
         return FeedbackRule()
-    if codec.is_sign_only or codec.wants_rotation:
-        return FeedbackRule(_COARSE_BOUND)
-    if isinstance(codec, Elias):  # Each further bit halves the step, and with it the delay.
+    if (
+        isinstance(codec, Elias) and not codec.wants_rotation
+    ):  # Each further bit halves the step, and with it the delay.
         return FeedbackRule(_BOUND, 1 + (weights.lead - 1) * 2 ** (2 - codec.bits), weights.feed)
     is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE) >= _SAMPLE
     return FeedbackRule(_FINE_BOUND if is_fine else _BOUND)
