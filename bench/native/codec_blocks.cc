@@ -207,6 +207,12 @@ int main(int argc, char** argv) {
     measure({name, "encode with residual", 12 + code, 13, [&] { encode(left); },
              [=] { narrow_fed(x, left, codes, count); }},
             count, rounds);
+    const codec::Moment bounded{.rule = {2, 1.1f, 0.25f}};  // Optimizers encode so.
+    if (each.percent == 100)
+      measure(
+          {name, "encode with bound", 12 + code, 13, [&] { each.codec->encode({x, count}, left, bounded, payload); },
+           [=] { narrow_fed(x, left, codes, count); }},
+          count, rounds);
     measure({name, "encode", 4 + code, 5, [&] { encode(nullptr); },
              [=] { narrow(reinterpret_cast<const int*>(x), codes, count); }},
             count, rounds);

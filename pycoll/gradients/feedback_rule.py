@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ..codec import Codec, Elias
 
-# Each bound is well above the length of the residual that ordinary gradients leave.
+# From two bits on, ordinary gradients leave far shorter residuals than these.
 _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
 _SAMPLE = 4096  # So many elements show a codec's bits.
 

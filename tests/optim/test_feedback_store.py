@@ -10,6 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 from pycoll import Compression, InvalidArgument  # noqa: E402
 from pycoll.gradients import saved  # noqa: E402
+from pycoll.gradients.compressor import Compressor  # noqa: E402
 from pycoll.gradients.layout import FlatLayout  # noqa: E402
 from pycoll.gradients.store import FeedbackStore  # noqa: E402
 
@@ -93,15 +94,15 @@ def test_state_is_scaled_only_during_a_pass():
 def test_rollback_undoes_every_pass_of_a_step(rebuilt):
     store, view = filled()
     before = contents(store)
-    store.begin(3, "first")
+    store.begin(3)
     view.residual.add_(1)
     store.step += 1
     store.commit()
-    store.begin(3, "second")
+    store.begin(3)
     overflow(view)
     if rebuilt:
         overflow(view_of(store, *rebuilt))
-    assert store.rollback() == "first"
+    store.rollback()
     assert contents(store) == before and store.scale is None
     assert rebuilt or view.step == 7
 
@@ -138,14 +139,14 @@ def test_a_collective_can_be_retried_twice():
         assert contents(store) == before and view.step == 7
 
 
-def test_rescale_follows_a_growing_scale_and_clears_on_backoff():
+def test_rescale_follows_the_scale():
     store, _ = filled()
     view_of(store, A)
     store.rescale(2)
     store.rescale(4)
     assert lists(store.save("residuals"))["b"] == [[28, 36], [32, 40]]
-    store.rescale(2)
-    assert not any(tensor.any() for tensor in store.tensors())
+    store.rescale(None)
+    assert lists(store.save("residuals")) == FIRST
 
 
 def test_loaded_state_waits_for_its_view_and_replaces_the_rest():
@@ -156,10 +157,16 @@ def test_loaded_state_waits_for_its_view_and_replaces_the_rest():
     assert view_of(store, C).residual.tolist() == [1, 1]
 
 
+def compressor_of(store):
+    compressor = Compressor(Compression("int8", momentum=0.5))
+    compressor.store = store
+    return compressor
+
+
 def checkpoint(rank, size):
     store, view = filled()
     view.residual.mul_(rank + 1)
-    own = saved.save_feedback(SimpleNamespace(rank=rank, size=size), store, NAMES)
+    own = saved.save_feedback(SimpleNamespace(rank=rank, size=size), compressor_of(store), NAMES)
     return {"state": {}, "param_groups": [{"params": []}], "pycoll": {**own, "seen": []}}
 
 
@@ -167,7 +174,7 @@ def resumed(rank, size, states):
     store, position = FeedbackStore(Compression("int8", momentum=0.5)), SimpleNamespace(rank=rank, size=size)
     view_of(store, B, A)
     store.add_dense_velocity(BIAS)
-    saved.load_feedback(position, store, NAMES, saved.read_feedback(position, store, NAMES, states))
+    saved.load_feedback(position, compressor_of(store), NAMES, saved.read_feedback(position, store, NAMES, states))
     return store
 
 

@@ -1,4 +1,7 @@
-"""Codecs under a GradScaler: a run whose scale changes and whose steps overflow equals one without either."""
+"""Codecs under a GradScaler: a run whose scale changes and whose steps overflow equals one without either.
+
+An overflow clears a quantizer's residual, so those have none here. test_front_ends.py has theirs.
+"""
 
 import math
 import warnings
@@ -22,6 +25,7 @@ OPTIONS = [
     {"codec": pycoll.Fp8()},
     {"codec": pycoll.Cast("bf16")},
     {"codec": TopK(0.05), "momentum": 0.9},
+    {"codec": Int8(), "momentum": 0.9},
     {"codec": RandomK(0.05), "feedback": False},
     {"codec": Int8(), "clip_norm": 0.1},
     {"codec": TopK(0.05), "clip_norm": 0.1, "clip": "before"},
@@ -50,6 +54,7 @@ def train(comm, codec, scaled, ddp=False, passes=1, nested=False, **options):
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     how = Compression(**codec) if isinstance(codec, dict) else Compression(codec)
     how = Compression(**{**vars(how), "intra_node": True})
+    rolls_back = how.codec.is_sparse or how.codec.needs_matrices or how.momentum
     if ddp:
         model = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=0.004)
         state = pycoll.torch.state(how, named_parameters=net.named_parameters())
@@ -75,7 +80,7 @@ def train(comm, codec, scaled, ddp=False, passes=1, nested=False, **options):
     random = torch.Generator().manual_seed(1 + comm.rank)
     for i in range(7):
         x = torch.randn(8, 32, generator=random)
-        if scaled and i in OVERFLOWS:
+        if scaled and rolls_back and i in OVERFLOWS:
             before = scaler.get_scale()
             step(x + 1, OVERFLOWS[i])
             assert scaler.get_scale() == before / 2, (codec, i)

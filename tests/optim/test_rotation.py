@@ -138,8 +138,11 @@ def test_nothing_is_lost_when_rotations_change(nodes, tmp_path):
         weights, optimizer = make(comm)
         walk(comm, weights, optimizer, range(18))
         assert are_equal(comm, weights)
-        walk(comm, weights, optimizer, range(18, 150), mask=0)  # The residuals arrive.
-        total = sum(gradient(rank, step, weights.shape) for rank in range(comm.size) for step in range(18))
+        # The residuals arrive while the gradients fade. If these ended at once, the residuals would be cleared.
+        sizes = [0.92 ** max(step - 17, 0) for step in range(150)]
+        for step in range(18, 150):
+            walk(comm, weights, optimizer, [step], mask=sizes[step])
+        total = sum(sizes[i] * gradient(rank, i, weights.shape) for rank in range(comm.size) for i in range(150))
         assert (weights.detach() - (1 - 1e-3 * total / comm.size)).abs().max() < 1e-5
         optimizer.close()
 
