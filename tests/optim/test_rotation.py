@@ -131,7 +131,9 @@ def test_one_rotated_bit_has_less_error_than_two_plain_ones(shape, dtype):
 
 @pytest.mark.parametrize("nodes", [[0, 1, 2], [0, 0, 0, 0, 1, 1, 1, 1], [0, 0, 1, 2, 2]], ids=str)
 @pytest.mark.extended
-def test_nothing_is_lost_when_rotations_change(nodes, tmp_path):
+def test_nothing_is_lost_when_rotations_change(nodes, tmp_path, monkeypatch):
+    monkeypatch.setattr("pycoll.gradients.feedback_rule._BOUND", 1e6)  # These gradients vary enough to be bounded.
+
     def body(world):
         torch.set_num_threads(1)
         comm = regrouped(world, tmp_path, nodes=nodes)
