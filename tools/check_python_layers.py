@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Who may import whom in pycoll/: the table of docs/architecture.md, checked; and that nothing is imported in a circle.
 
-Imports under `if TYPE_CHECKING:` count like any other. What a function imports counts for the table, but makes no
-circle. Four more rules: only control/ opens network sockets, only listed modules load a pickle, only comm/ uses a
+Imports under `if TYPE_CHECKING:` and within functions count like any other.
+Four more rules: only control/ opens network sockets, only listed modules load a pickle, only comm/ uses a
 communicator's private attributes, and only torch_internals/ reads frame locals or closures or searches the heap.
 Prints one line for each broken rule and exits with 1 if there is any.
 """
@@ -111,28 +111,21 @@ class Import(NamedTuple):
     module: str  # from the package on, with dots: "comm.world"; "" is the package itself
     names: list[str]
     relative: bool
-    at_start: bool  # outside all functions
 
 
 def imports(tree: ast.AST, package: list[str]) -> Iterator[Import]:
     """Imports of pycoll's modules. package: that of the source, as names below pycoll/."""
-
-    def look(node: ast.AST, at_start: bool) -> Iterator[Import]:
+    for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             for name in (alias.name for alias in node.names if alias.name.split(".")[0] == "pycoll"):
-                yield Import(node.lineno, name.partition(".")[2], [], False, at_start)
+                yield Import(node.lineno, name.partition(".")[2], [], False)
         elif isinstance(node, ast.ImportFrom):
             names = [alias.name for alias in node.names]
             if node.level:
                 base = package[: len(package) - node.level + 1]
-                yield Import(node.lineno, ".".join([*base, *filter(None, [node.module])]), names, True, at_start)
+                yield Import(node.lineno, ".".join([*base, *filter(None, [node.module])]), names, True)
             elif str(node.module).split(".")[0] == "pycoll":
-                yield Import(node.lineno, str(node.module).partition(".")[2], names, False, at_start)
-        inside = isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda))
-        for child in ast.iter_child_nodes(node):
-            yield from look(child, at_start and not inside)
-
-    return look(tree, True)
+                yield Import(node.lineno, str(node.module).partition(".")[2], names, False)
 
 
 def complaint(room: str, found: Import) -> str | None:
@@ -295,10 +288,7 @@ def complaints(root: Path) -> list[str]:
             if why := complaint(parts[0], each):
                 lines.append(f"{path}:{each.line}: imports {each.module or ', '.join(each.names)}: {why}")
     lines += private_attributes(trees)
-    graph = {
-        name: set().union(*(needs(name, each, set(found)) for each in those if each.at_start))
-        for name, those in found.items()
-    }
+    graph = {name: set().union(*(needs(name, each, set(found)) for each in those)) for name, those in found.items()}
     if names := circle(graph):
         lines.append(f"imported in a circle: {' -> '.join(name or '__init__' for name in names)}")
     return lines

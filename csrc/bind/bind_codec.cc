@@ -85,8 +85,8 @@ void decode_with(Object out, Object wire) {
 }
 
 // No operation may be using the feedback.
-void set_rule(PyFeedback& self, float bound, float lead, float feed) {
-  self.state.rule = {bound, lead, feed};
+void set_rule(PyFeedback& self, float bound, float feed) {
+  self.state.rule = {bound, feed};
 }
 
 py::dict report(const PyFeedback& self) {
@@ -135,7 +135,7 @@ void bind_codec(py::module_& m) {
   m.def("decode_add", &decode_with<codec::decode_add>, py::arg("acc"), py::arg("wire"));
   py::class_<PyFeedback>(m, "Feedback")
       .def(py::init<const py::object&>(), py::arg("residual") = py::none())
-      .def("_set_rule", &set_rule, py::arg("bound"), py::arg("lead"), py::arg("feed"))
+      .def("_set_rule", &set_rule, py::arg("bound"), py::arg("feed"))
       .def_property_readonly("report", &report, "How the last operation went on this rank.");
 }
 

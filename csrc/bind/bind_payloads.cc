@@ -32,13 +32,13 @@ class PyPayloads {
     return payloads_->bytes(codec, count);
   }
 
-  // rule: the bound, lead and feed of a FeedbackRule.
+  // rule: the bound and the feed of a FeedbackRule.
   void encode(const codec::Codec& codec, Array x, Array residual, const Parts& parts, Array wire, uint64_t step,
-              uint32_t stream, uint64_t index, int weight, const std::array<float, 3>& rule) {
+              uint32_t stream, uint64_t index, int weight, const std::array<float, 2>& rule) {
     const Borrowed in = borrow(x, DType::f32), to = borrow(wire, DType::u8);
     const std::optional<Borrowed> kept = residual_of(residual, in);
     const std::vector<codec::Part> found = parts_of(codec, parts, in, to);
-    const codec::Moment moment{step, stream, index, {rule[0], rule[1], rule[2]}};
+    const codec::Moment moment{step, stream, index, {rule[0], rule[1]}};
     run(in, [&] { payloads_->encode(codec, in.buffer(), kept ? kept->buffer() : Buffer{}, moment, found, weight); });
   }
 

@@ -16,14 +16,13 @@ namespace pycoll::kernels {
 struct FeedbackRule {
   static constexpr uint32_t kLeastGroup = 512;
 
-  float bound = 0;  // 0: there is none, and the other fields are ignored.
-  // Elias encodes lead * input + feed * residual. Its new residual is input + residual - decoded all the same.
-  float lead = 1, feed = 1;
-  // Multiplies the residual before all else. That of an average is kept in units of one rank's contribution.
+  float bound = 0;  // 0 means that there is none.
+  // Elias encodes input + feed * residual. Its new residual is input + residual - decoded all the same.
+  float feed = 1;
+  // Under a bound, this multiplies the residual first. That of an average is kept in units of one rank's contribution.
   float share = 1;
 
   PYCOLL_ANYWHERE float limit() const { return bound / share * (bound / share); }
-  PYCOLL_ANYWHERE bool has_weights() const { return bound > 0 && (lead != 1 || feed != 1); }
 };
 
 }  // namespace pycoll::kernels

@@ -11,7 +11,7 @@ from ..comm import Communicator
 from ..messages.state_dicts import Entries
 from .auto_codec import AVERAGING, AutoCodec, Choice, Workload
 from .compression import Compression
-from .feedback_rule import PLAIN_WEIGHTS, FeedbackRule, Weights, is_quantizer, rule_for
+from .feedback_rule import FEED, FeedbackRule, is_quantizer, rule_for
 from .store import FeedbackStore, Tensors, View
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class Compressor:
     """
 
     def __init__(self, how: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
-        self.how, self.store, self.weights = how, FeedbackStore(how, is_numpy=is_numpy), Weights()
+        self.how, self.store, self.feed = how, FeedbackStore(how, is_numpy=is_numpy), FEED
         self.auto = how.codec if how and isinstance(how.codec, AutoCodec) else None
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
         self.holds_gradients = how is not None and (bool(how.momentum) or not is_quantizer(how.codec))
@@ -93,7 +93,7 @@ class Compressor:
     def rule_at(self, step: int) -> FeedbackRule:
         """For a front end that encodes by itself."""
         codec = self.how.codec.at(step) if self.how else None
-        return rule_for(codec, self.weights) if codec else FeedbackRule()
+        return rule_for(codec, self.feed) if codec else FeedbackRule()
 
     def options(self, feedback: Feedback | None, step: int) -> dict[str, Any]:
         """The arguments that make a collective compress. No other may be using `feedback`."""
@@ -101,7 +101,7 @@ class Compressor:
         if not (self.how and codec):
             return {}
         if feedback is not None:
-            feedback._set_rule(*rule_for(codec, self.weights))
+            feedback._set_rule(*rule_for(codec, self.feed))
         return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.how.intra_node}
 
     @property
@@ -185,11 +185,11 @@ class Compressor:
         has_scale: False for a front end that saves its residuals with their scale.
         """
         scale = self.store.scale if has_scale and not self._rolls_back else None
-        return {"version": VERSION, **self.weights._asdict(), **({"scale": scale} if scale else {})}
+        return {"version": VERSION, "feed": self.feed, **({"scale": scale} if scale else {})}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes what read_entry() returned, after residuals without a loss scale have been loaded."""
-        self.weights, self._undo = Weights(state["lead"], state["feed"]), None
+        self.feed, self._undo = state["feed"], None
         if not self._rolls_back:
             self.store.rescale(state.get("scale"))
 
@@ -197,6 +197,6 @@ class Compressor:
 def read_entry(saved: Entries | None) -> dict[str, Any]:
     """The checked entry "feedback" of a rank's state. None stands for a new run. Raises InvalidArgument."""
     if saved is None or "feedback" not in saved.state:
-        return (PLAIN_WEIGHTS if saved else Weights())._asdict()
+        return {"feed": 1.0 if saved else FEED}  # Releases without the entry added all of the residual.
     entry = saved.part("feedback").versioned(VERSION)
-    return {key: entry.positive(key) for key in (*Weights._fields, *({"scale"} & entry.state.keys()))}
+    return {key: entry.positive(key) for key in ("feed", *({"scale"} & entry.state.keys()))}

@@ -14,26 +14,15 @@ from ..codec import Codec, Elias
 _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
 _SAMPLE = 4096  # So many elements show a codec's bits.
 
-
-class Weights(NamedTuple):
-    """Elias at two bits encodes lead * gradient + feed * residual, and the rest stays in the residual.
-
-    Its values decode low, which delays a tenth of each gradient, and the lead makes up for that. Feeding back only a
-    part of the residual spreads each error over more steps, so that it inflates Adam's second moment less.
-    """
-
-    lead: float = 1.1
-    feed: float = 0.25
-
-
-PLAIN_WEIGHTS = Weights(1.0, 1.0)  # Checkpoints that name none were trained with these.
+#: From two bits on, Elias adds this share of the residual, and keeps the rest for later. That spreads each error over
+#: several steps, so that it inflates Adam's second moment less.
+FEED = 0.25
 
 
 class FeedbackRule(NamedTuple):
     """bound: a residual is cleared where it is more than so many times as long as the gradient. 0 means never."""
 
     bound: float = 0.0
-    lead: float = 1.0
     feed: float = 1.0
 
 
@@ -42,12 +31,11 @@ def is_quantizer(codec: Codec) -> bool:
     return not (codec.is_sparse or codec.needs_matrices)
 
 
-def rule_for(codec: Codec, weights: Weights) -> FeedbackRule:
+def rule_for(codec: Codec, feed: float) -> FeedbackRule:
+    """feed: this run's, for Elias."""
     if codec.is_lossless or not is_quantizer(codec):
         return FeedbackRule()
-    if (
-        isinstance(codec, Elias) and not codec.wants_rotation
-    ):  # Each further bit halves the step, and with it the delay.
-        return FeedbackRule(_BOUND, 1 + (weights.lead - 1) * 2 ** (2 - codec.bits), weights.feed)
+    if isinstance(codec, Elias) and not codec.wants_rotation:
+        return FeedbackRule(_BOUND, feed)
     is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE) >= _SAMPLE
     return FeedbackRule(_FINE_BOUND if is_fine else _BOUND)

@@ -1,4 +1,4 @@
-"""The bound on a quantizer's residual and Elias's weights, in the kernels and through each kind of collective."""
+"""The bound on a quantizer's residual and Elias's share of it, in the kernels and through each kind of collective."""
 
 import numpy as np
 import pytest
@@ -30,18 +30,18 @@ def test_the_kernels_clear_what_the_rule_says(weight):
         for count in COUNTS:
             x, residual = arrays(count, group_of(codec), weight)
             kept = bounded(x, residual, group_of(codec), 2, weight)
-            wire, _, left = encoded(codec, x, residual, (2, 1, 1), weight)
+            wire, _, left = encoded(codec, x, residual, (2, 1), weight)
             assert_array_equal(wire, encode(x, codec, residual=kept), f"{codec}, {count}")
             assert_array_equal(left, kept * np.float32(weight))
 
 
 @pytest.mark.usefixtures("instruction_set")
-def test_elias_weighs_both_and_keeps_the_rest():
+def test_elias_adds_a_share_and_keeps_the_rest():
     for count in COUNTS:
         x, residual = arrays(count, 4096, 1)
         kept = bounded(x, residual, 4096, 2, 1)
-        wire, sent, left = encoded(pycoll.Elias(2), x, residual, (2, 1.1, 0.5), 1)
-        assert_array_equal(wire, encode(np.float32(1.1) * x + np.float32(0.5) * kept, "elias:2"))
+        wire, sent, left = encoded(pycoll.Elias(2), x, residual, (2, 0.25), 1)
+        assert_array_equal(wire, encode(x + np.float32(0.25) * kept, "elias:2"))
         assert_array_equal(left, np.where(np.isnan(sent), 0, x + kept - decode(wire)))
 
 
@@ -52,7 +52,7 @@ def gradient(rank, step, count):
 def check_collective(comm, codec, count, name, **options):
     """Nothing of ordinary gradients is lost, and nothing of a spike's error is added to the next one."""
     feedback, ranks = pycoll.Feedback(count), range(comm.size)
-    feedback._set_rule(2, 1.1, 0.5)
+    feedback._set_rule(2, 0.25)
 
     def mean_of(x):
         mean = getattr(comm, name)(x, op="avg", codec=codec, feedback=feedback, **options)

@@ -1,4 +1,4 @@
-"""What the compressor keeps under a GradScaler, and the weights with which a checkpoint resumes."""
+"""What the compressor keeps under a GradScaler, and the share of the residual with which Elias resumes."""
 
 import copy
 
@@ -52,16 +52,16 @@ def without_entry(state):
     return state
 
 
-@pytest.mark.parametrize(("change", "lead", "feed"), [(lambda state: state, 1.1, 0.25), (without_entry, 1, 1)])
-def test_a_checkpoint_resumes_with_the_weights_that_wrote_it(change, lead, feed):
+@pytest.mark.parametrize(("change", "feed"), [(lambda state: state, 0.25), (without_entry, 1)])
+def test_a_checkpoint_resumes_with_the_share_that_wrote_it(change, feed):
     state = change(torch.load(SAMPLE))
     residuals = [own["pycoll"]["residuals"]["weights"] for own in state["pycoll_ranks"]]
-    sent = [decode(encode(lead * gradient(rank, 2) + feed * residuals[rank], "elias:2")) for rank in range(2)]
+    sent = [decode(encode(gradient(rank, 2) + feed * residuals[rank], "elias:2")) for rank in range(2)]
 
     def body(comm):
         (_, first), (weights, optimizer) = make(comm), make(comm)
         first.load_state_dict(state)
-        optimizer.load_state_dict(first.state_dict())  # The next checkpoint keeps them too.
+        optimizer.load_state_dict(first.state_dict())  # The next checkpoint keeps it too.
         train(comm, weights, optimizer, [2])
         assert weights.flatten().equal(-torch.as_tensor(sent[0] + sent[1]) / 2)
 
@@ -69,15 +69,15 @@ def test_a_checkpoint_resumes_with_the_weights_that_wrote_it(change, lead, feed)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_all_ranks_take_the_weights_of_the_one_that_has_loaded(kind):
+def test_all_ranks_take_the_share_of_the_one_that_has_loaded(kind):
     def body(comm):
         _, optimizer = make(comm, kind=kind)
         state = copy.deepcopy(optimizer.state_dict())
-        state["pycoll"]["feedback"]["lead"] = 1.25
+        state["pycoll"]["feedback"]["feed"] = 0.75
         if comm.rank == 0:
             optimizer.load_state_dict(state)
         optimizer.broadcast_state()
-        assert optimizer.state_dict()["pycoll"]["feedback"]["lead"] == 1.25
+        assert optimizer.state_dict()["pycoll"]["feedback"]["feed"] == 0.75
 
     loopback.run(2, body)
 

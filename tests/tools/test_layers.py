@@ -115,6 +115,10 @@ def test_the_package_keeps_its_rules():
             {"codec/__init__.py": "from .base import Codec", "codec/base.py": "from . import Codec"},
             "in a circle: codec -> codec.base -> codec",
         ),
+        (
+            {"codec/a.py": "def load():\n    from .b import B", "codec/b.py": "from .a import A"},
+            "in a circle: codec.a -> codec.b -> codec.a",
+        ),
         ({"messages/objects.py": "if TYPE_CHECKING:\n    from ..comm import Communicator"}, "messages may import"),
         (
             {"codec/a.py": "if TYPE_CHECKING:\n    from .b import B", "codec/b.py": "from .a import A"},
@@ -155,7 +159,7 @@ def test_each_broken_rule_of_python_is_found(tmp_path, files, sentence):
 def test_imports_that_are_allowed_pass(tmp_path):
     files = {
         "codec/__init__.py": "from .base import Codec",
-        "codec/base.py": "from .. import _core\nfrom ..errors import Error\n\ndef parse():\n    from . import parse",
+        "codec/base.py": "from .. import _core\nfrom ..errors import Error",
         "codec/parse.py": "from .base import Codec",
         "gossip/mixing.py": "from .. import codec\nfrom ..comm import Communicator",
         "cli/tune.py": "from ..gossip import mixing",

@@ -53,7 +53,7 @@ def compare(codec: Any, x: np.ndarray, *, feedback: bool = True, chunks: bool = 
         residuals[0] = residuals[0] if left is None else place(left)
         whole, part = (Feedback(residual=each) if feedback else None for each in residuals)
         if left is not None:
-            whole._set_rule(2, 1.1, 0.5)
+            whole._set_rule(2, 0.25)
         comm.allreduce(total, "avg" if feedback else "sum", codec=codec, step=1, feedback=whole)
         if chunks:
             comm.reduce_scatter(parts, own, "avg", counts=counts, codec=codec, step=2, feedback=whole)
@@ -88,7 +88,7 @@ def bounded_residuals() -> None:
         compare(codec, x * np.float32(RANK + 1), chunks=codec.encodes_alone, left=left)
     stream = Stream()
     for codec in QUANTIZERS[RANK::SIZE]:
-        given = codec, *arrays(8 * group_of(codec) + 513, group_of(codec), 3), (2, 1.1, 0.5), 3
+        given = codec, *arrays(8 * group_of(codec) + 513, group_of(codec), 3), (2, 0.25), 3
         device = runtime.get("cudaGetDevice", ctypes.c_int)
         (wire, *wanted), (payload, *came) = (
             encoded(*given),

@@ -56,12 +56,12 @@ size_t compact(uint32_t* symbols, size_t count, const uint32_t* kept, int shift)
   return size_t(to - symbols);
 }
 
-// A source whose input and residual have the weights of a FeedbackRule.
-struct Weighted : Fed {
-  float lead, feed;
+// A source that adds only a part of its residual.
+struct PartlyFed : Fed {
+  float feed;
   template <class F>
   F at(size_t i) const {
-    return lead * load_floats<F>(in + i) + feed * load_floats<F>(residual + i);
+    return load_floats<F>(in + i) + feed * load_floats<F>(residual + i);
   }
 };
 
@@ -71,7 +71,7 @@ F owed(const Source& x, size_t i) {
   return x.template at<F>(i);
 }
 template <class F>
-F owed(const Weighted& x, size_t i) {
+F owed(const PartlyFed& x, size_t i) {
   return x.Fed::at<F>(i);
 }
 
@@ -234,8 +234,8 @@ void encode(const EliasLayout& layout, const float* in, float* residual, std::by
     const uint32_t words = layout.words_for(length);
     if (!residual)
       encoder.encode(Plain{x}, length, words, payload);
-    else if (rule.has_weights())
-      encoder.encode(Weighted{{x, lost}, rule.lead, rule.feed}, length, words, payload);
+    else if (rule.feed != 1)
+      encoder.encode(PartlyFed{{x, lost}, rule.feed}, length, words, payload);
     else
       encoder.encode(Fed{x, lost}, length, words, payload);
     payload += 4 * words;

@@ -87,11 +87,10 @@ struct EncodeElias {
     if (residual) {
       Floats{residual + first, length}.load(first_element(on, 0), owed);
       bound_residual(on, rule, EliasLayout::kBlock, x, owed);
-      const float lead = rule.has_weights() ? rule.lead : 1, feed = rule.has_weights() ? rule.feed : 1;
       PYCOLL_UNROLL
       for (uint32_t i = 0; i < kRows * kPack; ++i) {
         const float fresh = x[i / kPack][i % kPack], kept = owed[i / kPack][i % kPack];
-        x[i / kPack][i % kPack] = lead * fresh + feed * kept, owed[i / kPack][i % kPack] = fresh + kept;
+        x[i / kPack][i % kPack] = fresh + rule.feed * kept, owed[i / kPack][i % kPack] = fresh + kept;
       }
     }
     for_held(on, x, [&](float value, uint32_t i) { values[i] = value; });

@@ -11,7 +11,6 @@ import torch
 from ...comm import Communicator
 from ...gradients.compression import Compression, clip_
 from ...gradients.compressor import Compressor
-from ...gradients.feedback_rule import Weights
 from ...gradients.loss_scaling import all_finite
 from ...gradients.overlap import BucketOverlap
 from ...gradients.rotated_mean import RotatedMean
@@ -156,7 +155,7 @@ class CodecBuckets:
             if view.step == 0 < int(step) and view.residual is not None:  # Only the root has loaded a checkpoint.
                 warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
             view.step = int(step)
-        self.compressor.weights = Weights(*comm.broadcast_object(tuple(self.compressor.weights), root))
+        self.compressor.feed = comm.broadcast_object(self.compressor.feed, root)
         for bucket in self.compressed:
             if isinstance(bucket.mean, RotatedMean):
                 bucket.mean.broadcast(comm, root)
