@@ -11,7 +11,7 @@ from ..comm import Communicator
 from ..messages.state_dicts import Entries
 from .auto_codec import AVERAGING, AutoCodec, Choice, Workload
 from .compression import Compression
-from .feedback_rule import FEED, FeedbackRule, is_quantizer, rule_for
+from .feedback_rule import FEED, FeedbackRule, holds_back, rule_for
 from .store import FeedbackStore, Tensors, View
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Compressor:
         self.how, self.store, self.feed = how, FeedbackStore(how, is_numpy=is_numpy), FEED
         self.auto = how.codec if how and isinstance(how.codec, AutoCodec) else None
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
-        self.holds_gradients = how is not None and (bool(how.momentum) or not is_quantizer(how.codec))
+        self.holds_gradients = how is not None and (bool(how.momentum) or holds_back(how.codec))
         self.scale: float | None = None  # A GradScaler has multiplied the gradients of the last pass by this.
         self._rolls_back = self.holds_gradients and can_roll_back
         self._is_in_pass = self._is_rolled_back = False

@@ -12,6 +12,7 @@ from ..codec import Codec, Elias
 
 # From two bits on, ordinary gradients leave far shorter residuals than these.
 _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
+_SIGN_BOUND = 256.0  # Signs carry a large element only once the residual has raised the scale of its whole block.
 _SAMPLE = 4096  # So many elements show a codec's bits.
 
 #: From two bits on, Elias adds this share of the residual, and keeps the rest for later. That spreads each error over
@@ -26,15 +27,17 @@ class FeedbackRule(NamedTuple):
     feed: float = 1.0
 
 
-def is_quantizer(codec: Codec) -> bool:
-    """False for sparse and low-rank codecs, whose residual is rightly much longer than a gradient."""
-    return not (codec.is_sparse or codec.needs_matrices)
+def holds_back(codec: Codec) -> bool:
+    """True if its residual is rightly much longer than a gradient."""
+    return codec.is_sparse or codec.needs_matrices or codec.is_sign_only
 
 
 def rule_for(codec: Codec, feed: float) -> FeedbackRule:
     """feed: this run's, for Elias."""
-    if codec.is_lossless or not is_quantizer(codec):
+    if codec.is_lossless or codec.is_sparse or codec.needs_matrices:
         return FeedbackRule()
+    if codec.is_sign_only:
+        return FeedbackRule(_SIGN_BOUND)
     if isinstance(codec, Elias) and not codec.wants_rotation:
         return FeedbackRule(_BOUND, feed)
     is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE) >= _SAMPLE

@@ -13,7 +13,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..torch_internals.ddp import ddp_models_of, remove_hooks
+from ..torch_internals.ddp import ddp_models_of, remove_hooks, watch_ddp
+
+watch_ddp()
 
 Layout = dict[int, list[torch.Tensor]]  # the parameters of each bucket, by DDP's number
 

@@ -18,14 +18,20 @@ from . import warn_unsupported
 from .dynamo import frame_skipper, not_compiled
 
 _models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+_callbacks: list[Callable[[Any], None]] = []
+_patch: Any = None
 
 
-def watch_ddp(on_first_forward: Callable[[Any], None]) -> None:
-    """To be called once. The callback gets each DistributedDataParallel before its next forward pass."""
+def watch_ddp(on_first_forward: Callable[[Any], None] | None = None) -> None:
+    """The callback gets each DistributedDataParallel before its next forward pass."""
+    global _patch
+    _callbacks.extend(filter(None, [on_first_forward]))
     kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
     plain = getattr(kind, "_pre_forward", None)
     if plain is None:
         _warn()
+        return
+    if plain is _patch:
         return
     is_compiling = getattr(torch.compiler, "is_dynamo_compiling", bool)
 
@@ -34,10 +40,11 @@ def watch_ddp(on_first_forward: Callable[[Any], None]) -> None:
         # torch.compile breaks its graph at DDP's C++ reducer, and then runs this function uncompiled.
         if not is_compiling() and id(self) not in _models:
             _models[id(self)] = self
-            on_first_forward(self)
+            for callback in _callbacks:
+                callback(self)
         return plain(self, *inputs, **named)
 
-    kind._pre_forward = not_compiled(pre_forward) if frame_skipper() else torch._disable_dynamo(pre_forward)
+    kind._pre_forward = _patch = not_compiled(pre_forward) if frame_skipper() else torch._disable_dynamo(pre_forward)
 
 
 def averages_any(model: Any, parameters: list[torch.Tensor]) -> bool:

@@ -119,3 +119,14 @@ def test_the_collector_is_left_as_it_was():
         assert not gc.isenabled()
         raise ImportError
     assert gc.isenabled()
+
+
+@needs_torch
+def test_the_hook_finds_ddp_without_the_optimizers():
+    program = (
+        "import sys, torch, pycoll.torch; from pycoll.torch_internals import ddp; "
+        "assert 'pycoll.optim.checks.model_wrappers' not in sys.modules; "
+        "assert torch.nn.parallel.DistributedDataParallel._pre_forward is ddp._patch"
+    )
+    done = run_command([sys.executable, "-c", program], 120)
+    assert done.returncode == 0, done

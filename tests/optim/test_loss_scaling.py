@@ -54,7 +54,7 @@ def train(comm, codec, scaled, ddp=False, passes=1, nested=False, **options):
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     how = Compression(**codec) if isinstance(codec, dict) else Compression(codec)
     how = Compression(**{**vars(how), "intra_node": True})
-    rolls_back = how.codec.is_sparse or how.codec.needs_matrices or how.momentum
+    rolls_back = how.codec.is_sparse or how.codec.needs_matrices or how.codec.is_sign_only or how.momentum
     if ddp:
         model = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=0.004)
         state = pycoll.torch.state(how, named_parameters=net.named_parameters())

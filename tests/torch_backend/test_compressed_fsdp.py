@@ -150,7 +150,7 @@ def test_a_codec_between_replicas(tmp_path: Any) -> None:
             between("int8" if dist.get_rank() else "int4")
 
         # On any mesh, what was averaged and what the residuals owe add up to the exact mean.
-        run, resumed, resharded = between("int4"), between("int4"), Run()
+        run, resumed, resharded = between("sign"), between("sign"), Run()
         wanted, got = accumulated(Run(None, shape=(2, 2))), accumulated(run)
         dcp.save({"compression": run.state}, checkpoint_id=tmp_path)
         for each in (resumed, resharded):
@@ -213,7 +213,7 @@ def test_residuals_follow_parameters_that_come_and_go() -> None:
     """What was averaged and what the residuals owe add up to the exact mean."""
 
     def body(_: Any) -> None:
-        runs = Run(None), Run(("int4", None))
+        runs = Run(None), Run(("sign", None))
         for run in runs:
             run.model.set_gradient_divide_factor(4)
             run.block.set_gradient_divide_factor(4)
