@@ -19,7 +19,7 @@ RANKS, FOLDER, IS_QUICK = int(sys.argv[1]), Path(sys.argv[2]), os.environ.get("P
 group.node_key = lambda: str(2 * int(os.environ["PYCOLL_RUN_RANK"]) // RANKS)
 comm = pycoll.init(timeout=120)
 STEPS, BAD, SPIKE = 8, (0, 3), 1e4
-TOLERANCES = {"int8": 0.01, "int4": 0.3, "elias:2": 0.25}
+TOLERANCES = {"int8": 0.08, "int4": 0.3, "elias:2": 0.25}
 
 
 def weights_of(model):

@@ -15,9 +15,10 @@ import pycoll
 import pycoll.torch
 
 STEPS, BAD, SPIKE = 8, (0, 3), 1e4
-# How far from the dense weights a run may end, as a share of how far these have moved. At four bits, the bound lets
-# through what a bad batch has rounded away of the other ranks' ordinary gradients.
-TOLERANCES = {"int8": 0.01, "int4": 0.3, "elias:2": 0.25}
+# How far from the dense weights a run may end, as a share of how far these have moved. The bound lets through some of
+# what a bad batch has rounded away of the other ranks' ordinary gradients. With int8 that is at most a quarter of a
+# gradient, twice in six steps. With int4 it is one rank's half of the mean.
+TOLERANCES = {"int8": 0.08, "int4": 0.3, "elias:2": 0.25}
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
