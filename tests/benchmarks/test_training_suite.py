@@ -44,3 +44,10 @@ def test_what_advise_says_of_sparseloco_is_what_was_measured():
     loss = max(report.loss(name, DEFAULT) for name, task in TASKS.items() if not task.classifies)
     points = max(-report.accuracy(name, DEFAULT) for name, task in TASKS.items() if task.classifies)
     assert f"{loss:.1f} %" in result.caveat and f"{points:.1f} points" in result.caveat
+
+
+@pytest.mark.parametrize(("loss", "steps"), [(1.0, 0), (1.1, 100 / 0.7 - 100), (1.21, 100 / 0.49 - 100)])
+def test_extra_steps_follow_the_shorter_dense_run(loss, steps):
+    dense = {"task": "gpt", "seed": 0, "method": "dense", "loss": 1.0}
+    report = Report([dense, dense | {"method": "shorter", "loss": 1.1}, dense | {"method": "codec", "loss": loss}])
+    assert report.extra_steps("gpt", "codec") == pytest.approx(steps)

@@ -127,7 +127,7 @@ ORDINARY_TASKS = {
     "denoise": _DENOISE,
     "denoise-4": replace(_DENOISE, ranks=4, lr=1.2e-2),
     "muon": Task(data.documentation, models.ByteModel, _DECAYING, 2e-2, 2, 480, 4, has_muon=True),
-    # These two test whether the recipe generalizes, so never tune on them.
+    # These two test whether a recipe generalizes, so avoid tuning on them.
     "distilgpt2": Task(data.verbs, models.PretrainedGPT2, _ADAMW, 1e-4, ranks=2, steps=80, batch=1),
     "lstm": Task(data.clothes, models.RowLSTM, _ADAMW, 3e-3, ranks=4, steps=800, batch=16, classifies=True),
 }
