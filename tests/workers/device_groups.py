@@ -15,6 +15,7 @@ from pycoll import Compression
 from pycoll.codec import Int8, TopK
 from pycoll.codec.powersgd import PowerSGD
 from pycoll.gradients.compressor import Compressor
+from pycoll.gradients.feedback_rule import FEED, rule_for
 from pycoll.gradients.layout import FlatLayout
 from pycoll.torch.group import make_group
 from pycoll.torch.group_mean import GroupMean
@@ -102,6 +103,7 @@ def means_by_any_group():
     x = torch.randn(count, generator=torch.Generator().manual_seed(RANK)).cuda()
     for codec in (Int8(), Int8(rounding="stochastic")):
         feedback = pycoll.Feedback(count)
+        feedback._set_rule(*rule_for(codec, FEED))
         ours = group_mean(codec, x)
         for step in range(3):
             wanted, got = x.clone(), x.clone()
