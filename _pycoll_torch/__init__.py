@@ -35,7 +35,7 @@ class _Plugins(dict[str, Any]):
 
 def register() -> None:
     """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed, and applies
-    PYCOLL_REPLACE_GLOO and PYCOLL_DDP_CODEC. Idempotent."""
+    PYCOLL_REPLACE_GLOO, PYCOLL_CODEC and PYCOLL_DDP_CODEC. Idempotent."""
     import torch.distributed as dist
 
     if not dist.is_available():
@@ -47,8 +47,8 @@ def register() -> None:
             dist.register_rendezvous_handler("mpi", _meet_by_mpi)
     if os.environ.get("PYCOLL_REPLACE_GLOO", "").strip() not in ("", "0"):
         _replace_gloo()
-    if os.environ.get("PYCOLL_DDP_CODEC", "").strip():
-        _compress_ddp()
+    if _codec_variables():
+        _compress()
 
 
 @functools.cache
@@ -60,20 +60,33 @@ def _replace_gloo() -> None:
         sys.stderr.write(f"pycoll: PYCOLL_REPLACE_GLOO is set, but all process groups stay on Gloo: {error}\n")
 
 
+def _codec_variables() -> list[str]:
+    return [name for name in ("PYCOLL_DDP_CODEC", "PYCOLL_CODEC") if os.environ.get(name, "").strip()]
+
+
 @functools.cache
 @_lazily()
-def _compress_ddp() -> None:
-    def say(sentence: str) -> None:
-        sys.stderr.write(f"pycoll: {sentence}\n")
+def _compress() -> None:
+    """If both variables name a codec, DistributedDataParallel follows its own."""
 
-    def make_hook(group: Any, codec: str) -> Any:
+    @functools.cache
+    def load(module: str) -> Any:
         _load_backend()
-        return importlib.import_module("pycoll.torch.default_hook").default_hook(group, codec)
+        return importlib.import_module(f"pycoll.torch.{module}")
 
     try:
-        importlib.import_module("pycoll.torch_internals.ddp_codec").install(make_hook, functools.cache(say))
+        from pycoll.environment.settings import CODEC, imposed_codecs
+        from pycoll.torch_internals import codec_option, ddp_codec, fsdp_codec
+
+        options = [codec_option.Option(*each) for each in imposed_codecs().items()]
+        if not options:
+            return
+        watch = codec_option.UseWatch(options[-1])
+        ddp_codec.install(options[0], functools.partial(load, "default_hook"), watch)
+        if options[-1].variable == CODEC:
+            fsdp_codec.install(lambda model: load("default_fsdp").compress(model, options[-1]), watch)
     except Exception as error:  # It would make `import torch` fail.
-        say(f"PYCOLL_DDP_CODEC is set, but gradients stay uncompressed: {error}")
+        sys.stderr.write(f"pycoll: {_codec_variables()[0]} is set, but gradients stay uncompressed: {error}\n")
 
 
 def _create(options: Any, backend_options: Any = None) -> Any:

@@ -1,7 +1,7 @@
 """Codecs compress the data that an allreduce sends. A codec's parameters must be the same on all ranks.
 
     comm.allreduce(x, codec=pycoll.Int8())
-    pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=pycoll.TopK(ratio=0.01))
+    pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=pycoll.Int8())
 
 docs/codecs.md covers NaN, infinities, zeros and which codec to choose; docs/wire.md describes the wire format.
 """

@@ -19,7 +19,7 @@ class Feedback(_core.Feedback):
 
         feedback = pycoll.Feedback(x)
         for ...:
-            comm.allreduce(x, codec=pycoll.TopK(0.01), feedback=feedback)
+            comm.allreduce(x, codec=pycoll.Int4(), feedback=feedback)
 
     like: an array with as many elements as will be reduced, or their number. A torch tensor or CuPy array gets a
     residual of its library, on its device; anything else a NumPy one. A residual in host memory works for arrays on a

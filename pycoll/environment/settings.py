@@ -29,6 +29,7 @@ NAMES = (
     "PYCOLL_ADDRESS",
     "PYCOLL_ALGO",
     "PYCOLL_AUDIT",
+    "PYCOLL_CODEC",
     "PYCOLL_CUDA_DIRECT",  # read by csrc/device/trial.cc
     "PYCOLL_CUDA_MPI",
     "PYCOLL_DDP_CODEC",
@@ -76,6 +77,7 @@ NAMES = (
     "PYCOLL_WEIGHT",
 )
 #: The codecs that train well with an unchanged optimizer.
+CODEC, DDP_CODEC = "PYCOLL_CODEC", "PYCOLL_DDP_CODEC"
 DDP_CODECS = ("none", "auto", "int8", "int4", "elias", "elias:1", "elias:2", "elias:3", "bf16", "fp16", "fp8")
 #: What the command `pycoll` tells the processes that it starts.
 FROM_COMMAND = (
@@ -345,10 +347,14 @@ def replaces_jax() -> bool:
     return bool(variables.flag("PYCOLL_REPLACE_JAX"))
 
 
-def ddp_codec() -> str | None:
-    """What PYCOLL_DDP_CODEC names. Raises InvalidArgument."""
-    codec = variables.choice("PYCOLL_DDP_CODEC", DDP_CODECS, {"0": "none", "off": "none"})
-    return None if codec == "none" else codec
+def imposed_codecs() -> dict[str, str]:
+    """What PYCOLL_DDP_CODEC and PYCOLL_CODEC name, in this order. Raises InvalidArgument."""
+    synonyms = {"0": "none", "off": "none"}
+    named = {
+        DDP_CODEC: variables.choice("PYCOLL_DDP_CODEC", DDP_CODECS, synonyms),
+        CODEC: variables.choice("PYCOLL_CODEC", DDP_CODECS, synonyms),
+    }
+    return {variable: codec for variable, codec in named.items() if codec and codec != "none"}
 
 
 def on_divergence() -> str:

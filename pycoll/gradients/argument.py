@@ -8,7 +8,8 @@ from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from .auto_codec import AVERAGING, AutoCodec, is_auto, is_networked
+from .auto_codec import STOCHASTIC, AutoCodec, is_auto, is_networked
+from .candidates import AVERAGING
 from .compression import Compression
 
 
@@ -81,6 +82,25 @@ def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compres
     if how and (how.momentum or how.clip_norm):
         raise InvalidArgument(f"{got}, wanted a Compression without momentum and clip_norm, which need whole gradients")
     return how
+
+
+def scatter_compression(who: str, rank: int, codec: Any) -> Compression | None:
+    """Of a reduce-scatter. Its residual would be as large as the whole model, so "auto" has none."""
+    return without_residual(who, "auto") if is_auto(codec) else shard_compression(who, rank, "codec", codec)
+
+
+def replica_compression(who: str, rank: int, codec: Any) -> Compression | None:
+    """Of HSDP's all-reduce, whose residual is sharded."""
+    if is_auto(codec):
+        return Compression(AutoCodec(f"{who}, between replicas"))
+    return shard_compression(who, rank, "replica_codec", codec)
+
+
+def without_residual(who: str, name: str) -> Compression:
+    """What comes closest to the codec that PYCOLL_CODEC names. Elias cannot do without a residual."""
+    if is_auto(name):
+        return Compression(AutoCodec(who, is_stochastic=True), feedback=False)
+    return Compression(STOCHASTIC.get("int4" if name.startswith("elias") else name) or named(name), feedback=False)
 
 
 def check_keeps_weights(who: str, rank: int, how: Compression | None) -> None:

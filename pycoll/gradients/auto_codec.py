@@ -1,67 +1,53 @@
-"""codec="auto": the mildest compression that gives the shortest step."""
+"""codec="auto": when it measures and decides, how it checks a choice, and what it tells the user."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import time
 from typing import Any, NamedTuple
 
-import numpy as np
-
-from ..codec import Codec, most_bytes
+from ..codec import Codec, Int4, Int8
 from ..codec.parse import named
 from ..comm import Communicator
 from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
-from .fragments import FRAGMENTS, codec_of_fragment
-from .link_probe import WORTHWHILE, Link, probe
-from .step_timer import Step, StepTimer
+from .candidates import AVERAGING, CHOICES, EXACT_WORTH, NONE, Choice, cost_of
+from .link_probe import Link, Workload, probe
+from .step_model import Step, choose, shared_step
+from .step_timer import StepTimer
 
 VERSION = 1  # It is that of the entry "auto" in a state dict.
-_INTERVAL = 8  # Steps between decisions, after those at steps 1, 2 and 4.
-_PROBE_SHARE = 0.01  # Routine probes take at most this share of the time.
-_TIE = 0.02  # A milder codec is worth a step that is so much longer.
-_HIDDEN = 0.05  # Communication that adds this share of a step counts as hidden.
-_NETWORK_SECONDS = 1.5e-9  # The network stack takes about so long for each byte from a CPU's backward pass.
-_OVERLAP = 0.5  # The exchange of error reset may take this share of a step.
-_MARGIN = 1.4  # A milder choice must also suit a link that is so much slower, or noise would cause flapping.
-_SWAP_SECONDS = 5e-9  # Error reset takes about so long for each element on a CPU.
+#: These are unbiased, and so need no residual.
+STOCHASTIC = {"int8": Int8(rounding="stochastic"), "int4": Int4(rounding="stochastic")}
+
+_FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # They follow these steps.
+_INTERVAL, _MOST_INTERVALS = 8, 4  # Later ones are so many steps apart, or several times that if latency is high.
+_FAR = 0.008  # Latency is high from so many seconds on.
+_SHARE = 0.01  # Routine probes take at most this share of the time.
+_UNUSUAL = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
+# Another choice must promise to save this share. The first steps allocate and compile, and so say little.
+_HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.02, 0.1, 0.25
+_BACKOFF = 8  # A choice that did not pay is not tried until the run is so many times as long.
+_PATIENCE, _CLEAR_LOSS = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
 
 
-class Choice(NamedTuple):
-    """The arguments of DistributedOptimizer that train in the same way."""
+class _Change(NamedTuple):
+    """One that has not paid yet: the codec and the steps before it, and the number of the step that it followed."""
 
     codec: str
-    error_reset: bool = False
-
-    def __str__(self) -> str:
-        return f'codec="{self.codec}"' + ", error_reset=True" * self.error_reset
+    step: Step
+    number: int
 
 
-#: From the mildest on. Below two bits, rotation would move elements that have no gradient.
-AVERAGING = tuple(map(Choice, ("none", "int8", "int4", "elias:3", "elias:2")))
-_RESETTING = tuple(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015"))
-#: Keras's checkpoints store a place in this, so new choices go at the end.
-CHOICES = (*AVERAGING[:3], *_RESETTING, *AVERAGING[3:])
+class Measured(NamedTuple):
+    """is_new: the link is not the one of the last decision. since: when measuring began, by this rank's clock."""
 
-
-class Workload(NamedTuple):
-    """sizes: the elements of each compressed bucket, in order. like: has their type and device.
-
-    senders: those that send a payload of error reset. is_compiled: the step is one compiled call, as in Keras.
-    """
-
-    sizes: Sequence[int]
-    like: Any
-    senders: int
-    allows_error_reset: bool
-    keeps_error_reset: bool = False
-    is_compiled: bool = False
-
-    @property
-    def is_cuda(self) -> bool:
-        return bool(getattr(self.like, "is_cuda", False))
+    link: Link | None
+    step: Step
+    is_probed: bool
+    is_new: bool
+    since: float
 
 
 def is_auto(codec: Any) -> bool:
@@ -74,79 +60,20 @@ def is_networked(comm: Communicator) -> bool:
     return comm.size > 1 and comm.transport != "shm"
 
 
-def choose(link: Link, step: Step, work: Workload, present: Choice) -> Choice:
-    """A pure function of numbers that all ranks share, so that all decide alike."""
-    more = (_MARGIN - 1) * link.dense
-    slower = link._replace(dense=link.dense + more, int8=link.int8 + more / work.like.itemsize)
-    strength = (*AVERAGING, *_RESETTING).index
-    kept = min(present, _mildest(slower, step, work), key=strength)
-    least = _RESETTING[0] if work.keeps_error_reset else AVERAGING[0]
-    return max(kept, _mildest(link, step, work), least, key=strength)
-
-
-def _mildest(link: Link, step: Step, work: Workload) -> Choice:
-    if link.dense < WORTHWHILE * link.int8:
-        return AVERAGING[0]
-    total, for_each_byte = sum(work.sizes), link.dense / work.like.itemsize
-    costs = {choice: _cost_of(choice, link, step, work) for choice in AVERAGING}
-    shortest = step.compute + min(map(sum, costs.values()))
-    best = next(choice for choice in AVERAGING if step.compute + sum(costs[choice]) <= (1 + _TIE) * shortest)
-    swaps = 0.0 if work.is_cuda else _SWAP_SECONDS * total
-    is_hidden = shortest <= (1 + _HIDDEN) * step.compute
-    if not work.allows_error_reset or is_hidden or costs[AVERAGING[-1]].exposed < swaps:
-        return best
-    for choice in _RESETTING:
-        codec = codec_of_fragment(named(choice.codec))
-        # A host sends its entries to each peer, while a dense all-reduce sends 2 (P - 1) / P times the array.
-        copies = work.senders / 2 if codec.is_sparse else 1
-        seconds = copies * most_bytes(codec, total // FRAGMENTS) * for_each_byte
-        if seconds <= _OVERLAP * step.compute:
-            return choice
-    # On very many hosts, the entries of all peers are more than int4 sends.
-    int4_bytes = most_bytes(_RESETTING[0].codec, total // FRAGMENTS)
-    return _RESETTING[-1 if seconds < int4_bytes * for_each_byte else 0]
-
-
-class _Cost(NamedTuple):
-    """Seconds that averaging adds to a step: by waiting after the backward pass, and by taking its processor."""
-
-    exposed: float
-    processor: float
-
-
-def _cost_of(choice: Choice, link: Link, step: Step, work: Workload) -> _Cost:
-    itemsize, total = work.like.itemsize, sum(work.sizes)
-    if choice == AVERAGING[0]:
-        size, coding = itemsize, 0.0
-    else:
-        size = most_bytes(choice.codec, total) / total
-        coding = link.elias_coding if choice.codec.startswith("elias") else link.int8_coding
-    # Two sizes were timed. What does not shrink with them is work inside the hosts, and latency.
-    for_each_byte = min((link.dense - link.int8 + link.int8_coding) / (itemsize - 1), link.dense / itemsize)
-    each = link.dense - (itemsize - size) * for_each_byte + coding
-    processor = 0.0 if work.is_cuda else total * (coding + size * min(_NETWORK_SECONDS, for_each_byte))
-    return _Cost(_exposed(each, work.sizes, step.backward), processor)
-
-
-def _exposed(each: float, sizes: Sequence[int], backward: float) -> float:
-    """How much the buckets' all-reduces add to a backward pass that produces gradients at an even rate."""
-    total, produced, done = sum(sizes), 0, 0.0
-    for size in sizes:
-        produced += size
-        done = max(done, backward * produced / total) + size * each
-    return done - backward
-
-
 class AutoCodec(Codec):
-    """Stands for the codec that was chosen last, and has the measurements for the next choice.
+    """Stands for the codec that was chosen last, and has the measurements for the next choice. who: opens its lines.
 
     error_reset: the program allows that rule. It gives each rank its own weights, which changes what a script means.
+    is_stochastic: there is no residual.
     """
 
-    announces_none = False  # The program knows nothing of pycoll, and its user wonders what the option does.
+    block = Int8.block  # It is a multiple of Int4's.
 
-    def __init__(self, who: str, *, error_reset: bool = False) -> None:
-        self._who, self._error_reset = who, error_reset
+    def __init__(self, who: str, *, error_reset: bool = False, is_stochastic: bool = False) -> None:
+        self.who, self._error_reset, self._is_stochastic = who, error_reset, is_stochastic
+        self._codecs: dict[str, Codec | None] = (
+            {NONE: None, **STOCHASTIC} if is_stochastic else {name: named(name) for name, _ in AVERAGING}
+        )
         self.choice = CHOICES[0]
         self._announced: Choice | None = None
         self.restart()
@@ -156,76 +83,133 @@ class AutoCodec(Codec):
 
     def at(self, step: int) -> Any:
         """None stands for no codec."""
-        return named(self.choice.codec)
+        return named(self.choice.codec) if self.choice.error_reset else self._codecs[self.choice.codec]
 
     @property
     def allows_error_reset(self) -> bool:
         """Unless the program allows it, error reset only goes on where a checkpoint had chosen it."""
         return self._error_reset or self.choice.error_reset
 
+    def fresh(self) -> AutoCodec:
+        """Another with the same settings, which chooses by itself."""
+        return AutoCodec(self.who, error_reset=self._error_reset, is_stochastic=self._is_stochastic)
+
     def restart(self) -> None:
         """Forgets all measurements. All ranks call it at the same step, so that new ones count as the others do."""
-        self._steps = 0
+        self._steps, self._due, self._probed = 0, 1, 0  # The last two are the steps of a decision and of a probe.
         self._link: Link | None = None
-        self._probed = 0  # This is the step of the last probe.
-        self._usual_wait = math.inf  # It is measured once after each probe and each change.
         self.timer = StepTimer()
+        self._forget_link()
 
-    # Deciding.
+    def _forget_link(self) -> None:
+        self._usual: tuple[float, float] | None = None  # The present choice's collectives have taken this range.
+        self._before: _Change | None = None
+        self._retry_at: dict[str, int] = {}
+        self._hysteresis, self._tried = _HYSTERESIS, set[Choice]()
+
+    # Measuring.
 
     def count_step(self) -> bool:
         """True if all ranks are now to call measure() and decide()."""
         self._steps += 1
-        return self._steps in (1, 2, 4) or self._steps % _INTERVAL == 0
+        return self._steps >= self._due
 
-    def measure(self, comm: Communicator, work: Workload) -> tuple[Link, Step]:
-        """What the ranks have seen since the last decision, with a new probe if one is due. Collective."""
-        if not is_networked(comm) or variables.flag("PYCOLL_INVARIANT"):  # Invariant sums take no codec.
-            return Link(0.0, 1.0, 0.0), self.timer.best()
-        # The slowest rank sets the pace, and it is the one that waits for the link alone.
-        signs = np.array([1, -1, -1])
-        step = Step(*(signs * comm.allreduce(signs * np.array(self.timer.best()), "max")).tolist())
-        age = (self._steps - self._probed) * (step.compute + step.waited)
-        has_slowed = step.waited > 2 * self._usual_wait + 2 * _HIDDEN * step.compute
-        if self._link is None or has_slowed or age * _PROBE_SHARE > self._link.cost:
-            return probe(comm, work.like, sum(work.sizes)), step
-        return self._link, step
+    def measure(self, comm: Communicator, work: Workload) -> Measured:
+        """What the ranks have seen since the last decision. Collective. It changes nothing, so it can be repeated."""
+        steps, since, old = self.timer.steps(), time.perf_counter(), self._link
+        if _obstacle(comm, work):
+            return Measured(None, Step(0.0, 0.0, 0.0, 0.0, 0.0, {}), False, False, since)
+        step = shared_step(comm, work, steps, old, self.choice)
+        is_hidden = self.choice == CHOICES[0] and step.sending <= EXACT_WORTH * step.seconds
+        is_stale = self._is_stale(step)
+        if is_hidden or not (is_stale or self._is_unusual(step)):
+            return Measured(old, step, False, False, since)
+        link, is_new = probe(comm, work, self._codecs, None if is_stale else old), True
+        if old and old.has_rate(link.seconds[NONE]):
+            link, is_new = old.best(link), False
+        log.debug("%s: after step %d, a probe finds %s", self.who, self._steps, link)
+        return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since)
 
-    def decide(self, rank: int, link: Link, step: Step, work: Workload) -> Choice:
-        """Returns the next choice, which the caller carries out and assigns to `choice`."""
-        if work.is_compiled:
-            # Nothing overlaps its backward pass, so no codec is ever hidden. Error reset costs some loss, which is
-            # worth it only where int4 would still double the step. It cannot end within a compiled step.
-            resets, is_slow = self.choice.error_reset, link.int8 * sum(work.sizes) / 2 > step.compute
-            allows = work.allows_error_reset and (resets or is_slow)
-            work = work._replace(allows_error_reset=allows, keeps_error_reset=resets)
-        # The first step allocates and compiles, so it may not start error reset. Nor may it end that after a resume.
-        is_first = self._steps == 1
-        if is_first and self.choice != CHOICES[0]:
-            choice = self.choice
-        else:
-            allows = work.allows_error_reset and not is_first
-            choice = choose(link, step, work._replace(allows_error_reset=allows), self.choice)
-        is_new = link is not self._link
-        if is_new or choice != self.choice:
-            self._usual_wait = math.inf
-        elif self._usual_wait == math.inf:
-            self._usual_wait = step.waited
+    def _is_stale(self, step: Step) -> bool:
+        """Short payloads may not show a faster link. Dense ones do, so probes then only correct noise, and thin out."""
+        if self._link is None:
+            return True
+        is_due = self.choice != CHOICES[0] or self._steps >= 4 * self._probed
+        return is_due and (self._steps - self._probed) * step.seconds * _SHARE > self._link.cost
+
+    def _is_unusual(self, step: Step) -> bool:
+        if self._usual is None:
+            return False
+        (least, most), slack = self._usual, EXACT_WORTH * step.seconds
+        is_faster = self.choice != CHOICES[0] and step.sending < min(least / _UNUSUAL, least - slack)
+        return is_faster or step.sending > max(most * _UNUSUAL, most + slack)
+
+    # Deciding.
+
+    def decide(self, comm: Communicator, work: Workload, measured: Measured) -> Choice:
+        """Returns the next choice, which the caller carries out and assigns to `choice`. Does not communicate."""
+        link, step, is_probed, is_new, since = measured
+        present, is_first = self.choice, self._steps == 1
         if is_new:
+            self._forget_link()
+        if is_probed or self._usual is None:  # After a false alarm, such steps cause no further probe.
+            times = (*(self._usual or ()), step.sending)
+            self._usual = (min(times), max(times)) if self._steps > 2 else None
+        if is_probed:
             self._link, self._probed = link, self._steps
-        self.timer.reset()
-        if not is_first:
-            dense = link.dense * sum(work.sizes)
-            cause = f"a step computes for {1e3 * step.compute:.0f} ms, and dense gradients take {1e3 * dense:.0f} ms"
-            self.announce(rank, choice, cause if link.dense else "all ranks are on one host, or sums are invariant")
+        regret = self._check_change(step)
+        # The first step may not start error reset. Nor may it end the choice of a checkpoint.
+        work = work._replace(allows_error_reset=work.allows_error_reset and not is_first)
+        choice = present if is_first and present != CHOICES[0] else choose(link, self._weighed(step), work, present)
+        if choice != present:
+            self._note_change(choice, step)
+        is_sure = self._steps > (2 if link and link.is_slow and choice == CHOICES[0] else 1)
+        if choice != present or is_sure:
+            rank = comm.rank or (work.across.rank if work.across else 0)
+            self.announce(rank, choice, _obstacle(comm, work) or regret or _cause(link, step, choice))
+        intervals = link.latency / (_SHARE * _INTERVAL * max(step.seconds, _FAR)) if link and link.latency > _FAR else 1
+        later = self._steps + _INTERVAL * min(max(math.ceil(intervals), 1), _MOST_INTERVALS)
+        self._due = next((each for each in _FIRST_DECISIONS if each > self._steps), later)
+        self.timer.reset(time.perf_counter() - since)
         return choice
 
+    def _note_change(self, choice: Choice, step: Step) -> None:
+        if choice in self._tried:  # The link is the same, so noise has misled one of the decisions.
+            self._hysteresis = min(2 * self._hysteresis, _MOST_HYSTERESIS)
+        self._tried.add(self.choice)
+        self._usual = self._before = None
+        if not (choice.error_reset or self.choice.error_reset):
+            self._before = _Change(self.choice.codec, step, self._steps)
+
+    def _check_change(self, step: Step) -> str:
+        """Rules out a new choice if even its fastest step has lost to the usual one before it, and then says so."""
+        if not self._before or self.choice.error_reset:
+            return ""
+        codec, (former, before, number) = self.choice.codec, self._before
+        # A busier machine, or a larger batch, would have lengthened the former steps too.
+        seconds = before.seconds + before.compute * max(step.outside / max(before.outside, 1e-6) - 1, 0)
+        loss = cost_of(codec, step.fastest) / max(cost_of(former, seconds), 1e-6)
+        if loss <= 1:
+            self._before = None
+        if loss <= 1 or self._steps - number < (2 if loss > _CLEAR_LOSS else _PATIENCE):
+            return ""
+        self._retry_at |= {codec: _BACKOFF * self._steps, former: 0}
+        return f"{self.choice} did not pay: a step took {_ms(step.seconds)} with it, and {_ms(before.seconds)} before"
+
+    def _weighed(self, step: Step) -> Step:
+        """Without the codecs that did not pay, and in favour of the present one."""
+        steps = {codec: each for codec, each in step.predicted.items() if self._retry_at.get(codec, 0) <= self._steps}
+        if self.choice.codec not in steps and self._before:
+            steps = {self._before.codec: self._before.step.seconds}
+        elif self.choice.codec in steps and not self.choice.error_reset:
+            steps[self.choice.codec] *= 1 - (self._hysteresis if self._steps > 2 else _FIRST_HYSTERESIS)
+        return step._replace(predicted=steps)
+
     def announce(self, rank: int, choice: Choice, cause: str) -> None:
-        """Logs a new choice on rank 0. It is a warning, which shows by default, once results are affected."""
+        """Logs a new choice on rank 0, as a warning, since only those show by default."""
         if choice != self._announced and rank == 0:
-            is_expected = choice == CHOICES[0] and self._announced is None and not self.announces_none
-            say = log.info if is_expected else log.warning
-            say('%s: codec="auto" trains with %s, since %s', self._who, choice, cause)
+            rounding = " and stochastic rounding" * (self._is_stochastic and choice != CHOICES[0])
+            log.warning('%s: codec="auto" trains with %s%s, since %s', self.who, choice, rounding, cause)
         self._announced = choice
 
     # Checkpoints.
@@ -240,10 +224,44 @@ class AutoCodec(Codec):
         if choice.error_reset and not self._error_reset:
             self.announce(rank, choice, "the checkpoint had chosen that; new runs need error_reset=True for it")
 
+    def resume_averaging(self, choice: Choice | None) -> None:
+        """For a front end without error reset. Its strongest codec stands in for a choice that it lacks."""
+        if choice:
+            own = list(map(Choice, self._codecs))
+            self.choice = choice if choice in own else own[-1]
 
-def read_choice(saved: Entries) -> Choice:
-    """Of an AutoCodec's state_dict(). Raises InvalidArgument."""
+
+def read_choice(state: Entries, key: str = "auto") -> Choice | None:
+    """Of the entry with an AutoCodec's state_dict(), if there is one. Raises InvalidArgument."""
+    if key not in state.state:
+        return None
+    saved = state.part(key)
     choice = Choice(str(saved.versioned(VERSION).get("codec")), saved.flag("error_reset"))
     if choice not in CHOICES:
         raise saved.wrong("codec", f"one of {', '.join(each.codec for each in CHOICES)}")
     return choice
+
+
+def _obstacle(comm: Communicator, work: Workload) -> str:
+    if not (work.is_networked or is_networked(comm)):
+        return "its ranks share memory"
+    if not any(work.sizes):
+        return "it compresses only matrices of 16- or 32-bit floats from 4 KiB on, and the model trains none"
+    return "invariant sums take no codec" if variables.flag("PYCOLL_INVARIANT") else ""
+
+
+def _cause(link: Link | None, step: Step, choice: Choice) -> str:
+    if link is None:
+        return f"gradients travel for only {_ms(step.sending)} of a step of {_ms(step.seconds)}"
+    if not link.is_slow:
+        return "the link is about as fast as the processors can compress"
+    dense, shortest = step.predicted[NONE], min(step.predicted.values())
+    if choice.error_reset:
+        return f"a step computes for {_ms(step.compute)}, and takes {_ms(shortest)} with averaged gradients"
+    if choice.codec == NONE:
+        return f"a step takes about {_ms(dense)}, and at best {_ms(shortest)} with a codec"
+    return f"a step takes about {_ms(step.predicted[choice.codec])} with it, and {_ms(dense)} without a codec"
+
+
+def _ms(seconds: float) -> str:
+    return f"{1e3 * seconds:.{0 if seconds >= 0.01 else 1}f} ms"

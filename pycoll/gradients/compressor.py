@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ..codec.feedback import Feedback
 from ..comm import Communicator
 from ..messages.state_dicts import Entries
-from .auto_codec import AVERAGING, AutoCodec, Choice, Workload
+from .auto_codec import AutoCodec
+from .candidates import AVERAGING, Choice
 from .compression import Compression
 from .feedback_rule import FEED, FeedbackRule, holds_back, rule_for
+from .link_probe import Workload
 from .store import FeedbackStore, Tensors, View
 
 if TYPE_CHECKING:
@@ -48,6 +50,10 @@ class Compressor:
     def takes(self, parameter: Any) -> bool:
         """True if the parameter's gradient is compressed."""
         return self.how is not None and self.how.takes(parameter)
+
+    def elements_of(self, parameters: Iterable[Any]) -> int:
+        """How many of theirs are compressed."""
+        return sum(math.prod(parameter.shape) for parameter in parameters if self.takes(parameter))
 
     @property
     def is_idle(self) -> bool:
@@ -151,7 +157,7 @@ class Compressor:
 
         def measure() -> tuple[Any, ...]:
             comm, work = describe()
-            return comm.rank, *auto.measure(comm, work), work
+            return comm, work, auto.measure(comm, work)
 
         return auto.decide(*repeat(measure))
 
@@ -186,6 +192,10 @@ class Compressor:
         """
         scale = self.store.scale if has_scale and not self._rolls_back else None
         return {"version": VERSION, "feed": self.feed, **({"scale": scale} if scale else {})}
+
+    def auto_entry(self) -> dict[str, Any]:
+        """A state dict's entry "auto", or nothing."""
+        return {"auto": self.auto.state_dict()} if self.auto else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes what read_entry() returned, after residuals without a loss scale have been loaded."""

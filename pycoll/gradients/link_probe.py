@@ -1,74 +1,150 @@
-"""Times all-reduces of synthetic gradients, from which codec="auto" predicts those of a step."""
+"""Times collectives of synthetic gradients, for what real buckets cannot tell codec="auto".
+
+That is what the codecs which are not in use would take, and whether a bucket has waited for the link or for a peer.
+"""
 
 from __future__ import annotations
 
 import time
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from ..codec import Codec, most_bytes
 from ..codec.feedback import Feedback
 from ..comm import Communicator
 from ..comm.internal import await_devices
+from .candidates import NONE, WORTHWHILE
 
 _FIRST, _MOST = 1 << 14, 1 << 21  # These are elements.
-_SECONDS = 0.02  # A shorter probe would measure the latency, and the burst that a rate limiter lets through.
-WORTHWHILE = 1.5  # Unless int8 is so many times as fast as no codec, the processors are the limit and not the link.
-_SURE_SECONDS = 0.2  # In a shorter probe, int8 may seem useless only because ranks have waited for a core.
+# A shorter collective would measure the burst that a rate limiter lets through, or the latency.
+_SECONDS, _LATENCIES = 0.02, 4
+_REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
+_CHANGE = 1.5  # Rates that differ by this factor are of different links.
+_NETWORK_SECONDS = 1e-9  # The network stack takes a processor for about so long for each byte.
+
+
+class Workload(NamedTuple):
+    """What a front end sends. sizes: the compressed elements of each bucket. like: has their type and device.
+
+    senders: those that send a payload of error reset. is_compiled: the step is one compiled call, as in Keras.
+    blocks: the backward pass waits for each collective. scatters: these are reduce-scatters.
+    across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
+    is_networked: one of those groups is.
+    """
+
+    sizes: Sequence[int]
+    like: Any
+    senders: int = 0
+    allows_error_reset: bool = False
+    is_compiled: bool = False
+    blocks: bool = False
+    scatters: bool = False
+    across: Communicator | None = None
+    is_networked: bool = False
+
+    @property
+    def is_cuda(self) -> bool:
+        return bool(getattr(self.like, "is_cuda", False))
 
 
 class Link(NamedTuple):
-    """dense, int8: seconds that such an all-reduce takes for each element. cost: seconds that the probe took.
+    """seconds: by codec, what each element adds to a collective. processor: what of that a rank's processor works.
 
-    int8_coding, elias_coding: a rank's processor seconds for each element in encoding and decoding.
+    latency: of an empty collective. cost: the seconds that the probe took.
     """
 
-    dense: float
-    int8: float
-    cost: float
-    int8_coding: float = 0.0
-    elias_coding: float = 0.0
+    seconds: Mapping[str, float]
+    processor: Mapping[str, float]
+    latency: float = 0.0
+    cost: float = 0.0
+
+    @property
+    def is_slow(self) -> bool:
+        return self.seconds[NONE] > WORTHWHILE * min(self.seconds.values())
+
+    def has_rate(self, dense: float) -> bool:
+        """Whether so many seconds for each dense element are of this link, but for noise."""
+        return self.seconds[NONE] / _CHANGE <= dense <= self.seconds[NONE] * _CHANGE
+
+    def best(self, later: Link) -> Link:
+        """Of two probes of the same link. Noise only ever adds time."""
+        pairs = (self.seconds, later.seconds), (self.processor, later.processor)
+        seconds, processor = ({codec: min(old[codec], new[codec]) for codec in old} for old, new in pairs)
+        return Link(seconds, processor, min(self.latency, later.latency), later.cost)
 
 
-def probe(comm: Communicator, like: Any, elements: int) -> Link:
-    """The result is the same on all ranks. Collective. like: has the gradients' type and device. elements: theirs."""
-    begin, most = time.perf_counter(), min(elements, _MOST)
-    # Gaussian numbers gain as much from lossless compression as gradients do. Repeating them is no further gain.
-    block = np.random.default_rng(comm.rank).standard_normal(min(most, _FIRST), np.float32)
-    count = len(block)
+def reduced(comm: Communicator, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
+    """Over all ranks that decide together. Collective."""
+    result = comm.allreduce(np.array(numbers, np.float64), op)
+    return result if across is None else across.allreduce(result, op)
+
+
+def latency_of(comm: Communicator, across: Communicator | None = None) -> float:
+    """The seconds of an empty all-reduce; the same on all ranks. Collective."""
+    times = [_timed(lambda: comm.allreduce(np.zeros(1), "max")) for _ in range(4)]
+    return float(reduced(comm, across, times, "avg").min())
+
+
+def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None], known: Link | None) -> Link:
+    """The result is the same on all ranks. Collective. known: is returned at once if its rate still holds.
+
+    Times are means over the ranks, since a late rank finds its data waiting, and an early one waits as much longer.
+    """
+    begin, most, latency = time.perf_counter(), min(max(work.sizes), _MOST), latency_of(comm, work.across)
+    count, enough = min(most, _FIRST), max(_SECONDS, _LATENCIES * latency)
     while True:
-        x: Any = np.resize(block, count)
-        x = x if isinstance(like, np.ndarray) else like.new_tensor(x)
-        if getattr(x, "is_cuda", False):  # The first call of a size pins memory, which would pass for a slow link.
-            _seconds(comm, x, None)
-        dense = _seconds(comm, x, None)
-        if dense < _SECONDS and count < most:
-            count = min(most, int(count * min(16.0, 1.5 * _SECONDS / max(dense, 1e-6))))
-            continue
-        # Noise only ever adds time.
-        dense = min(dense, _seconds(comm, x, None))
-        int8, int8_coding = _encoded(comm, x, "int8")
-        if dense >= min(WORTHWHILE * int8, _SURE_SECONDS) or count == most:
+        trial = _Trial(comm, work, None, count)
+        dense = float(reduced(comm, work.across, [trial.run(), trial.run()], "avg")[:, 0].min())
+        if dense >= enough or count == most:
             break
-        count = min(most, 4 * count)
-    # Only a host's time is reported, and a GPU is far faster than any link that needs a codec.
-    codings = [0.0, 0.0] if getattr(x, "is_cuda", False) else [int8_coding, _encoded(comm, x, "elias")[1]]
-    cost, *codings = comm.allreduce(np.array([time.perf_counter() - begin, *codings]), "max").tolist()
-    return Link(dense / count, int8 / count, cost, *(seconds / count for seconds in codings))
+        count = min(most, int(count * min(16.0, 1.3 * enough / max(dense - latency, 1e-6))))
+    if known and known.has_rate((dense - latency) / count):
+        return known
+    widths = np.array([most_bytes(codec, _MOST) / _MOST if codec else work.like.itemsize for codec in codecs.values()])
+    counts = np.minimum(count * work.like.itemsize // widths, most)
+    trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
+    repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
+    runs = [[trial.run() for trial in trials] for _ in range(repeats)]
+    shared = reduced(comm, work.across, np.append(runs, time.perf_counter() - begin), "avg")
+    whole, coding = shared[:-1].reshape(repeats, -1, 2).min(0).T
+    seconds = np.maximum(whole - latency, 0) / counts
+    seconds = np.maximum(seconds, seconds[0] * widths / widths[0])  # A short payload may have passed as a burst.
+    processor = np.minimum(coding / counts + widths * _NETWORK_SECONDS, seconds) * (not work.is_cuda)
+    by_codec = [dict(zip(codecs, each.tolist(), strict=True)) for each in (seconds, processor)]
+    return Link(by_codec[0], by_codec[1], latency, float(shared[-1]))
 
 
-def _encoded(comm: Communicator, x: Any, codec: str) -> tuple[float, float]:
-    """The seconds of an all-reduce with this codec, and this rank's of encoding and decoding."""
-    feedback, whole, coding = Feedback(x), [], []
-    for _ in range(2):
-        whole.append(_seconds(comm, x, codec, feedback))
-        coding.append(feedback.report["encode_seconds"] + feedback.report["decode_seconds"])
-    return min(whole), min(coding)
+class _Trial:
+    """One collective, which is run again and again."""
+
+    def __init__(self, comm: Communicator, work: Workload, codec: Codec | None, count: int) -> None:
+        count += -count % comm.size if work.scatters else 0
+        # Gaussian numbers gain as much from lossless compression as gradients do. Repeating them is no further gain.
+        x = np.resize(np.random.default_rng(comm.rank).standard_normal(min(count, _FIRST), np.float32), count)
+        self._comm, self._x = comm, x if isinstance(work.like, np.ndarray) else work.like.new_tensor(x)
+        self._across = work.across
+        self._shard = work.like.new_empty(count // comm.size) if work.scatters else None
+        self._feedback = Feedback(self._x if codec and not work.scatters else None)
+        self._options: dict[str, Any] = {"codec": codec, "feedback": self._feedback} if codec else {}
+
+    def run(self) -> tuple[float, float]:
+        """Its seconds, and those of encoding and decoding."""
+        if self._across:  # Groups that share the link must use it at the same time, as they do in a step.
+            self._across.barrier()
+        whole, report = _timed(self._call), self._feedback.report
+        return whole, report["encode_seconds"] + report["decode_seconds"]
+
+    def _call(self) -> None:
+        if self._shard is None:
+            self._comm.allreduce(self._x, "avg", **self._options)
+        else:
+            self._comm.reduce_scatter(self._x, self._shard, "avg", **self._options)
+        await_devices(self._comm)
 
 
-def _seconds(comm: Communicator, x: Any, codec: str | None, feedback: Feedback | None = None) -> float:
-    """The time of the rank that came last, which has not waited for another."""
+def _timed(call: Callable[[], object]) -> float:
     begin = time.perf_counter()
-    comm.allreduce(x, "avg", codec=codec, feedback=feedback)
-    await_devices(comm)
-    return float(comm.allreduce(np.array([time.perf_counter() - begin]), "min")[0])
+    call()
+    return time.perf_counter() - begin

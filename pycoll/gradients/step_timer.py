@@ -1,67 +1,81 @@
-"""Times the parts of a training step for codec="auto". On a GPU it uses events, since the host only enqueues work."""
+"""Times real training steps for codec="auto". On a GPU it uses events, since the host only enqueues work."""
 
 from __future__ import annotations
 
-import math
 import time
 from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     import torch
 
+_KEPT = 8  # Only so many of the latest steps count.
 
-class Step(NamedTuple):
-    """Seconds: from one average to the last gradient of the next, of the backward pass, and waited after it."""
 
-    compute: float
-    backward: float
+class BucketTime(NamedTuple):
+    """elements: those that a codec would take. splits: the others would then need a collective of their own.
+
+    ready: seconds after the step's first bucket. seconds: of its collective, without the wait for earlier ones, or
+    None if its end was not seen.
+    """
+
+    elements: int
+    ready: float
+    seconds: float | None
+    splits: bool = False
+
+
+class StepTime(NamedTuple):
+    """seconds: all of a step, with loading, accumulation and the optimizer. waited: after its last bucket was ready."""
+
+    seconds: float
     waited: float
+    buckets: list[BucketTime]
+
+
+@dataclass(slots=True)
+class _Bucket:
+    elements: int
+    splits: bool
+    ready: Any
+    end: Any = None
 
 
 class StepTimer:
-    """Keeps the shortest time of each part, which ignores pauses such as evaluations.
-
-    A point in time is a number of the host's clock, or an event on the current stream once a gradient was on a GPU.
-    """
+    """A point in time is a number of the host's clock, or an event on the current stream once a bucket was on a GPU."""
 
     def __init__(self) -> None:
         self._device: torch.device | None = None
-        self._averaged: Any = None
-        self._first: Any = None  # These are the times of the first and the last gradient.
-        self._last: Any = None
-        self._unread: deque[tuple[Any, Any, Any, Any]] = deque()  # The device may not have reached these steps yet.
-        self._best = Step(math.inf, math.inf, math.inf)
+        self._steps: deque[tuple[Any, Any, float, list[_Bucket]]] = deque(maxlen=_KEPT)
+        self._buckets: list[_Bucket] = []
+        self._begin, self._paused = self._now(), 0.0
 
-    def note_gradient(self, gradient: torch.Tensor | None) -> None:
-        """Called in the backward pass whose gradients are sent. None stands for one in host memory."""
-        if self._device is None and gradient is not None and gradient.is_cuda:
-            self._device, self._averaged, self._first = gradient.device, None, None
-        self._last = self._now()
-        if self._first is None:
-            self._first = self._last
+    def note_bucket(self, like: Any, elements: int, *, splits: bool = False) -> Callable[[], None]:
+        """Called when a collective starts. Any thread calls the result at its end. like: is on the same device."""
+        if self._device is None and getattr(like, "is_cuda", False):
+            self._device, self._buckets = like.device, []
+            self._begin, self._paused = self._now(), self._begin - time.perf_counter() + self._paused
+        bucket = _Bucket(elements, splits, self._now())
+        self._buckets.append(bucket)
+        return lambda: setattr(bucket, "end", self._now())
 
-    def note_average(self) -> None:
-        """Called when a step's communication has ended, or the current stream waits for its end."""
+    def end_step(self) -> None:
+        """Called at the same place in every step, where no bucket is under way."""
         now = self._now()
-        first, last = (now, now) if self._first is None else (self._first, self._last)
-        self._unread.append((self._averaged, first, last, now))
-        self._averaged, self._first = now, None
-        while self._unread and all(event.query() for event in _events(self._unread[0])):
-            self._read(*self._unread.popleft())
+        if self._buckets:
+            self._steps.append((self._begin, now, self._paused, self._buckets))
+        self._begin, self._paused, self._buckets = now, 0.0, []
 
-    def best(self) -> Step:
-        """Since the last reset(). It waits for the device to reach the last average, but not for later work."""
-        while self._unread:
-            for event in _events(self._unread[0]):
-                event.synchronize()
-            self._read(*self._unread.popleft())
-        return self._best
+    def steps(self) -> list[StepTime]:
+        """Since the last reset(). It waits for the device to reach the last one's end, but not for later work."""
+        return [_read(*step) for step in self._steps]
 
-    def reset(self) -> None:
-        """Forgets the steps so far. The next one begins now."""
-        self._unread.clear()
-        self._best, self._averaged = Step(math.inf, math.inf, math.inf), self._now()
+    def reset(self, paused: float) -> None:
+        """Forgets the steps that have ended. paused: seconds of the present one that were not spent on training."""
+        self._steps.clear()
+        self._paused += paused
 
     def _now(self) -> Any:
         if self._device is None:
@@ -72,17 +86,24 @@ class StepTimer:
         event.record(torch.cuda.current_stream(self._device))
         return event
 
-    def _read(self, averaged: Any, first: Any, last: Any, end: Any) -> None:
-        backward = _seconds(first, last)
-        # Before the first average, the forward pass is taken for half of the backward pass.
-        compute = 1.5 * backward if averaged is None else _seconds(averaged, last)
-        self._best = Step(*map(min, self._best, (compute, backward, _seconds(last, end))))
 
-
-def _events(times: tuple[Any, ...]) -> list[Any]:
-    return [each for each in times if each is not None and not isinstance(each, float)]
+def _read(begin: Any, end: Any, paused: float, buckets: list[_Bucket]) -> StepTime:
+    first, done, times = buckets[0].ready, 0.0, []
+    whole = _seconds(first, end)
+    for bucket in buckets:
+        ready, seconds = _seconds(first, bucket.ready), None
+        if bucket.end is not None:
+            start = max(ready, done)
+            done = max(start, min(_seconds(first, bucket.end), whole))
+            seconds = done - start
+        times.append(BucketTime(bucket.elements, ready, seconds, bucket.splits))
+    waited = (whole if times[-1].seconds is None else done) - times[-1].ready
+    return StepTime(max(_seconds(begin, end) - paused, waited), waited, times)
 
 
 def _seconds(begin: Any, end: Any) -> float:
-    # Events of different streams may be reached in either order.
-    return end - begin if isinstance(end, float) else max(begin.elapsed_time(end) / 1e3, 0.0)
+    if isinstance(end, float):
+        return float(end - begin)
+    begin.synchronize()
+    end.synchronize()
+    return max(float(begin.elapsed_time(end)) / 1e3, 0.0)  # Events of different streams may come in either order.

@@ -12,7 +12,7 @@ import numpy as np
 from ..comm import Communicator
 from ..deprecated import level_of_program
 from ..formats import check_version
-from ..gradients.auto_codec import CHOICES
+from ..gradients.candidates import CHOICES
 from ..gradients.compressor import read_entry
 from ..messages.state_dicts import Entries
 from .gradients import WHO, GradientMean

@@ -12,10 +12,11 @@ from ..codec import Codec
 from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..gradients.argument import optimizer_codec, unless_useless
-from ..gradients.auto_codec import AutoCodec, Workload
+from ..gradients.auto_codec import AutoCodec
 from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
 from ..gradients.fragments import senders_of
+from ..gradients.link_probe import Workload
 from ..gradients.mean import CompressedMean
 from ..gradients.store import FeedbackStore
 from .error_reset import ErrorReset
@@ -95,16 +96,17 @@ class GradientMean:
             for mean in means.values():
                 mean[...] = 0
             return
-        if self.auto:
-            self.auto.timer.note_gradient(None)
         lossy = [key for key, x in gradients.items() if self.compressor.takes(x)]
+        count = sum(means[key].size for key in lossy)
+        note_end = self.auto.timer.note_bucket(None, count) if self.auto else None
         if self.reset.shared:
             for key, mean in means.items():
                 mean[...] = gradients[key]
         else:
             self._allreduce(gradients, means, lossy)
-        if self.auto:
-            self._adapt(self.auto, sum(means[key].size for key in lossy))
+        if self.auto and note_end:
+            note_end()
+            self._adapt(self.auto, count)
 
     def _allreduce(self, gradients: Arrays, means: Arrays, lossy: list[int]) -> None:
         codec = self.how.codec.at(self.store.step) if self.how else None
@@ -143,11 +145,10 @@ class GradientMean:
             means[key][...] = matrix
 
     def _adapt(self, auto: AutoCodec, count: int) -> None:
-        auto.timer.note_average()
-        if count:
-            like, comm = np.empty(0, np.float32), self._comm
-            work = Workload([count], like, senders_of(comm), auto.allows_error_reset, is_compiled=True)
-            self.compressor.use(self.compressor.next_choice(lambda: (comm, work)))
+        auto.timer.end_step()
+        like, comm = np.empty(0, np.float32), self._comm
+        work = Workload([count], like, senders_of(comm), auto.allows_error_reset, is_compiled=True)
+        self.compressor.use(self.compressor.next_choice(lambda: (comm, work)))
 
     def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
         """The mean of an embedding's sparse gradients, with each row once. length: the number of all its rows."""

@@ -35,20 +35,35 @@ class GradientAveraging(Strategy):
     ) -> None:
         self._group, self._parameters, self._codec = group, parameters, codec
         self._buckets, self._bucket_bytes = buckets, bucket_bytes
+        # Until "auto" first chooses a codec, the buckets are those of dense training, and so are its speed and bits.
+        self._unused: tuple[CodecBuckets, list[Any]] | None = None
+        # The codec's own take no host memory before they are written, but they would take a GPU's.
+        if codec and codec.compressor.auto and not group.recovery and all(p.is_cpu for _, p in parameters.named()):
+            self._codec, self._unused = None, (codec, [])
         self._random = SharedRandom(parameters.optimizer) if SharedRandom.is_needed(parameters.optimizer) else None
 
     # Buckets.
 
     def add(self, trained: list[Named]) -> None:
+        if self._unused:
+            codec, buckets = self._unused
+            buckets += codec.make_buckets(self._group.comm, trained, self._bucket_bytes)
         if self._codec:
             self._buckets.extend(self._codec.make_buckets(self._group.comm, trained, self._bucket_bytes))
         elif self._group.comm.size > 1 or self._group.recovery:
             make = partial(dense_bucket, self._group.comm, continues=bool(self._group.recovery))
             self._buckets.extend(map(make, plan(trained, self._bucket_bytes)))
 
+    def _follow_auto(self) -> None:
+        """Precedes a round, since a checkpoint may change the choice in the midst of one."""
+        if self._unused and not self._buckets.is_started and not self._unused[0].compressor.is_idle:
+            (self._codec, buckets), self._unused = self._unused, None
+            self._buckets.replace(buckets)
+
     # The hook.
 
     def on_gradient(self, parameter: torch.Tensor) -> None:
+        self._follow_auto()
         is_final = not (self._codec and self._codec.clips("before"))  # That needs the norm of all gradients.
         if self._buckets.receive(parameter, is_final=is_final) and is_final:
             while self._buckets.is_next_full:
@@ -64,6 +79,7 @@ class GradientAveraging(Strategy):
         group.check_open()
         if self._buckets.is_averaged:
             return
+        self._follow_auto()
         self._parameters.check_frozen(group.who)
         if self._buckets:
             self._parameters.check_added(group.who, group.comm.rank)
@@ -155,7 +171,11 @@ class GradientAveraging(Strategy):
         return clip()
 
     def residuals(self) -> list[torch.Tensor]:
-        return self._codec.store.tensors() if self._codec else []
+        codec = self._unused[0] if self._unused else self._codec
+        return codec.store.tensors() if codec else []
+
+    def close(self) -> None:
+        self._unused = None
 
 
 def _match_strides(optimizer: torch.optim.Optimizer) -> None:

@@ -10,8 +10,10 @@ import torch
 
 from ..comm import Communicator, ContinuingCommunicator
 from ..device_arrays import versioned
+from ..rank_states.equal_tensors import EqualTensors
 
 _first_bytes: weakref.WeakKeyDictionary[Communicator, dict[str, int]] = weakref.WeakKeyDictionary()
+_equal_tensors: weakref.WeakKeyDictionary[Communicator, EqualTensors] = weakref.WeakKeyDictionary()
 
 
 def broadcast_tensors(
@@ -27,6 +29,23 @@ def broadcast_tensors(
             comm.broadcast(staged := data.contiguous(), root)
             if staged is not data:
                 data.copy_(staged)
+
+
+def broadcast_model(
+    comm: Communicator,
+    tensors: Iterable[torch.Tensor],
+    root: int,
+    memory_of: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor.detach(),
+) -> None:
+    """As broadcast_tensors(), of weights or buffers. Those that all ranks have already do not cross a slow link."""
+    if comm.node_size == comm.size or not isinstance(root, int) or not 0 <= root < comm.size:
+        return broadcast_tensors(comm, tensors, root, memory_of)  # It also says what is wrong with the root.
+    owners = {memory_of(tensor): tensor for tensor in tensors}
+
+    def send(memories: list[torch.Tensor]) -> None:
+        broadcast_tensors(comm, (owners.get(each, each) for each in memories), root, memory_of)
+
+    return _equal_tensors.setdefault(comm, EqualTensors()).broadcast(comm, list(owners), send)
 
 
 def on_host(state: Any) -> Any:

@@ -16,9 +16,10 @@ from ..comm.internal import await_devices
 from ..environment.settings import on_divergence
 from ..messages.agreement import agreement
 from ..trace.journal import journal
-from .broadcast import broadcast_tensors, note_first_broadcast, training_stats
+from .broadcast import broadcast_model, note_first_broadcast, training_stats
 from .buckets import Named
 from .buckets.queue import BucketQueue
+from .buckets.timing import BucketTiming
 from .group import Group
 from .parameters import check_optimizer
 from .parameters.hooks import GradientHooks
@@ -61,6 +62,9 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._hooks = GradientHooks(self)
         self._finalizer = weakref.finalize(self, _release, self._hooks, self._comm)
         self._finalizer.atexit = False  # communicators know by themselves what an exit asks of them
+
+    def _time_by(self, timing: BucketTiming) -> None:
+        self._buckets.after_launch, self._group.after_round = timing.after_launch, timing.after_round
 
     def _start(self) -> None:
         """Ends a subclass's construction: all ranks take rank 0's parameters and state. Collective."""
@@ -111,7 +115,7 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def broadcast(self, tensors: Iterable[torch.Tensor], root: int = 0) -> None:
         """Overwrites tensors with rank `root`'s, for example ``model.buffers()``. Collective."""
-        broadcast_tensors(self._comm, tensors, root)
+        broadcast_model(self._comm, tensors, root)
         self._raise_pending_loss()
 
     @abstractmethod

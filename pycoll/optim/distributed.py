@@ -88,8 +88,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         codec: how gradients are compressed, ``"int8"`` for example; the same on all ranks. Error feedback is enabled;
             its residuals are kept per parameter and saved by ``state_dict()``. Small parameters, biases and
             normalisation stay dense. A :class:`pycoll.Compression` can change these defaults, and add clipping and
-            momentum correction. ``"auto"`` measures the step and the link, and takes the mildest compression that
-            gives the shortest step: none, int8, int4 or Elias. All of these average gradients.
+            momentum correction. ``"auto"`` measures the step and the link, and takes the compression that reaches
+            the dense loss soonest: none, int8, int4 or Elias. All of these average gradients.
         on_failure: with "continue", when ranks are lost, the survivors average their gradients of the current step
             again and continue with fewer ranks. This keeps a second copy of all gradients (and residuals), and costs
             two barriers per step. A rank that is not allowed to continue raises PartitionLost.
@@ -142,6 +142,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             self._strategy = GradientAveraging(group, parameters, self._buckets, self._bucket_bytes, self._codec)
             if auto and self._codec:
                 self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._codec)
+                self._time_by(self._switch.timing)
         self._start()
         if how and not auto:
             warn_if_idle(who, how, self._buckets.parameters())
@@ -166,8 +167,6 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             self._group.recovery.note_gradient()
         if self._codec:
             self._codec.compressor.note_gradient()
-        if self._switch and self._buckets.is_syncing:
-            self._switch.auto.timer.note_gradient(parameter)
         self._strategy.on_gradient(parameter)
 
     @compiles_callees
@@ -183,6 +182,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         """
         if self._only_allocates():
             return self.optimizer.step()
+        if self._switch:
+            self._switch.before_step()
         result = self._strategy.step(self.optimizer, closure)
         self._end_step()
         return result
@@ -281,6 +282,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._strategy.broadcast(root)
         if self._codec:
             self._codec.broadcast(self._comm, root)
+        if self._switch:  # The broadcast is no part of the next step.
+            self._switch.auto.restart()
         self._raise_pending_loss()
 
     def _restart(self) -> None:

@@ -12,7 +12,7 @@ from ..arguments import check_name
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
-from ..gradients.argument import shard_compression
+from ..gradients.argument import scatter_compression, shard_compression, unless_useless
 from ..gradients.compression import Compression
 from ..gradients.warnings import warn_if_idle, warn_if_sparse
 from ..messages.agreement import agreement
@@ -79,7 +79,8 @@ class ShardedOptimizer(DividedOptimizer):
             own). An optimizer that couples parameters (LBFGS) cannot be sharded.
         codec: compresses gradients, with error feedback: any codec but PowerSGD and SharedScale, or a
             pycoll.Compression without momentum and clip_norm. The residual is not sharded: it takes 4 bytes on every
-            rank for each compressed element.
+            rank for each compressed element. ``"auto"`` chooses among none, int8 and int4, and rounds stochastically
+            instead of keeping a residual.
         weight_codec: compresses the gather after a step, "int8" for example. What travels is the difference to the
             parameters that all ranks hold, which stay bitwise equal. The owner of a shard keeps what they lack of the
             exact values, steps these, and sends the rest later.
@@ -105,10 +106,12 @@ class ShardedOptimizer(DividedOptimizer):
     ) -> None:
         comm = init() if comm is None else comm
         with agreement(comm, type(self).__name__) as facts:
-            gradients = shard_compression("ShardedOptimizer", comm.rank, "codec", codec)
+            gradients = scatter_compression("ShardedOptimizer", comm.rank, codec)
             weights = shard_compression("ShardedOptimizer", comm.rank, "weight_codec", weight_codec)
-            self._codecs = Codecs(gradients, weights)
             facts.update(codec=str(gradients), weight_codec=str(weights))
+            if on_failure != "continue":  # Otherwise ranks of other hosts may join.
+                gradients = unless_useless(gradients, comm)
+            self._codecs = Codecs(gradients, weights)
             check_name("ShardedOptimizer", "split", split, ("auto", "elements", "parameters"))
             if split == "auto":
                 split = "elements" if type(optimizer) in ELEMENTWISE else "parameters"
@@ -134,7 +137,7 @@ class ShardedOptimizer(DividedOptimizer):
         self._shards.cut_state()
         trained = self._buckets.parameters()
         warn_if_sparse(type(self).__name__, comm.rank, gradients, trained)
-        for how in filter(None, (gradients, weights)):
+        for how in filter(None, (None if self._timing else gradients, weights)):
             warn_if_idle(type(self).__name__, how, trained)
 
     # What any optimizer has.

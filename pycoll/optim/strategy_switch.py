@@ -7,13 +7,17 @@ from collections.abc import Sequence
 import torch
 
 from ..comm import Communicator
-from ..gradients.auto_codec import AutoCodec, Choice, Workload, read_choice
+from ..gradients.auto_codec import AutoCodec, read_choice
+from ..gradients.candidates import Choice
 from ..gradients.fragments import senders_of
+from ..gradients.link_probe import Workload
 from ..messages.state_dicts import Entries
+from ..torch_internals.dynamo import not_traced
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
 from .buckets.codec_buckets import CodecBuckets
+from .buckets.timing import BucketTiming
 from .error_reset_strategy import ErrorResetStrategy
 from .group import Group
 from .local.error_reset import obstacle
@@ -38,7 +42,7 @@ class StrategySwitch:
         self.auto, self.averaging = auto, averaging
         self._group, self._parameters, self._codec = group, parameters, codec
         self._resetting: ErrorResetStrategy | None = None
-        group.after_round = lambda: auto.timer.note_average()  # A restart replaces the timer.
+        self.timing = BucketTiming(codec.compressor)
 
     def add(self, trained: list[Named]) -> None:
         """Gives new parameters to both strategies. Collective."""
@@ -46,16 +50,21 @@ class StrategySwitch:
         if self._resetting:
             self._resetting.add(trained)
 
+    @not_traced
+    def before_step(self) -> None:
+        """Error reset has no buckets. It waits for its exchange from here to the end of the round."""
+        if self._resetting and self._parameters.trained:
+            self.auto.timer.note_bucket(self._parameters.trained[0][1], 0)
+
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
         """Follows the wrapped optimizer's step. Now and then it is collective."""
-        auto, group, buckets = self.auto, self._group, self._codec.compressed
-        if not buckets:
-            return self._resetting or self.averaging
+        auto, group = self.auto, self._group
 
         def describe() -> tuple[Communicator, Workload]:
-            sizes = [sum(entry.parameter.numel() for entry in bucket.entries) for bucket in buckets]
-            allows = auto.allows_error_reset and not obstacle(optimizer, self._parameters.trained)
-            return group.comm, Workload(sizes, buckets[0].entries[0].parameter.detach(), senders_of(group.comm), allows)
+            work = self.timing.workload(self._codec.compressed)
+            if auto.allows_error_reset and not obstacle(optimizer, self._parameters.trained):
+                work = work._replace(senders=senders_of(group.comm), allows_error_reset=True)
+            return group.comm, work
 
         choice = self._codec.compressor.next_choice(describe, group.repeat)
         if choice == auto.choice:
@@ -72,7 +81,7 @@ class StrategySwitch:
 
     def read(self, saved: Sequence[Entries]) -> Choice | None:
         """The choice in the ranks' entries "pycoll", if they have one. Raises InvalidArgument."""
-        return read_choice(saved[0].part("auto")) if saved and "auto" in saved[0].state else None
+        return read_choice(saved[0]) if saved else None
 
     def resume(self, choice: Choice) -> Strategy:
         """Takes the choice of a checkpoint. Does not communicate."""

@@ -19,7 +19,7 @@ from ..logger import log
 from ..membership.recovery import Recovery
 from ..messages.agreement import agreement
 from ..messages.requests import announce
-from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
+from ..optim.broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
 from ..optim.parameters import describe
 from ..rank_states.checkpoint import warn_of_loss
@@ -120,7 +120,7 @@ class ParameterServer(Ending):
         self._holders = Holders(comm, self._settings.servers, on_failure == "continue")
         self._rank = comm.rank
         parameters = [parameter for _, parameter in self._named]
-        broadcast_tensors(comm, [parameter for _, parameter in every], 0)
+        broadcast_model(comm, [parameter for _, parameter in every], 0)
         broadcast_state_dict(comm, optimizer, 0)
         note_first_broadcast(comm)
         pieces = self._settings.cut(self._named)

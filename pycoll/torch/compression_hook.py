@@ -21,7 +21,7 @@ from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..gradients.argument import hook_compression, hook_compression_or_none
 from ..gradients.attached import ModelFeedback
-from ..gradients.auto_codec import AVERAGING, AutoCodec, read_choice
+from ..gradients.auto_codec import read_choice
 from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
 from ..gradients.rotation import check_sketches
@@ -94,10 +94,7 @@ class HookState(ModelFeedback):
             )
         if on_failure == "continue":
             raise InvalidArgument("state: on_failure is 'continue', but the group's own backend has GPU tensors")
-        carrier = GroupCarrier(group, lambda: self._early or hook_compression(codec), [p for _, p in self._named])
-        if isinstance(carrier.how.codec, AutoCodec):
-            carrier.how.codec.announces_none = self._is_imposed
-        return carrier
+        return GroupCarrier(group, lambda: self._early or hook_compression(codec), [p for _, p in self._named])
 
     def _start(self, bucket: Any) -> Any:
         if self._averaging is None:
@@ -138,7 +135,7 @@ class HookState(ModelFeedback):
             "buckets": [[names[p] for p in members if p in names] for members in self._layout.to_save()],
             "passes": self._layout.passes,
             "feedback": compressor.state_dict(),
-            **({"auto": compressor.auto.state_dict()} if compressor.auto else {}),
+            **compressor.auto_entry(),
         }
         return per_rank(state)
 
@@ -156,9 +153,8 @@ class HookState(ModelFeedback):
         kept = {name: p for name, p in self._named if "residuals" in store.dtypes and compressor.takes(p)}
         saved = read_hook_states(rank, ranks, kept, states, list(by_name))
         check_sketches(saved[0]["factors"], by_name, rank)
-        if compressor.auto and "auto" in saved[0]:
-            choice = read_choice(entries_of(saved[0], rank).part("auto"))
-            compressor.auto.choice = AVERAGING[-1] if choice.error_reset else choice
+        if compressor.auto:
+            compressor.auto.resume_averaging(read_choice(entries_of(saved[0], rank)))
         residuals = inherited(rank, ranks, saved, "residuals")
         store.step = max([store.step, *(state["step"] for state in saved)])
         store.clear()

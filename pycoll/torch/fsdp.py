@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -19,8 +19,9 @@ from ..arguments import check_number
 from ..codec import Codec
 from ..comm import Communicator
 from ..errors import Error, InvalidArgument, MismatchError
-from ..gradients.argument import check_keeps_weights, shard_compression
+from ..gradients.argument import check_keeps_weights, replica_compression, scatter_compression, shard_compression
 from ..gradients.attached import ModelFeedback
+from ..gradients.auto_codec import AutoCodec, read_choice
 from ..gradients.compression import Compression
 from ..gradients.saved import header, inherited, read_hook_states
 from ..gradients.warnings import warn_if_sparse
@@ -29,6 +30,7 @@ from ..messages.state_dicts import Entries
 from ..rank_states.checkpoint import check_residuals, entries_of, full_state
 from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
+from .fsdp_auto import AutoReductions
 from .fsdp_collectives import AllGather, Link, Passes, ReduceScatter
 from .fsdp_replicas import AllReduce, replicas_of, set_all_reduce
 from .fsdp_residuals import Residuals
@@ -53,16 +55,27 @@ class _Group:
 class FSDPState(ModelFeedback):
     """The communicators and residuals of a model's FSDP modules. Created by :func:`compress_fsdp`."""
 
+    _is_imposed = False  # The script does not know of it, and keeps torch's collectives wherever there is no codec.
+
     def __init__(
-        self, model: torch.nn.Module, codec: Any, weight_codec: Any, timeout: float, replica_codec: Any = _SAME
+        self,
+        model: torch.nn.Module,
+        codec: Any,
+        weight_codec: Any,
+        timeout: float,
+        replica_codec: Any = _SAME,
+        *,
+        who: str = _WHO,
     ) -> None:
-        found = _groups_of(model)
+        found = groups_of(model)
         self._rank, self._ranks = dist.get_rank(), dist.get_world_size()
         self._timeout = check_number(_WHO, "timeout", timeout, above=0)
         self._links: dict[Any, Link] = {}  # by process group
         self._duplicates: dict[Link, Communicator] = {}  # for the exact gradients between replicas
+        self._autos: dict[tuple[str, Link, Link | None], AutoReductions] = {}  # by their entry in a state, and mesh
+        self._who = who
         self._follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
-        links = [[self._link(each) for each in _process_groups_of(group)] for _, group in found]
+        links = [[self._link(each) for each in process_groups_of(group)] for _, group in found]
         try:
             how, weights, between = self._agree(codec, weight_codec, codec if self._follows_codec else replica_codec)
         except Error:
@@ -74,16 +87,20 @@ class FSDPState(ModelFeedback):
             if link is None and replicas is None:  # FSDP calls no collective.
                 continue
             names = {parameter: _name_of(parameter, modules) for parameter in group.fsdp_params}
-            residuals = Residuals(how if link else None, names), Residuals(between if replicas else None, names)
-            ours = _Group(group, names, Passes(), *residuals)
-            if link:
-                gather = AllGather(group, weights, ours.passes, link, after_forward)
-                _install(module, group, gather, ReduceScatter(group, how, ours.passes, link, ours.residuals))
-            if replicas and between:
-                if replicas not in self._duplicates:
-                    self._duplicates[replicas] = replicas.comm.dup()
-                comms = replicas.comm, self._duplicates[replicas]
-                ours.all_reduce = AllReduce(group, between, ours.passes, comms, ours.shard_residuals)
+            scatters, scattering = self._for_mesh("auto", how, link, replicas)
+            sums, summing = self._for_mesh("replica_auto", between, replicas, link)
+            ours = _Group(group, names, Passes(), Residuals(scattering, names), Residuals(summing, names))
+            scatter = None
+            if link and (how or not self._is_imposed):
+                scatter = ReduceScatter(group, scattering, ours.passes, link, ours.residuals)
+                scatter.auto = scatters
+                if self._is_imposed:
+                    scatter.plain, group._reduce_scatter_comm = group._reduce_scatter_comm, scatter
+                else:
+                    _install(module, group, AllGather(group, weights, ours.passes, link, after_forward), scatter)
+            if replicas and summing:
+                ours.all_reduce = self._all_reduce(ours, summing, replicas, sums)
+                ours.all_reduce.counts_passes = scatter is None
             self._groups.append(ours)
             group._pycoll_state = self  # The caller need not keep it.
         if self._groups and (how or between):
@@ -118,6 +135,8 @@ class FSDPState(ModelFeedback):
                 state["shards"] |= {name: shard_of(parameter) for parameter, name in group.names.items()}
                 state["shard_scales"] |= dict.fromkeys(names, group.shard_residuals.scale)
                 state["shard_residuals"] |= shards
+        for key, auto in self._auto_codecs():
+            state.setdefault(key, auto.state_dict())
         return per_rank(state)
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
@@ -142,6 +161,8 @@ class FSDPState(ModelFeedback):
         progress = [_progress(first, next(iter(group.names.values()))) for group in self._groups]
         mine = [with_own_shards(each, rank, named, whole, sharded) for each in saved if each["rank"] % ranks == rank]
         residuals, shards = (inherited(rank, ranks, mine, key) for key in ("residuals", "shard_residuals"))
+        for auto, choice in [(auto, read_choice(first, key)) for key, auto in self._auto_codecs()]:
+            auto.resume_averaging(choice)
         for group, (count, scale, shard_scale) in zip(self._groups, progress, strict=True):
             group.passes.count = count
             group.residuals.load(residuals, scale if saved[0]["residuals"] else shard_scale, saved[0]["feedback"])
@@ -157,6 +178,31 @@ class FSDPState(ModelFeedback):
     def _comms(self) -> list[Communicator]:
         return [*self._duplicates.values(), *(link.comm for link in self._links.values())]
 
+    def _for_mesh(
+        self, key: str, how: Compression | None, link: Link | None, across: Link | None
+    ) -> tuple[AutoReductions | None, Compression | None]:
+        """What the reductions over `link` use. Under "auto", each mesh makes a choice of its own."""
+        if not (how and link and isinstance(how.codec, AutoCodec)):
+            return None, how if link else None
+        if (key, link, across) not in self._autos:
+            own, other = replace(how, codec=how.codec.fresh()), across.comm if across else None
+            self._autos[key, link, across] = AutoReductions(own, link.comm, other, scatters=key == "auto")
+        auto = self._autos[key, link, across]
+        return auto, auto.how
+
+    def _auto_codecs(self) -> list[tuple[str, AutoCodec]]:
+        return [(key, each.compressor.auto) for (key, *_), each in self._autos.items() if each.compressor.auto]
+
+    def _all_reduce(self, group: _Group, how: Compression, replicas: Link, auto: AutoReductions | None) -> AllReduce:
+        if replicas not in self._duplicates:
+            self._duplicates[replicas] = replicas.comm.dup()
+        comms = replicas.comm, self._duplicates[replicas]
+        made = AllReduce(group.fsdp, how, group.passes, comms, group.shard_residuals)
+        if auto:
+            made.auto = auto
+            auto.followers.append(group.shard_residuals.compressor)
+        return made
+
     def _set_all_reduces(self, *, dense: bool) -> None:
         self._dense_replicas = dense and bool(self._duplicates)
         for group in self._groups:
@@ -169,16 +215,22 @@ class FSDPState(ModelFeedback):
         if group not in self._links:
             store = dist.PrefixStore("pycoll.fsdp", c10d._get_process_group_store(group))
             members = dist.get_process_group_ranks(group)
-            made = make_group(store, group.rank(), group.size(), self._timeout, "fsdp", members)
+            made = make_group(
+                store, group.rank(), group.size(), self._timeout, "fsdp", members, replaces_gloo=self._is_imposed
+            )
             self._links[group] = Link(made.communicator)
         return self._links[group]
 
     def _agree(self, codec: Any, weight_codec: Any, replica_codec: Any) -> list[Compression | None]:
         """What the arguments mean, if they are the same on all ranks of the mesh. Collective."""
-        given = {"codec": codec, "weight_codec": weight_codec, "replica_codec": replica_codec}
+        given = "codec", "weight_codec", "replica_codec"
 
         def meant() -> list[Compression | None]:
-            found = [shard_compression(_WHO, self._rank, *argument) for argument in given.items()]
+            found = [
+                scatter_compression(self._who, self._rank, codec),
+                shard_compression(_WHO, self._rank, "weight_codec", weight_codec),
+                replica_compression(self._who, self._rank, replica_codec),
+            ]
             check_keeps_weights(_WHO, self._rank, found[1])
             return found
 
@@ -196,13 +248,13 @@ class FSDPState(ModelFeedback):
         return meant()
 
 
-def _process_groups_of(group: Any) -> list[Any]:
+def process_groups_of(group: Any) -> list[Any]:
     """Of an FSDPParamGroup: over its shards, over those after the forward pass, and over its replicas; or None."""
     meshes = group.mesh_info, group.post_forward_mesh_info
     return [*(getattr(mesh, "shard_process_group", None) for mesh in meshes), replicas_of(group)]
 
 
-def _groups_of(model: Any) -> list[tuple[Any, Any]]:
+def groups_of(model: Any) -> list[tuple[Any, Any]]:
     """Each of torch's FSDPParamGroups in the model, with a module that has it."""
     modules = model.modules() if isinstance(model, torch.nn.Module) else ()
     found = {}
@@ -262,7 +314,8 @@ def compress_fsdp(
         model: a module that ``fully_shard`` was applied to, or one that contains such modules.
         codec: for gradients: any but PowerSGD and SharedScale, or a pycoll.Compression without momentum and clip_norm.
             Error feedback takes 4 bytes on every rank for each trained element of the whole model; a Compression can
-            halve that, or do without. None: gradients travel as they are.
+            halve that, or do without. None: gradients travel as they are. "auto" measures the step and the link; in
+            reduce-scatters it rounds stochastically to int8 or int4, and keeps no residual.
         weight_codec: for the weights that forward and backward passes compute with: Int8, Int4, Fp8, Cast or Identity,
             or a Compression of one. None: they travel as they are.
         replica_codec: for the all-reduce of gradients between HSDP's replicas, by default the same as `codec`. Its

@@ -12,6 +12,7 @@ import torch
 
 from ..comm import Communicator
 from ..gradients.argument import block_of
+from ..gradients.auto_codec import AutoCodec
 from ..gradients.compression import Compression
 
 
@@ -43,7 +44,7 @@ class Packing:
             count = parameter.padded_sharded_param_size.numel()
             length = count * own.itemsize // dtype.itemsize
             columns, self.width = slice(self.width, self.width + length), self.width + length
-            if how.takes(parameter.sharded_param) and count >= block:
+            if how.takes(parameter.sharded_param) and count >= block and not _would_diverge(how, parameter):
                 self.lossy.append(Span(parameter, own, columns, slice(self.lossy_width, self.lossy_width + count)))
                 self.lossy_width += -(-count // block) * block
             else:
@@ -74,6 +75,12 @@ class Packing:
         for span, begin in zip(self.lossy, begins, strict=True):
             if span.packed.stop < begin:
                 lossy[..., span.packed.stop : begin] = 0
+
+
+def _would_diverge(how: Compression, parameter: Any) -> bool:
+    """The ranks of tensor parallelism choose apart under "auto", so they must not round what they replicate."""
+    others = parameter.sharded_param.placements[parameter.mesh_info.mesh.ndim :]
+    return isinstance(how.codec, AutoCodec) and any(not hasattr(placement, "dim") for placement in others)
 
 
 class SymmetricBuffers:

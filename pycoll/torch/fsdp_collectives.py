@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch.distributed as dist
 from ..comm import Communicator
 from ..gradients.compression import Compression
 from ..torch_internals.fsdp import has_own_all_gather, reduced_parameters
+from .fsdp_auto import AutoReductions
 from .fsdp_buffers import Packing, SymmetricBuffers
 from .fsdp_residuals import Residuals
 from .reduce_op import operator_of
@@ -115,6 +117,9 @@ class _Gathering(dist.Work):
 class ReduceScatter:
     """Reduces gradients. group: torch's FSDPParamGroup."""
 
+    auto: AutoReductions | None = None
+    plain: Any = None  # If it is set, this reduce-scatter of torch's has whatever gets no codec.
+
     def __init__(self, group: Any, how: Compression | None, passes: Passes, link: Link, residuals: Residuals) -> None:
         self._group, self._how, self._passes, self._link, self._residuals = group, how, passes, link, residuals
         self._has_input = False
@@ -130,11 +135,22 @@ class ReduceScatter:
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, op: Any, async_op: bool = False
     ) -> None:
         packing = gradient_packing(self._group, self._how, output_tensor)
-        link, how, step = self._link, self._how, self._passes.count
+        step = self._passes.count
         self._has_input, self._passes.count = False, step + 1
+        with self.auto.timing(self._group, packing, input_tensor) if self.auto else nullcontext():
+            packing = None if self._residuals.compressor.is_idle else packing
+            if packing is None and self.plain:
+                self.plain(output_tensor, input_tensor, group, op)
+            else:
+                self._reduce(output_tensor, input_tensor, op, packing, step)
+
+    def _reduce(
+        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, op: Any, packing: Packing | None, step: int
+    ) -> None:
+        link = self._link
         op = op if type(op) is dist.ReduceOp else dist.ReduceOp(op)
         operator = operator_of("compress_fsdp", op, input_tensor.dtype)
-        if how is None or packing is None:
+        if packing is None:
             link.gradients.reserve(input_tensor.nbytes, input_tensor.device)
             link.comm.reduce_scatter(input_tensor, output_tensor, **operator)
             return

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import copy
+from contextlib import nullcontext
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from ..comm import Communicator
 from ..gradients.compression import Compression
+from .fsdp_auto import AutoReductions
+from .fsdp_buffers import Packing
 from .fsdp_collectives import Passes, gradient_packing
 from .fsdp_residuals import Residuals
 from .reduce_op import operator_of
@@ -33,6 +37,9 @@ class AllReduce:
     comms: for encoded and for exact gradients, which travel at once so that the link's latency is paid once.
     """
 
+    auto: AutoReductions | None = None
+    counts_passes = False  # It does where no reduce-scatter of pycoll's comes before it.
+
     def __init__(
         self,
         group: Any,
@@ -46,12 +53,17 @@ class AllReduce:
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
         """Called by dist.all_reduce. All replicas decode the same payloads, and so get the same bits."""
-        (shards,), (lossy_comm, exact_comm), how = tensors, self._comms, self._how
-        if getattr(self._group.mesh_info, "shard_mesh_size", 1) == 1:  # No reduce-scatter has counted this pass.
-            self._passes.count += 1
-        step = self._passes.count - 1
-        operator = operator_of("compress_fsdp", options.reduceOp, shards.dtype)
-        packing = gradient_packing(self._group, how, shards)
+        (shards,) = tensors
+        self._passes.count += self.counts_passes
+        packing = gradient_packing(self._group, self._how, shards)
+        with self.auto.timing(self._group, packing, shards) if self.auto else nullcontext():
+            if self._residuals.compressor.is_idle:
+                dist.all_reduce(shards, options.reduceOp, self.process_group)
+            else:
+                self._reduce(shards, operator_of("compress_fsdp", options.reduceOp, shards.dtype), packing)
+
+    def _reduce(self, shards: torch.Tensor, operator: dict[str, Any], packing: Packing | None) -> None:
+        (lossy_comm, exact_comm), step = self._comms, self._passes.count - 1
         if packing is None:
             exact_comm.allreduce(shards, **operator)
             return

@@ -18,7 +18,7 @@ from ..comm.closing import await_collectives
 from ..comm.internal import abort, await_idle, move_as_bytes
 from ..comm.lifetime import destroyed, live_as_group
 from ..environment import launcher, variables
-from ..environment.settings import Settings
+from ..environment.settings import CODEC, DDP_CODEC, Settings
 from ..errors import Timeout
 from ..torch_internals.dynamo import not_compiled, on_methods
 from ..torch_internals.frames import called_by_destroy, called_by_sharded_tensor, destroy_interrupts_call
@@ -211,7 +211,8 @@ def make_group(
     except Timeout as error:
         if not replaces_gloo:
             raise
-        variable = "PYCOLL_DDP_CODEC" if name == "hook" else "PYCOLL_REPLACE_GLOO"
+        option = DDP_CODEC if variables.text(DDP_CODEC) else CODEC
+        variable = option if name in ("hook", "fsdp") else "PYCOLL_REPLACE_GLOO"
         raise Timeout(f"{error}; check that {variable} is in effect on all ranks") from None
     group = ProcessGroup(store, rendezvous.session, communicator, name)
     if replaces_gloo:

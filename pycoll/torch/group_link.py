@@ -1,49 +1,69 @@
-"""Lets codec="auto" measure a process group of another backend, such as NCCL."""
+"""Measures a process group of any backend, such as NCCL, by that group's own collectives."""
 
 from __future__ import annotations
 
+import hashlib
+import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from ..codec.parse import named
+from ..bootstrap import group as bootstrap
+from ..codec import Codec
 from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
 from ..gradients.layout import FlatLayout
 from .group_mean import GroupMean
 
-_OPS = {"min": dist.ReduceOp.MIN, "max": dist.ReduceOp.MAX}
+_OPS = {"avg": dist.ReduceOp.SUM, "max": dist.ReduceOp.MAX}
+_spans_hosts: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 
 
 class GroupLink:
-    """Has as much of a Communicator as AutoCodec.measure() uses. hosts: of each rank."""
+    """Has as much of a Communicator as AutoCodec.measure() uses. hosts: of each rank, for codecs."""
 
     def __init__(self, group: Any, hosts: Sequence[str], device: torch.device) -> None:
         self._group, self._hosts, self._device = group, hosts, device
-        self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
-        self.transport = "shm" if len(set(hosts)) == 1 else str(dist.get_backend(group))
-        self._mean: GroupMean | None = None
-        self._made_for: object = None
+        self.rank, self.size = group.rank(), group.size()
+        self.transport = "shm" if len(set(hosts)) == 1 else "torch"
+        self._means: dict[Any, GroupMean] = {}  # by their feedback
 
-    def allreduce(self, x: Any, op: str, *, codec: str | None = None, feedback: Any = None) -> Any:
-        """Takes the least or the largest of NumPy's numbers, or averages a tensor in place as the hook would."""
+    def allreduce(self, x: Any, op: str, *, codec: Codec | None = None, feedback: Any = None) -> Any:
+        """Takes the mean or the largest of NumPy's numbers, or averages a tensor in place as the hook would."""
         if isinstance(x, np.ndarray):
             numbers = torch.from_numpy(x).to(self._device)
             dist.all_reduce(numbers, _OPS[op], self._group)
-            return numbers.cpu().numpy()
+            return numbers.cpu().numpy() / self.size if op == "avg" else numbers.cpu().numpy()
         if codec is None:
             dist.all_reduce(x.mul_(1 / self.size), group=self._group)
             return x
-        if self._mean is None or self._made_for is not feedback:  # A first call takes longer.
-            compressor = Compressor(Compression(named(codec)))
+        if feedback not in self._means:  # A first call takes longer.
+            compressor = Compressor(Compression(codec))
             view = compressor.store.view(FlatLayout.without_gaps([x]))
-            self._mean, self._made_for = GroupMean(compressor, view, self._group, self._hosts), feedback
-        self._mean.average([x], 0)
+            self._means[feedback] = GroupMean(compressor, view, self._group, self._hosts)
+        self._means[feedback].average([x], 0)
         return x
 
     def _await_devices(self) -> None:
         if self._device.type == "cuda":
             torch.cuda.current_stream(self._device).synchronize()
+
+
+def spans_hosts(group: Any, device: torch.device) -> bool:
+    """The first call for a group is collective."""
+    if group not in _spans_hosts and group.size() > 1:
+        host = int.from_bytes(hashlib.sha256(bootstrap.node_key().encode()).digest()[:7], "big")
+        _spans_hosts[group] = bool(GroupLink(group, (), device).allreduce(np.array([host, -host]), "max").sum())
+    return _spans_hosts.get(group, False)
+
+
+def timeout_of(group: Any) -> float:
+    """The script relies on it, for example while one rank evaluates and the others wait in a backward pass."""
+    for kind in "cpu", "cuda":
+        with suppress(AttributeError, RuntimeError):
+            return float(group._get_backend(torch.device(kind)).options._timeout.total_seconds())
+    return float(dist.default_pg_timeout.total_seconds())

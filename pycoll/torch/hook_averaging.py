@@ -5,16 +5,17 @@ once, and DDP waits for all of them at the end of that pass.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
 from ..comm import Communicator
-from ..gradients.auto_codec import Workload
 from ..gradients.compressor import Compressor
 from ..gradients.layout import RowMajorLayout
+from ..gradients.link_probe import Workload
 from ..gradients.loss_scaling import all_finite
-from .hook_carriers import Carrier, Gradients, GroupCarrier
+from .hook_carriers import Carrier, Gradients
 from .saved_buckets import BucketPlaces, SavedBuckets
 from .work import Work
 
@@ -41,18 +42,16 @@ class HookAveraging:
         if index <= self._index and compressor.how:
             self._begin_pass(buffer, is_last)
         self._index, self._is_last, self._buckets[index] = index, is_last, bucket.parameters()
-        if compressor.auto:
-            compressor.auto.timer.note_gradient(buffer)
+        note_end = self._note_bucket(index, buffer)
         work = self._average(index, is_last, buffer)
         if compressor.checks_overflow:
             self._unchecked.append((work, buffer))
         if is_last:
             self._end_pass()
-        auto = compressor.auto if is_last else None
 
         def result(future: Any) -> Any:
-            if auto:
-                auto.timer.note_average()
+            if note_end:
+                note_end()
             return future.value()[0]
 
         return work.get_future().then(result)
@@ -66,7 +65,9 @@ class HookAveraging:
     def _begin_pass(self, buffer: torch.Tensor, has_one_bucket: bool) -> None:
         compressor = self._compressor
         compressor.end_pass()  # The last one may have raised before its end.
-        if compressor.auto and any(compressor.takes(p) for members in self._buckets.values() for p in members):
+        if compressor.auto:
+            compressor.auto.timer.end_step()
+        if compressor.auto and self._buckets:
             compressor.use(compressor.next_choice(self._describe))
         self._layout.begin_pass(self._carrier.all_have, has_one_bucket)
         if self._buckets:  # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
@@ -76,11 +77,15 @@ class HookAveraging:
         compressor.begin_pass()
 
     def _describe(self) -> tuple[Communicator, Workload]:
-        taken = [list(filter(self._compressor.takes, members)) for _, members in sorted(self._buckets.items())]
-        like = next(members[0].detach() for members in taken if members)
-        sizes = [sum(parameter.numel() for parameter in members) for members in taken if members]
-        comm = self._carrier.link(like.device)
-        return comm, Workload(sizes, like, comm.size, allows_error_reset=False)
+        buckets, elements_of = self._buckets.values(), self._compressor.elements_of
+        like = max(buckets, key=elements_of)[0].detach()
+        return self._carrier.link(like.device), Workload(list(map(elements_of, buckets)), like)
+
+    def _note_bucket(self, index: int, buffer: torch.Tensor) -> Callable[[], None] | None:
+        if not (auto := self._compressor.auto):
+            return None
+        elements = self._compressor.elements_of(self._buckets[index])
+        return auto.timer.note_bucket(buffer, elements, splits=0 < elements < buffer.numel())
 
     def _end_pass(self) -> None:
         """An overflow in one bucket may take back what all have left in the residuals. Only then does it wait."""
@@ -101,8 +106,8 @@ class HookAveraging:
     def _average(self, index: int, is_last: bool, buffer: torch.Tensor) -> Work:
         parameters, carrier = self._buckets[index], self._carrier
         parts = self._layout.cut(index, is_last, parameters)
-        if self._compressor.is_idle and isinstance(carrier, GroupCarrier):
-            return carrier.start_as_ddp(buffer)
+        if self._compressor.is_idle:
+            return carrier.start_dense(buffer)
         self._compressor.prepare(buffer)
         is_late = bool(self._unsent)
         self._unsent.update(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))

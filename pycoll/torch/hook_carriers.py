@@ -27,11 +27,18 @@ from .work import Done, Work
 Gradients = dict[torch.Tensor, torch.Tensor]  # They are flat, and known by their parameters.
 
 
+def start_as_ddp(buffer: torch.Tensor, group: Any) -> Any:
+    """Starts to average with the bits that the script has without a hook."""
+    return dist.all_reduce(buffer.mul_(1 / group.size()), group=group, async_op=True)
+
+
 class CommunicatorCarrier:
     """A communicator of pycoll's own, between the ranks of the process group. Construction is collective.
 
     parse: returns the meaning of the argument `codec`, which must be the same on all ranks.
     """
+
+    dense_group: Any = None  # If it is set, this process group has the buckets while "auto" uses no codec.
 
     def __init__(
         self,
@@ -71,6 +78,11 @@ class CommunicatorCarrier:
             work.wait()  # It multiplies between two operations, which all ranks must start in one order.
             return works
         return [*works, work]
+
+    def start_dense(self, buffer: torch.Tensor) -> Any:
+        if self.dense_group is not None:
+            return start_as_ddp(buffer, self.dense_group)
+        return BucketWork([self.communicator.allreduce(buffer, op="avg", wait=False)], buffer)
 
     def work_for(self, works: list[Any], buffer: torch.Tensor) -> Work:
         return BucketWork(works, buffer) if works else Done([buffer])
@@ -120,9 +132,8 @@ class GroupCarrier:
             mean.average(list(lossy.values()), step, dense) if lossy else average(dense, self._group)
         return []
 
-    def start_as_ddp(self, buffer: torch.Tensor) -> Any:
-        """With the bits that the script has without a hook."""
-        return dist.all_reduce(buffer.mul_(1 / self.size), group=self._group, async_op=True)
+    def start_dense(self, buffer: torch.Tensor) -> Any:
+        return start_as_ddp(buffer, self._group)
 
     def work_for(self, works: list[Any], buffer: torch.Tensor) -> Work:
         return Enqueued(buffer, self._side)

@@ -15,7 +15,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
-from ..optim.broadcast import broadcast_tensors
+from ..optim.broadcast import broadcast_model
 from ..optim.data_parallel import DataParallelOptimizer
 from ..optim.local.optimizer import LocalOptimizer, wait_for_fragments
 from ..optim.wrapper import OptimizerWrapper
@@ -173,7 +173,7 @@ class Replica:
         """Running statistics are rank 0's, as under DistributedDataParallel. Caches, which are not saved, stay."""
         if self._model is not None and self.comm.size > 1:
             saved = self._model.state_dict(keep_vars=True)
-            broadcast_tensors(self.comm, (buffer for name, buffer in self._model.named_buffers() if name in saved), 0)
+            broadcast_model(self.comm, (buffer for name, buffer in self._model.named_buffers() if name in saved), 0)
 
 
 def _has_modes(optimizer: Any) -> bool:

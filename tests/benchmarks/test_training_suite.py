@@ -15,6 +15,7 @@ from training.suite.report import DEFAULT, SHORT_ROUNDS, Report
 from training.suite.tasks import ORDINARY_TASKS as TASKS
 
 from pycoll.cli.advise import evidence
+from pycoll.gradients.candidates import EXTRA_STEPS
 
 STORED = BENCH / "results/2026-12-29-training-suite.json"
 
@@ -35,6 +36,15 @@ def test_non_iid_tasks_have_twice_the_tolerance(task, missed, capsys):
     dense = {"task": task, "seed": 0, "method": "dense", "loss": 1.0, "accuracy": 90.0, "bytes": 100}
     Report([dense, dense | {"method": SHORT_ROUNDS, "loss": 1.03, "accuracy": 88.5, "bytes": 1}]).check(Targets())
     assert capsys.readouterr().out.count("MISSED") == missed
+
+
+@pytest.mark.quick
+def test_auto_counts_the_further_steps_that_were_measured():
+    report = Report(json.loads((BENCH / "results/2027-01-01-training-suite-quantizers.json").read_text())["runs"])
+    for codec, extra in list(EXTRA_STEPS.items())[1:]:
+        assert (
+            round(sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)) / 100 == extra
+        )
 
 
 def test_what_advise_says_of_sparseloco_is_what_was_measured():

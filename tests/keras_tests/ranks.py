@@ -22,17 +22,18 @@ class OnlyTheBackend(PathFinder):
 
 
 sys.meta_path[sys.meta_path.index(PathFinder)] = OnlyTheBackend
+sys.path.append(str(Path(__file__).parents[1]))
 
 import keras
 import numpy as np
 import pytest
 from keras import layers, optimizers
 from numpy.testing import assert_allclose, assert_array_equal
+from support.links import pretend_rate
 
 import pycoll
 from pycoll import DistributedOptimizer
 from pycoll.gradients import auto_codec
-from pycoll.gradients.link_probe import Link
 from pycoll.keras import SyncCallback
 from pycoll.keras.optimizer import wrapper_of
 
@@ -137,7 +138,7 @@ def codecs_send_less_and_keep_the_loss():
         return loss, sent(model), flat(model), wrapper_of(model.optimizer).replicas.mean
 
     dense, dense_bytes, *_ = trained()
-    auto_codec.probe = lambda *_: Link(1e-4, 2.6e-5, 1e9)  # This link is slow enough for error reset.
+    pretend_rate(1e4).start()  # This link is slow enough for error reset.
     for how, share in (
         ({"codec": "int4"}, 0.25),
         ({"error_reset": True}, 0.1),

@@ -1,4 +1,4 @@
-"""codec="auto": what it chooses for given measurements, and that training survives each change of its choice."""
+"""codec="auto": training survives each change of its choice."""
 
 import copy
 import logging
@@ -20,45 +20,10 @@ import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll import loopback  # noqa: E402
 from pycoll.gradients import auto_codec  # noqa: E402
-from pycoll.gradients.auto_codec import AVERAGING, CHOICES, Choice, Step, Workload, choose  # noqa: E402
-from pycoll.gradients.link_probe import Link  # noqa: E402
+from pycoll.gradients.candidates import AVERAGING, CHOICES  # noqa: E402
 
 NONE, INT8, INT4, RESET = CHOICES[:4]
 ANY = {"codec": "auto", "error_reset": True}  # It allows every choice.
-WORK = Workload([900_000] * 8, torch.zeros(1), 2, allows_error_reset=True)
-AVERAGES = WORK._replace(allows_error_reset=False)
-
-
-def link(bits_a_second, inside=0.0):
-    """Of two hosts, whose int8 takes 2 ns an element and whose Elias 5. inside: what no codec shortens."""
-    return Link(32 / bits_a_second + inside, 8 / bits_a_second + 2e-9 + inside, 0.0, 2e-9, 5e-9)
-
-
-@pytest.mark.parametrize(
-    ("rate", "seconds", "wanted", "with_error_reset"),
-    [
-        (25e9, 0.001, "none", None),
-        (1e9, 10.0, "none", None),
-        (1e9, 1.0, "int8", None),
-        (1e9, 0.14, "int4", None),
-        (5e7, 1.0, "elias:3", "int4"),
-        (1e8, 0.1, "elias:2", "tiles:0.12"),
-        (1e7, 0.35, "elias:2", "tiles:0.03"),
-        (1e5, 0.35, "elias:2", "tiles:0.015"),
-    ],
-)
-def test_the_mildest_choice_with_the_shortest_step(rate, seconds, wanted, with_error_reset):
-    step = Step(seconds, 0.6 * seconds, 0)
-    assert choose(link(rate), step, AVERAGES, NONE) == Choice(wanted)
-    assert choose(link(rate), step, WORK, NONE) == Choice(with_error_reset or wanted, bool(with_error_reset))
-
-
-def test_slow_encoding_and_work_inside_hosts_count():
-    step = Step(0.1, 0.06, 0)
-    assert choose(link(3e8), step, AVERAGES, NONE) == Choice("elias:2")
-    assert choose(link(3e8)._replace(elias_coding=12e-9), step, AVERAGES, NONE) == INT4
-    # Dense gradients take the same time as at 300 Mbit/s, but no codec shortens the work inside the hosts.
-    assert choose(link(6e8, 16 / 3e8), step, AVERAGES, NONE) == INT4
 
 
 def test_stored_places_of_choices_stay():
@@ -72,19 +37,6 @@ def test_stored_places_of_choices_stay():
         "tiles:0.03",
         "tiles:0.015",
     ]
-
-
-@pytest.mark.parametrize(("work", "wanted"), [(AVERAGES, (NONE, INT8, INT4, AVERAGING[-1])), (WORK, CHOICES[:8])])
-def test_a_slower_link_never_gets_a_milder_choice_and_noise_causes_no_flapping(work, wanted):
-    step, chosen = Step(0.3, 0.2, 0), []
-    for rate in (10 ** (exponent / 20) for exponent in range(220, 100, -1)):
-        chosen.append(present := choose(link(rate), step, work, NONE))
-        changes = 0
-        for noise in (0.9, 1.1) * 3:
-            present, before = choose(link(rate * noise), step, work, present), present
-            changes += present != before
-        assert changes <= 1, rate
-    assert chosen == sorted(chosen, key=(*AVERAGING, *CHOICES[3:8]).index) and set(chosen) >= set(wanted)
 
 
 def make(comm, **options):
@@ -150,7 +102,7 @@ def test_every_change_keeps_one_model_that_goes_on_learning():
             assert i or torch.equal(weights(model), weights(plain))
         assert loss < 2 * wanted < 0.1  # It was 1 at first.
         named = [line.split("trains with ")[1].split(", since")[0] for line in log.lines if "trains with" in line]
-        assert named == [str(choice) for choice in course[1:] if comm.rank == 0]
+        assert named == [str(choice) for choice in course if comm.rank == 0]
 
     run_group(2, body, transport="tcp")
 
@@ -239,6 +191,24 @@ def test_survivors_decide_alike(fatal):
 
     first, second = (text[text.index("weights") :] for text in run_group(3, body, transport="tcp", killed={0}))
     assert first == second and "int8" in first
+
+
+@pytest.mark.parametrize("fatal", [3, 8], ids=["before a decision", "after one"])
+def test_survivors_of_a_sharded_optimizer_decide_alike(fatal):
+    def body(comm):
+        follow(choices := [INT8])
+        model = nn.Linear(32, 32)
+        inner = torch.optim.AdamW(model.parameters())
+        optimizer = pycoll.ShardedOptimizer(inner, comm=comm, codec="auto", on_failure="continue")
+        for step in range(17):
+            choices.append(INT8 if step < 9 else INT4)
+            if (comm.rank, step) == (0, fatal):
+                os.kill(os.getpid(), signal.SIGKILL)
+            train(comm.rank, model, optimizer, [step])
+        print("weights", optimizer.state_dict()["pycoll"]["auto"], weights(model).tolist())
+
+    first, second = (text[text.index("weights") :] for text in run_group(3, body, transport="tcp", killed={0}))
+    assert first == second and "int4" in first
 
 
 def test_the_ddp_hook_follows_the_choice_and_saves_it(tmp_path):

@@ -7,11 +7,10 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 from support.launch import run_group  # noqa: E402
+from support.links import pretend_rate  # noqa: E402
 from torch import nn  # noqa: E402
 
 import pycoll  # noqa: E402
-from pycoll.gradients import auto_codec  # noqa: E402
-from pycoll.gradients.link_probe import Link  # noqa: E402
 
 
 def make(comm, outputs=32, **options):
@@ -113,9 +112,9 @@ def validation_without_eval_gives_one_loss(comm):
     ],
 )
 @pytest.mark.extended
-def test_at_one_megabit(loop):
+def test_on_a_very_slow_link(loop):
     def body(comm):
-        auto_codec.probe = lambda *_: Link(32e-6, 8e-6, 0.0)
+        pretend_rate(1e4).start()
         torch.manual_seed(comm.rank)
         loop(comm)
 

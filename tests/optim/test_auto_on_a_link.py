@@ -3,13 +3,12 @@
 import copy
 import statistics
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.namespaces import missing, run_on_hosts  # noqa: E402
+from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 
 import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
@@ -18,50 +17,115 @@ pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can 
 WIDTH = 512
 
 
-def sent_by_host():
-    interfaces = dict(line.split(":") for line in Path("/proc/self/net/dev").read_text().splitlines()[2:])
-    return sum(int(counters.split()[8]) for name, counters in interfaces.items() if name.strip() != "lo")
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), 0.0)
 
 
-def wrapped(model, optimizer):
-    return model, pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec="auto")
+def wrapped(model):
+    return model, pycoll.DistributedOptimizer(sgd(model), model.named_parameters(), codec="auto")
 
 
-def hooked(model, optimizer):
+def hooked(model):
     torch.distributed.init_process_group("pycoll")
     model = torch.nn.parallel.DistributedDataParallel(model)
     model.register_comm_hook(pycoll.torch.state(codec="auto"), pycoll.torch.compress_hook)
-    return model, optimizer
+    return model, sgd(model)
 
 
 def loss_of(model, rank, step):
-    return model(torch.randn(256, WIDTH, generator=torch.Generator().manual_seed(10 * step + rank))).square().mean()
+    x = torch.randn(256, WIDTH, generator=torch.Generator().manual_seed(10 * step + rank))
+    return model(x.to(next(model.parameters()).dtype)).square().mean()
 
 
 @pytest.mark.parametrize(
     ("front_end", "places"), [(wrapped, (0, 1)), (hooked, (0, 0, 1, 1))], ids=["wrapper 2x1", "hook 2x2"]
 )
-def test_at_20_mbit_a_step_sends_a_fraction_of_the_gradients(front_end, places, caplog):
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_at_20_mbit_a_step_sends_a_fraction_of_the_gradients(front_end, places, dtype, caplog):
     def body(rank):
         torch.manual_seed(0)
-        net = torch.nn.Linear(WIDTH, WIDTH, bias=False)
+        net = torch.nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype)
         exact = copy.deepcopy(net)
-        model, optimizer = front_end(net, torch.optim.SGD(net.parameters(), 0.0))
+        model, optimizer = front_end(net)
         comm, counts = pycoll.init(), []
-        for step in range(7):
+        for step in range(8):
             optimizer.zero_grad()
             loss_of(model, rank, step).backward()
             optimizer.step()
             comm.barrier()
             counts.append(sent_by_host())
-        # The first steps are dense and probe the link. After them, the mildest codec sends a quarter of the bytes.
-        each = statistics.median(after - before for before, after in pairwise(counts[3:]))
-        assert net.weight.nbytes / 32 < each < net.weight.nbytes / 3, counts
+        # The first steps are dense and probe the link. After them, the mildest codec sends a byte an element.
+        each = statistics.median(after - before for before, after in pairwise(counts[4:]))
+        assert 1 / 8 < each / WIDTH**2 < 1.2, counts
         (sum(loss_of(exact, other, step) for other in range(comm.size)) / comm.size).backward()
         # Rounding errors are nearly orthogonal to the mean, so a wrong scale shows in the projection on it.
-        mean, wanted = net.weight.grad, exact.weight.grad
+        mean, wanted = net.weight.grad.float(), exact.weight.grad.float()
         assert (mean * wanted).sum() / wanted.square().sum() == pytest.approx(1, abs=0.1)
         assert len(set(comm.allgather_object(mean.numpy().tobytes()))) == 1
         assert ('codec="auto" trains with' in caplog.text) == (rank == 0)
 
     run_on_hosts(places, body, "20mbit")
+
+
+def test_the_sharded_optimizer_compresses_without_a_residual_and_resumes():
+    def make():
+        torch.manual_seed(0)
+        net = torch.nn.Linear(WIDTH, WIDTH)
+        return net, pycoll.ShardedOptimizer(
+            torch.optim.SGD(net.parameters(), 1.0), net.named_parameters(), codec="auto"
+        )
+
+    def train(rank, net, optimizer, steps):
+        before = optimizer.stats()["wire_bytes"]
+        for step in steps:
+            loss_of(net, rank, step).backward()
+            optimizer.step()
+        return optimizer.stats()["wire_bytes"] - before
+
+    def body(rank):
+        (net, optimizer), (again, resumed) = make(), make()
+        train(rank, net, optimizer, range(4))
+        again.load_state_dict(net.state_dict())
+        resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+        # A rank sends half of the weights as they are, and half of the gradients in at most a byte each.
+        assert train(rank, net, optimizer, [4]) < (4 + 1.1) * WIDTH**2 / 2 and not optimizer.residuals()
+        train(rank, again, resumed, [4])
+        assert again.weight.equal(net.weight)
+
+    run_on_hosts((0, 1), body, "20mbit")
+
+
+def test_until_it_takes_a_codec_four_hosts_have_the_bits_of_dense_training():
+    def body(rank):
+        gradients = []
+        for codec in None, "auto":
+            torch.manual_seed(0)
+            net = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(3)))
+            optimizer = pycoll.DistributedOptimizer(sgd(net), net.named_parameters(), codec=codec)
+            loss_of(net, rank, 0).backward()
+            optimizer.synchronize()
+            gradients.append([each.grad.clone() for each in net.parameters()])
+        assert all(map(torch.equal, *gradients))
+
+    run_on_hosts(range(4), body)
+
+
+@pytest.mark.parametrize("kind", ["DistributedOptimizer", "ShardedOptimizer", "LocalSGD"])
+def test_only_weights_that_differ_cross_the_link_at_the_start(kind):
+    def make(rank):
+        torch.manual_seed(0)
+        net = torch.nn.Sequential(torch.nn.Linear(1024, 1024).requires_grad_(False), torch.nn.Linear(32, 32))
+        net[1].weight.data[-1, -1] = -0.0 if rank == 2 else 0.0
+        return net
+
+    def body(rank):
+        comm, net = pycoll.init(), make(rank)
+        before = sent_by_host()
+        optimizer = getattr(pycoll, kind)(sgd(net), named_parameters=net.named_parameters())
+        comm.barrier()
+        assert sent_by_host() - before < net[0].weight.nbytes / 20
+        pairs = zip(net.parameters(), make(0).parameters(), strict=True)
+        assert all(a.view(torch.int32).equal(b.view(torch.int32)) for a, b in pairs)
+        optimizer.close()
+
+    run_on_hosts((0, 1, 1), body, "50mbit")

@@ -1,6 +1,7 @@
 """Hosts as network namespaces, from tools/hosts."""
 
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import NoReturn
 
 import firewall
@@ -11,7 +12,7 @@ from pycoll.comm import world
 
 from .waiting import DEADLINE
 
-__all__ = ["LAUNCHER", "Forks", "Hosts", "firewall", "missing", "run_on_hosts"]
+__all__ = ["LAUNCHER", "Forks", "Hosts", "firewall", "missing", "run_on_hosts", "sent_by_host"]
 
 
 class Forks(forks.Forks):
@@ -20,6 +21,11 @@ class Forks(forks.Forks):
     def _run(self, rank: int) -> NoReturn:
         world._world = None
         super()._run(rank)
+
+
+def sent_by_host():
+    interfaces = dict(line.split(":") for line in Path("/proc/self/net/dev").read_text().splitlines()[2:])
+    return sum(int(counters.split()[8]) for name, counters in interfaces.items() if name.strip() != "lo")
 
 
 def run_on_hosts(places: Sequence[int], body: Callable[[int], object], rate: str = "none") -> None:

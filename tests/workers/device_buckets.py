@@ -198,18 +198,18 @@ def auto_moves_nothing_between_its_decisions() -> None:
             on_cpu = Training("cpu", hook=hook, **options).run(7)
             Training("cuda", hook=hook, **options).run(5).run(2, crossings).check_equals(on_cpu)
         assert not crossings.found
-        assert all(0 <= seconds < torch.inf for seconds in choose.call_args.args[1])
+        assert all(0 <= seconds < torch.inf for seconds in choose.call_args.args[1][:4])
 
 
 @case
 def auto_times_the_device_and_not_the_launches() -> None:
     timer, gradient = StepTimer(), torch.ones(1, device="cuda")
     with held(torch.cuda.current_stream()):
-        timer.note_gradient(gradient)
+        note_end = timer.note_bucket(gradient, 1)
         torch.cuda._sleep(50_000_000)
-        timer.note_gradient(gradient)
-        timer.note_average()
-    assert timer.best().backward >= 0.049  # The mock sleeps for at least 50 ms, whatever the load.
+        note_end()
+        timer.end_step()
+    assert timer.steps()[0].buckets[0].seconds >= 0.049  # The mock sleeps for at least 50 ms, whatever the load.
 
 
 def check_overlap(training: Training) -> None:

@@ -13,17 +13,18 @@ import torch
 import torch.distributed as dist
 from cuda_stand_in import runtime
 from support.cases import RANK, SIZE, Cases
+from support.links import pretend_rate
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import pycoll.torch
-from pycoll.gradients import auto_codec
-from pycoll.gradients.link_probe import Link
 from pycoll.gradients.store import FeedbackStore
-from pycoll.torch import group_mean
-from pycoll.torch.default_hook import default_hook
+from pycoll.torch import default_fsdp, group_mean
+from pycoll.torch.default_hook import DefaultHook, broadcast_state
 from pycoll.torch.group import make_group
+from pycoll.torch_internals.codec_option import Option
 
 CASES = Cases()
 case = CASES.add
@@ -44,6 +45,10 @@ def other_backend():
         return dist.new_group(backend="nccl")
     dist.Backend.register_backend("another", create, extended_api=True, devices=["cuda"])
     return dist.new_group(backend="cpu:pycoll,cuda:another")
+
+
+def default_hook(codec):
+    return DefaultHook(other_backend(), Option("PYCOLL_DDP_CODEC", codec))
 
 
 class Tensors(nn.Module):
@@ -111,7 +116,7 @@ class Calls(TorchDispatchMode):
 
 @counting_case
 def a_bucket_takes_few_calls_and_each_byte_crosses_once():
-    net, (hook, _), buckets = Tensors(12), default_hook(other_backend(), "int8"), []
+    net, hook, buckets = Tensors(12), default_hook("int8"), []
     hosts, real = len(set(NODES)), (dist.all_reduce, dist.all_to_all_single)
     share = 2 * (hosts - 1) / SIZE  # Each rank's share of what an all-reduce has to send between hosts.
 
@@ -151,7 +156,7 @@ def a_bucket_takes_few_calls_and_each_byte_crosses_once():
 def ranks_agree_and_nothing_is_lost():
     for codec, dtype, bound in ("int8", torch.float32, 0.05), ("elias:3", torch.bfloat16, 2.0):
         net = Tensors(1, dtype)
-        totals = train(net, default_hook(other_backend(), codec)[0], 4, bucket_cap_mb=0.1)
+        totals = train(net, default_hook(codec), 4, bucket_cap_mb=0.1)
         for total, wanted in zip(totals, exact(net, 4), strict=True):
             assert (total - wanted).abs().max() < (bound if total.dim() == 2 else 0.05), codec
             first = total.clone()
@@ -161,7 +166,7 @@ def ranks_agree_and_nothing_is_lost():
 
 @case
 def the_backward_pass_does_not_wait_for_a_bucket():
-    hook, streams, average = default_hook(other_backend(), "int8")[0], set(), group_mean.GroupMean.average
+    hook, streams, average = default_hook("int8"), set(), group_mean.GroupMean.average
     group_mean.GroupMean.average = lambda *given: (streams.add(torch.cuda.current_stream()), average(*given))
     try:
         train(Tensors(1), hook, 1)
@@ -170,16 +175,15 @@ def the_backward_pass_does_not_wait_for_a_bucket():
     assert len(streams) == 1 and torch.cuda.current_stream() not in streams
 
 
-def with_auto(link, steps):
-    """The sums of the gradients, and what was logged. link: takes the place of what the probe has measured."""
-    lines, probe, handler = [], auto_codec.probe, logging.Handler(logging.WARNING)
+def with_auto(rate, steps):
+    """The sums of the gradients, and what was logged."""
+    lines, handler = [], logging.Handler(logging.WARNING)
     handler.emit = lambda record: lines.append(record.getMessage())
-    auto_codec.probe = lambda *given: probe(*given) and link
     logging.getLogger("pycoll").addHandler(handler)
     try:
-        return train(Tensors(1), default_hook(other_backend(), "auto")[0], steps), lines
+        with pretend_rate(rate):
+            return train(Tensors(1), default_hook("auto"), steps), lines
     finally:
-        auto_codec.probe = probe
         logging.getLogger("pycoll").removeHandler(handler)
 
 
@@ -188,7 +192,7 @@ def auto_leaves_a_fast_link_alone():
     views, make = [], FeedbackStore.view
     FeedbackStore.view = lambda store, layout: views.append(len(layout.keys)) or make(store, layout)
     try:
-        totals, lines = with_auto(Link(1e-10, 1e-10, 1.0), 3)
+        totals, lines = with_auto(3e11, 3)
     finally:
         FeedbackStore.view = make
     assert all(ours.equal(theirs) for ours, theirs in zip(totals, train(Tensors(1), None, 3), strict=True))
@@ -198,8 +202,37 @@ def auto_leaves_a_fast_link_alone():
 
 @case
 def auto_compresses_on_a_slow_link():
-    totals, lines = with_auto(Link(1e-3, 2.6e-4, 1e9), 3)
+    totals, lines = with_auto(3e3, 3)
     errors = [(total - wanted).abs().max() for total, wanted in zip(totals, exact(Tensors(1), 3), strict=True)]
     assert 1e-3 < max(errors) < 3
     assert len(lines) == (RANK == 0) and all('trains with codec="elias:2"' in line for line in lines), lines
     assert pycoll.torch.state("auto", process_group=other_backend()).communicator is None
+
+
+@case
+def the_option_compresses_fsdp():
+    def gradient(codec):
+        torch.manual_seed(0)
+        mesh = dist.device_mesh.DeviceMesh.from_group(other_backend(), "cuda")
+        model = fully_shard(nn.Linear(64, 96, bias=False).cuda(), mesh=mesh)
+        if codec:
+            default_fsdp.compress(model, Option("PYCOLL_CODEC", codec))
+        x = torch.rand(64, generator=torch.Generator().manual_seed(RANK)).cuda()
+        for _ in range(4):
+            model.zero_grad()
+            model(x).sum().backward()
+        return model.weight.grad.to_local().cpu()
+
+    wanted = gradient(None)
+    with pretend_rate(3e3):
+        for codec in "int4", "auto":  # Each of at most two roundings is off by less than a seventh of numbers below 1.
+            assert 1e-3 < (gradient(codec) - wanted).abs().max() < 2 / 7
+
+
+@case
+def only_tensors_that_differ_are_broadcast():
+    group, sent = other_backend(), []
+    tensors = [torch.full((20_000,), float(each), device="cuda") for each in (7, RANK)]
+    for _ in range(2):
+        broadcast_state(group, tensors, sent.append)
+    assert list(map(id, sent[0])) == list(map(id, sent[-1])) == [id(tensors[1])]

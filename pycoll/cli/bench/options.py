@@ -83,7 +83,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add(
         "--device", choices=("cpu", "cuda"), default="cpu", help="where the arrays are; cuda needs torch (default: cpu)"
     )
-    add("--codec", help="compress allreduce, reduce_scatter or allgather, for example with int8 or topk:0.01")
+    add("--codec", help="compress allreduce, reduce_scatter or allgather, for example with int8 or elias:2")
     add("--dtype", choices=DTYPES, default="float32", help="element type (default: %(default)s)")
     add("--op", choices=(*OPS, nccl_tests.ALL), default="sum", help="reduction operator (default: sum)")
     add("--algo", type=str.lower, help="force an algorithm, for example ring")

@@ -59,8 +59,9 @@ def _run(args: argparse.Namespace) -> int:
     check(args, entries)
     if args.replace_gloo and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         say("--replace-gloo: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so Gloo stays unless ranks import pycoll.torch")
-    if args.ddp_codec and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
-        say("--ddp-codec: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
+    if (args.codec or args.ddp_codec) and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+        option = "--codec" if args.codec else "--ddp-codec"
+        say(f"{option}: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
     allocation = None if entries else allocation_of(args)
     if allocation:
         entries = allocation.hosts_for(args.ranks)

@@ -39,10 +39,16 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--replace-gloo", action="store_true", help="run Gloo's process groups over pycoll: sets PYCOLL_REPLACE_GLOO")
     add("--replace-jax", action="store_true", help="run JAX's CPU collectives over pycoll: sets PYCOLL_REPLACE_JAX")
     add(
+        "--codec",
+        type=str.lower,
+        choices=DDP_CODECS,
+        help="compress the gradients of an unchanged DDP, FSDP2 or HSDP script between hosts: sets PYCOLL_CODEC",
+    )
+    add(
         "--ddp-codec",
         type=str.lower,
         choices=DDP_CODECS,
-        help="compress the gradients of an unchanged DistributedDataParallel: sets PYCOLL_DDP_CODEC",
+        help="as --codec, but only for DistributedDataParallel, and also on a single host: sets PYCOLL_DDP_CODEC",
     )
     add("--secure", action="store_true", help="encrypt all traffic between hosts with mTLS: sets PYCOLL_SECURE")
     add("--audit", type=Path, metavar="FILE", help="write a secure job's audit log to FILE: sets PYCOLL_AUDIT")

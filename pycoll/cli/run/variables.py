@@ -60,6 +60,8 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
         chosen["PYCOLL_REPLACE_GLOO"] = "1"
     if args.replace_jax:
         chosen["PYCOLL_REPLACE_JAX"] = "1"
+    if args.codec:
+        chosen["PYCOLL_CODEC"] = args.codec
     if args.ddp_codec:
         chosen["PYCOLL_DDP_CODEC"] = args.ddp_codec
     if args.secure:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from abc import abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -148,6 +149,10 @@ class BucketBase:
     @abstractmethod
     def launch(self) -> None:
         """Starts to average."""
+
+    def when_done(self, call: Callable[[], None]) -> None:
+        """The thread that ends the collective of launch() calls it."""
+        self._work._when_done(call)
 
     def wait(self) -> None:
         """Until the average is there; finish() is still to come."""

@@ -11,6 +11,7 @@ import torch
 from ...comm import Communicator
 from ...gradients.compression import Compression, clip_
 from ...gradients.compressor import Compressor
+from ...gradients.link_probe import latency_of
 from ...gradients.loss_scaling import all_finite
 from ...gradients.overlap import BucketOverlap
 from ...gradients.rotated_mean import RotatedMean
@@ -24,6 +25,7 @@ from .compressed import CompressedBucket, UsedParameters
 from .dense import Bucket, dense_bucket
 
 _BUCKETS, _LEAST_BUCKET = 8, 1 << 20  # With "auto", all but the last of so many buckets overlap the backward pass.
+_FAR = 2e-3  # From this latency on, further buckets cost more than their overlap saves.
 
 
 class CodecBuckets:
@@ -46,7 +48,10 @@ class CodecBuckets:
         how = self.how
         if self.compressor.auto:
             total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
-            size = min(size, max(total // _BUCKETS, _LEAST_BUCKET))
+            small = max(total // _BUCKETS, _LEAST_BUCKET)
+            # A rank that joins later must arrive at the same buckets without measuring.
+            if small < min(size, total) and (self._continues or latency_of(comm) < _FAR):
+                size = small
         buckets: list[Bucket | CompressedBucket] = []
         unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
         planned = plan(trained, size, lambda p: (p.dtype, how.takes(p)))

@@ -30,7 +30,7 @@ class CompressedBucket(BucketBase):
         assert compressor.how
         self._comm, self._how, self._compressor, store = comm, compressor.how, compressor, compressor.store
         first = named[0][1]
-        self._memory = torch.zeros(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
+        self._memory = torch.empty(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
         layout = FlatLayout.without_gaps([parameter for _, parameter in named])
         self.entries = [Entry(name, parameter, layout.read(self._memory, parameter)) for name, parameter in named]
         parts = self._memory.split([parameter.numel() for _, parameter in named])

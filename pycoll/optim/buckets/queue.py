@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Generic, TypeVar
 
 import torch
@@ -28,6 +28,7 @@ class BucketQueue(Generic[AnyBucket]):
         self.is_syncing = True  # It is False inside no_sync().
         self.is_started = False  # A backward pass outside no_sync() has begun a round that is not finished.
         self.is_averaged = False  # Gradients are averages already, and no gradient came since.
+        self.after_launch: Callable[[AnyBucket], None] | None = None
 
     def __iter__(self) -> Iterator[AnyBucket]:
         return iter(self._buckets)
@@ -90,6 +91,8 @@ class BucketQueue(Generic[AnyBucket]):
         bucket.launch()
         bucket.note()
         self.launched += 1
+        if self.after_launch:
+            self.after_launch(bucket)
 
     def launch_rest(self) -> None:
         """Starts all that are left, full or not."""

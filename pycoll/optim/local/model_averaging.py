@@ -16,7 +16,7 @@ from ...torch_internals.checkpoint_callers import is_in_set_state_dict
 from ...torch_internals.checkpoint_planners import PARAMETERS
 from ...torch_internals.dynamo import compiles_callees, not_traced
 from ...torch_internals.fsdp import modules_of
-from ..broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
+from ..broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..buckets import Named
 from ..checks.bypass import BypassWatch
 from ..parameters import check_named, check_parameters, describe, warn_of_added
@@ -74,7 +74,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
         self._comm = same_shards(type(self).__name__, comm, self._position)
         if comm.size > 1:
-            broadcast_tensors(self._comm, self._parameters() + self._outside, 0, local)
+            broadcast_model(self._comm, self._parameters() + self._outside, 0, local)
             broadcast_state_dict(self._comm, self.optimizer, 0)
             move_state_to_own_mesh(self.optimizer)
         note_first_broadcast(self._comm)

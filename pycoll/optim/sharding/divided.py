@@ -14,7 +14,9 @@ import torch
 from ...comm import Communicator
 from ...comm.internal import is_invariant, node_of
 from ...errors import Error
+from ...gradients.auto_codec import read_choice
 from ...gradients.compressor import read_entry
+from ...gradients.link_probe import Workload
 from ...gradients.loss_scaling import all_finite
 from ...membership.backup import Kept
 from ...membership.confirmation import confirm
@@ -23,6 +25,7 @@ from ...rank_states.checkpoint import entries_of
 from ..broadcast import on_host
 from ..buckets import Named, plan
 from ..buckets.queue import BucketQueue
+from ..buckets.timing import BucketTiming
 from ..data_parallel import DataParallelOptimizer
 from ..modes import intercept_modes
 from ..parameters import check_none_added
@@ -67,6 +70,9 @@ class DividedOptimizer(DataParallelOptimizer):
         self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
         self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
         super().__init__(comm, on_members)
+        self._timing = BucketTiming(self._codecs.compressor) if self._codecs.compressor.auto else None
+        if self._timing:
+            self._time_by(self._timing)
         self._start()
         intercept_modes(self.optimizer, self._switch_mode)
 
@@ -199,8 +205,15 @@ class DividedOptimizer(DataParallelOptimizer):
         self._group.end_step(self._parameters.trained)
         self._forget()
         self._codecs.store.step += 1
-        self._codecs.compressor.end_step()
+        compressor = self._codecs.compressor
+        compressor.end_step()
+        if compressor.auto:
+            compressor.use(compressor.next_choice(self._describe, self._group.repeat))
         return result
+
+    def _describe(self) -> tuple[Communicator, Workload]:
+        assert self._timing
+        return self._comm, self._timing.workload(self._buckets)._replace(scatters=True)
 
     @torch.no_grad()
     def _switch_mode(self, mode: str, switch: Callable[[], Any]) -> Any:
@@ -270,6 +283,8 @@ class DividedOptimizer(DataParallelOptimizer):
             self._members = []  # nobody needs what a newcomer has
         self._bring_home()
         self._move(comm)
+        if auto := self._codecs.compressor.auto:
+            auto.restart()
         self._mode = None  # Newcomers do not know it, and all ranks must gather alike.
         division = self._divide()
         confirm(self._comm)  # else survivors of a loss might have parts of two divisions
@@ -280,12 +295,17 @@ class DividedOptimizer(DataParallelOptimizer):
         groups = self._shards.groups()
         if not self._codecs:
             return groups
-        return {"groups": groups, "step": self._codecs.store.step, "feedback": self._codecs.compressor.state_dict()}
+        compressor = self._codecs.compressor
+        own = {"step": compressor.store.step, "feedback": compressor.state_dict(), **compressor.auto_entry()}
+        return {"groups": groups, **own}
 
     def load_common_state(self, state: Any) -> None:
         """Loads another rank's common_state()."""
         if isinstance(state, dict):
-            self._codecs.compressor.load_state_dict(read_entry(entries_of(state, self._comm.rank)))
+            compressor, entries = self._codecs.compressor, entries_of(state, self._comm.rank)
+            compressor.load_state_dict(read_entry(entries))
+            if compressor.auto:
+                compressor.auto.resume_averaging(read_choice(entries))
             state, self._codecs.store.step = state["groups"], state["step"]
         for group, options in zip(self.param_groups, state, strict=True):
             group.update({**options, "params": group["params"]})

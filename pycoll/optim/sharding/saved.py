@@ -12,6 +12,8 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
+from ...gradients.auto_codec import read_choice
+from ...gradients.candidates import Choice
 from ...gradients.compressor import Compressor, read_entry
 from ...gradients.saved import by_key, by_name, header, inherited, read_hook_states
 from ...gradients.store import FeedbackStore
@@ -35,6 +37,7 @@ def save_carried(
         for piece, lag in bucket.lags()
     }
     own = header(comm.rank, comm.size, compressor.store.step) | {"feedback": compressor.state_dict()}
+    own |= compressor.auto_entry()
     return {**own, "residuals": residuals, "velocities": {}, "seen": list(residuals), "lags": lags}
 
 
@@ -46,6 +49,7 @@ class Carried:
     residuals: dict[str, torch.Tensor]
     lags: dict[int, list[Lag]]
     feedback: dict[str, Any]
+    choice: Choice | None = None
 
     def give(
         self, compressor: Compressor, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
@@ -54,6 +58,8 @@ class Carried:
         compressor.store.load("residuals", by_key(self.residuals, _names(buckets)))
         compressor.store.step = self.step
         compressor.load_state_dict(self.feedback)
+        if compressor.auto:
+            compressor.auto.resume_averaging(self.choice)
         for bucket in buckets:
             bucket.forget_samples()
             for piece, lag in bucket.lags():
@@ -89,7 +95,7 @@ def read_carried(
         return Carried(0, {}, {}, read_entry(None))
     saved = read_hook_states(comm.rank, comm.size, kept, [part.state for part in parts], kept, _WHO)
     residuals = inherited(comm.rank, comm.size, saved, "residuals")
-    return Carried(max(state["step"] for state in saved), residuals, lags, saved[0]["feedback"])
+    return Carried(max(state["step"] for state in saved), residuals, lags, saved[0]["feedback"], read_choice(parts[0]))
 
 
 def _names(buckets: Sequence[CompressedShardedBucket]) -> dict[torch.Tensor, str]:

@@ -1,0 +1,39 @@
+"""The codecs among which "auto" and `pycoll advise` choose, and their rule: the shortest time to the dense loss."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+NONE = "none"
+#: The further steps that each needs to reach the dense loss: the mean of the training suite's twelve tasks
+#: (docs/performance/training.md). By falling size. Below two bits, rotation would move elements without a gradient.
+EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.04, "elias:3": 0.01, "elias:2": 0.08}
+EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
+WORTHWHILE = 2.0  # Unless some codec is so many times as fast as none, the processors are the limit and not the link.
+
+
+class Choice(NamedTuple):
+    """The arguments of DistributedOptimizer that train in the same way."""
+
+    codec: str
+    error_reset: bool = False
+
+    def __str__(self) -> str:
+        return f'codec="{self.codec}"' + ", error_reset=True" * self.error_reset
+
+
+AVERAGING = tuple(map(Choice, EXTRA_STEPS))
+RESETTING = tuple(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015"))
+#: Keras's checkpoints store a place in this, so new choices go at the end.
+CHOICES = (*AVERAGING[:3], *RESETTING, *AVERAGING[3:])
+
+
+def cost_of(codec: str, step: float) -> float:
+    """The seconds in which it makes the progress of one dense step, if its own take so long."""
+    return step if codec == NONE else step * (1 + EXTRA_STEPS[codec] + EXACT_WORTH)
+
+
+def best_of(steps: Mapping[str, float]) -> str:
+    """steps: the seconds of a step with some of the codecs."""
+    return min(steps, key=lambda codec: cost_of(codec, steps[codec]))

@@ -1,0 +1,111 @@
+"""Spares a slow link the tensors of a broadcast that all ranks have already, such as a pretrained model."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from .._core import block_digest
+
+# These are bytes.
+_LEAST_TENSOR, _LEAST = 256, 32 << 10  # Less is sent without a look.
+_CHEAP = 32 << 20  # So much is compared in milliseconds, which is not worth timing the link for.
+_CHUNK = 16 << 20  # So much of a GPU's tensor is in host memory at a time.
+_SAMPLES = 64  # The link is timed with one byte in so many.
+_GAIN = 2.0  # Comparing must be so many times as fast as sending.
+_FIRST_PAUSE, _LONGEST_PAUSE = 8, 1024  # Where it was not, it is tried again after so many broadcasts.
+
+Send = Callable[[list[torch.Tensor]], object]
+
+
+@dataclass
+class _History:
+    """Of broadcasts with the same sizes. `resumes` is the next of them that compares."""
+
+    calls: int = 0
+    resumes: int = 0
+    pause: int = _FIRST_PAUSE
+    pays: bool = False
+
+
+class EqualTensors:
+    """For the broadcasts of one group between hosts. Its decisions rest on numbers that all ranks share."""
+
+    def __init__(self) -> None:
+        self._histories: dict[tuple[int, ...], _History] = {}
+
+    def broadcast(self, comm: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:
+        """Has the result of send(tensors). Collective. comm: needs only an allreduce() of NumPy's arrays."""
+        large = [each for each in tensors if _is_plain(each) and each.nbytes >= _LEAST_TENSOR]
+        sizes, done = tuple(each.nbytes for each in large), []
+        if sum(sizes) >= _LEAST:
+            history = self._histories.setdefault(sizes, _History())
+            history.calls += 1
+            if history.calls == 1:
+                done = _equal(comm, large) if sum(sizes) <= _CHEAP or _is_slow(comm, large, send) else []
+            elif history.calls >= history.resumes:
+                done = _again(comm, large, send, history)
+        ids = set(map(id, done))
+        if rest := [each for each in tensors if id(each) not in ids]:
+            send(rest)
+
+
+def _again(comm: Any, large: list[torch.Tensor], send: Send, history: _History) -> list[torch.Tensor]:
+    """A broadcast that recurs, as that of DDP's buffers does, is timed once in both ways."""
+    comparing, equal = _timed(large, lambda: _equal(comm, large))
+    if sum(each.nbytes for each in equal) < _LEAST:
+        history.pays = False
+    elif not history.pays:
+        history.pays = _is_faster(comm, comparing, _timed(large, lambda: send(equal))[0])
+    if not history.pays:
+        history.resumes, history.pause = history.calls + history.pause, min(2 * history.pause, _LONGEST_PAUSE)
+    return equal
+
+
+def _is_slow(comm: Any, large: list[torch.Tensor], send: Send) -> bool:
+    count = min(sum(each.nbytes for each in large) // _SAMPLES, _CHUNK)
+    noise = np.random.default_rng(0).integers(256, size=count, dtype=np.uint8)  # Lossless compression leaves it whole.
+    sample = torch.from_numpy(noise).to(large[0].device)
+    comparing = min(_timed(large, lambda: _digest(sample))[0] for _ in range(3))
+    comm.allreduce(np.zeros(1), "max")  # No rank's time is to include another's delay.
+    return _is_faster(comm, comparing, _timed(large, lambda: send([sample]))[0])
+
+
+def _is_faster(comm: Any, comparing: float, sending: float) -> bool:
+    """The last rank to compare has waited for none, and the last to receive ends a broadcast."""
+    least, most = comm.allreduce(np.array([-comparing, sending]), "max")
+    return bool(-least * _GAIN < most)
+
+
+def _timed(tensors: list[torch.Tensor], call: Callable[[], Any]) -> tuple[float, Any]:
+    def now() -> float:
+        if tensors[0].is_cuda:
+            torch.cuda.current_stream(tensors[0].device).synchronize()
+        return time.perf_counter()
+
+    begin, result = now(), call()
+    return now() - begin, result
+
+
+def _equal(comm: Any, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Those with the same bits on all ranks."""
+    digests = np.array(list(map(_digest, tensors)), np.uint64).view(np.int64)
+    most, inverted_least = comm.allreduce(np.stack([digests, ~digests]), "max")
+    return [each for each, is_equal in zip(tensors, most == ~inverted_least, strict=True) if is_equal]
+
+
+def _digest(tensor: torch.Tensor) -> int:
+    flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
+    # Tensor.numpy() would forbid a later resize_().
+    digests = [block_digest(np.from_dlpack(chunk.cpu())) for chunk in flat.split(_CHUNK)]
+    return block_digest(np.array(digests, np.uint64).view(np.uint8))
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    is_strided = type(tensor.detach()) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_quantized
+    return is_strided and (tensor.is_cpu or tensor.is_cuda)
