@@ -103,7 +103,7 @@ def parse():
     parser.add_argument("--lr", type=float, default=0.05)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--dtype", choices=("float32", "float64"), default="float32")
-    parser.add_argument("--codec", metavar="NAMES", help="auto, none, bf16, int8, elias:2, topk:0.01, powersgd:4, ...")
+    parser.add_argument("--codec", metavar="NAMES", help="auto, none, bf16, int8, elias:2, powersgd:4, ...")
     parser.add_argument("--error-reset", action="store_true", help="train sparse codecs with error reset, as advised")
     parser.add_argument(
         "--plot", nargs="?", const="", metavar="FILE", help="save a plot (out/demo.png, out/codecs.png)"

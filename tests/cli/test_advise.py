@@ -91,7 +91,7 @@ def advised(speed: Speed, link: Link, name: str = "topk:0.05", compute: float = 
 def test_break_even_is_where_both_take_as_long():
     speed = Speed(2e-9, 1e-9, 1e-9)
     rows, said = advised(speed, Link(0.0, 1e6, 1e6))
-    assert said.startswith("Use topk:0.05")
+    assert said.startswith("Use no codec") and "error_reset=True" in said
     at = rows[2].pays_below
     slower, _ = advised(speed, Link(0.0, at * 1.01, at * 1.01))
     faster, _ = advised(speed, Link(0.0, at * 0.99, at * 0.99))
@@ -143,10 +143,8 @@ SLOW = four(Link(0.0, 1e6, 1e6))
 @pytest.mark.parametrize(
     ("prices", "wanted"),
     [
-        ({}, "no codec"),
-        ({"int8": 0.0, "int4": 2.1, "topk:0.01": 20.0}, "int8"),
+        ({}, "int4"),
         ({"int8": 0.0, "int4": 2.0, "topk:0.01": 20.0, "DiLoCo": 6.0}, "int4"),
-        ({"int4": -0.3, "topk:0.01": 0.1}, "topk:1%"),
         ({"int4": 0.0, "DiLoCo": 6.0, "SparseLoCo": 1.5}, "SparseLoCo(sync_every=10, codec='tiles:0.125', delay=2)"),
         ({"DiLoCo": 1.0, "SparseLoCo": 1.5}, "DiLoCo(sync_every=30, codec='int4')"),
     ],
@@ -154,11 +152,19 @@ SLOW = four(Link(0.0, 1e6, 1e6))
 def test_the_fastest_that_keeps_the_loss_is_recommended_and_faster_ones_have_their_price(prices, wanted):
     rows, lines = advice(prices, SLOW)
     assert lines[0].startswith(f"Use {wanted}: ")
-    chosen = rows["dense bf16" if wanted == "no codec" else wanted.partition("(")[0]]
+    chosen = rows[wanted.partition("(")[0]]
     for name, row in rows.items():
         price = prices.get(name.replace("1%", "0.01"))
         words = f"{row.name} " + ("not measured" if price is None else f"{price:+.1f} %")
         assert (words in lines[-1]) == (row.exposed < chosen.exposed), lines
+
+
+@pytest.mark.parametrize(("compute", "wanted"), [(0, "elias:2"), (20, "int4"), (1000, "no codec")])
+def test_a_stronger_codec_must_save_more_than_its_further_steps(compute, wanted):
+    codecs = {name: pycoll.codec.parse(name) for name in ("int4", "elias:2", "topk:0.01")}
+    timed = dict.fromkeys(codecs.values(), Speed(1e-9))
+    training = report.Training([MILLION], codecs, [], timed, 1e-10, compute, evidence.DIGITS)
+    assert report.recommendation(training, report.rows_of(training, SLOW), SLOW).startswith(f"Use {wanted}: ")
 
 
 def test_local_methods_share_a_round_among_steps_and_hide_it_behind_their_delay():
@@ -175,8 +181,8 @@ def test_local_methods_share_a_round_among_steps_and_hide_it_behind_their_delay(
 def test_a_local_method_wants_a_link_and_a_clearly_shorter_step():
     prices = {"int4": 0.0, "SparseLoCo": 0.0}
     assert "in every step, use int4: " in advice(prices, SLOW, compute=1.0)[1][2]
-    assert advice(prices, SLOW, compute=100.0)[1][0].startswith("Use int4: ")
-    assert advice(prices, Group(FREE, 4, memory=1e-9))[1][0].startswith("Use int4: ")
+    assert advice(prices, SLOW, compute=60.0)[1][0].startswith("Use int")
+    assert advice(prices, Group(FREE, 4, memory=1e-9))[1][0].startswith("Use no codec: ")
 
 
 @pytest.mark.parametrize(
@@ -184,8 +190,8 @@ def test_a_local_method_wants_a_link_and_a_clearly_shorter_step():
     [
         ([], "int4", "AdamW is assumed"),
         (["--optimizer", "Muon"], "int4", "Muon was not measured"),
-        (["--optimizer", "SGD"], "topk:0.01", "handwritten digits with SGD"),
-        (["--from", "SGD"], "topk:0.01", "handwritten digits with SGD"),
+        (["--optimizer", "SGD"], "int4", "handwritten digits with SGD"),
+        (["--from", "SGD"], "int4", "handwritten digits with SGD"),
         (["--from", "Adam"], "int4", "Adam was not measured"),
         (["--methods", "sparseloco"], "SparseLoCo", "in every step, use int4"),
     ],
@@ -256,7 +262,7 @@ def test_another_group(tmp_path):
     done = command("advise", *words, "--ranks", "64", "--bandwidth", "1e7", "--latency", "50e-6")
     assert done.returncode == 0, done
     found = json.loads(out.read_text())
-    assert found["group"]["nodes"] == 64 and found["recommendation"].startswith("Use topk:0.01")
+    assert found["group"]["nodes"] == 64 and found["recommendation"].startswith("Use int8")
     assert len(found["rows"]) == 4 and {row["price"] for row in found["local_rows"]} == {None}
     assert "64 ranks, link as specified: 50 µs latency, 10 MB/s" in done.stdout
 

@@ -1,4 +1,4 @@
-"""`pycoll advise`: benchmarks the network and the codecs, and recommends the fastest compression that trains well.
+"""`pycoll advise`: benchmarks the network and the codecs, and recommends one by the rule of codec="auto".
 
     pycoll run -n 4 -m pycoll.cli advise --parameters 25e6 --optimizer adamw
     mpirun -n 4 pycoll advise --from train.py:make_model --compute 0.15 --verify
@@ -27,7 +27,7 @@ from ..error import CommandError
 from . import evidence, groups, local_methods, report, scaling, speeds, verify, workload
 from .cost import MOST_RANKS, Bucket
 
-CODECS = "bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4"
+CODECS = "bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4,elias:3,elias:2"
 MOST_PARAMETERS = 10**13  # every matrix of a million is listed
 # What a list of ranks is predicted with where the command line leaves it open: each with the words for it.
 ASSUMED = {"parameters": (25 * 10**6, "25e6"), "compute": (1.0, "1")}
@@ -88,7 +88,7 @@ def main(args: argparse.Namespace) -> int:
         timed = list(dict.fromkeys(filter(None, [*codecs.values(), *map(local_methods.codec_of, methods)])))
         speed_of = dict(zip(timed, speeds.speeds_of(comm, timed, largest, args.seconds), strict=True))
         add = speeds.add_speed(comm, args.seconds)
-        training = report.Training(buckets, codecs, methods, speed_of, add, args.compute, benchmark)
+        training = report.Training(buckets, codecs, methods, speed_of, add, args.compute, benchmark, bool(args.methods))
         asked = groups.asked(args, measured, add)
         if comm.rank != 0 and not args.verify:
             return 0

@@ -1,4 +1,4 @@
-"""What compression cost in the training benchmarks: the one source of what `pycoll advise` says of quality."""
+"""What compression cost in the training benchmarks, as the table of `pycoll advise` shows it."""
 
 from __future__ import annotations
 
@@ -83,7 +83,6 @@ DIGITS = Benchmark(
     (
         Result(EVERY_STEP, {"codec": "int8"}, 3.9, 0.0),
         Result(EVERY_STEP, {"codec": "int4"}, 7.4, -0.2),
-        Result(EVERY_STEP, {"codec": "topk:0.01"}, 74.9, 0.1),
         Result(EVERY_STEP, {"codec": "powersgd:4"}, 53.7, -0.2),
     ),
 )

@@ -20,7 +20,7 @@ def codec_of(method: Result) -> Codec | None:
 
 def local_rows(training: Training, group: Group) -> list[Row]:
     """All parameters travel as one array, behind the compute of `delay` steps."""
-    buckets, _, methods, speeds, add, compute, benchmark = training
+    buckets, _, methods, speeds, add, compute, benchmark, _ = training
     count, rows = sum(bucket.count for bucket in buckets), []
     passes = PASSES * add * count
     for method in methods:

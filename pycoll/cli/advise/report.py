@@ -8,14 +8,16 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from ...codec import Cast, Codec, Fp8, Int8, SharedScale, TopK
+from ...codec import Codec, TopK, parse
+from ...gradients.candidates import EXTRA_STEPS, NONE, WORTHWHILE, best_of
 from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, is_replayed, total
 from .evidence import TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
 SLOWEST, FASTEST = 1e2, 1e13  # bytes a second between which a break-even is looked for
-NEAR = 1.1  # no further behind the fastest, a codec that keeps more of the numbers is preferred
+NEAR = 1.1  # A local method must be so many times as fast.
+CANDIDATES = {parse(name): name for name in EXTRA_STEPS}
 
 
 class Row(NamedTuple):
@@ -38,7 +40,10 @@ class Row(NamedTuple):
 
 
 class Training(NamedTuple):
-    """What does not depend on the number of ranks. add: seconds to add one float32. compute: seconds of a step."""
+    """What does not depend on the number of ranks. add: seconds to add one float32. compute: seconds of a step.
+
+    allows_local: the user has named the methods, and so accepts another optimizer.
+    """
 
     buckets: Sequence[Bucket]
     codecs: Mapping[str, Codec]
@@ -47,6 +52,7 @@ class Training(NamedTuple):
     add: float
     compute: float
     benchmark: Benchmark
+    allows_local: bool = True
 
     @property
     def speeds(self) -> dict[str, Speed]:
@@ -62,7 +68,7 @@ class Training(NamedTuple):
 
 def rows_of(training: Training, group: Group) -> list[Row]:
     """Without their break-evens."""
-    buckets, codecs, _, speeds, add, compute, benchmark = training
+    buckets, codecs, _, speeds, add, compute, benchmark, _ = training
     over_a_link, full = replace(group, memory=0), dense_bytes(buckets, group)
 
     def row(name: str, cost: Callable[..., Cost]) -> Row:
@@ -137,13 +143,6 @@ def density_of(codec: TopK, buckets: Sequence[Bucket]) -> float:
     return codec.k / max(b.count for b in buckets)
 
 
-def fidelity(codec: Codec) -> int:
-    """Less is lost by codecs with a higher one."""
-    if isinstance(codec, Cast):
-        return 3
-    return 2 if isinstance(codec, (Int8, Fp8, SharedScale)) else 1
-
-
 def recommendation(training: Training, rows: Sequence[Row], group: Group, local: Sequence[Row] = ()) -> str:
     """What to use and why, the price of what is faster, and a sentence for each top-k that does not pay.
 
@@ -152,11 +151,14 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
     codecs, compute, benchmark = training.codecs, training.compute, training.benchmark
     if group.ranks == 1:
         return "Use no codec: a single rank does not communicate."
-    plain, in_step, paying, best = choice(codecs, rows, local, group, compute)
+    plain, in_step, paying, best = choice(training, rows, local, group)
     if best is plain:
-        lines = [_why_no_codec(rows, plain, benchmark)]
+        lines = [_why_no_codec(rows, codecs)]
+    elif best is in_step:
+        extra = 100 * EXTRA_STEPS[CANDIDATES[codecs[best.name]]]
+        lines = [_why(best, plain, group), f"On average, it needs {extra:.0f} % more steps to reach the dense loss."]
     else:
-        result = benchmark.result(benchmark.name_of(codecs[best.name]) if best is in_step else best.name)
+        result = benchmark.result(best.name)
         lines = [_why(best, plain, group), _evidence(result, benchmark), *filter(None, [result.caveat])]
     if best is not in_step:
         other = "no codec" if in_step is plain else in_step.name
@@ -164,14 +166,20 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
             f"To keep the ranks synchronized in every step, use {other}: {duration(in_step.exposed)} per step."
         )
         lines += ["With --compute, a local method is chosen only if it shortens the step by 10 %."] * (not compute)
-    if faster := [row for row in (*rows[2:], *paying) if row.exposed < best.exposed and not keeps_quality(row.price)]:
+    for row in paying if best is in_step else ():
+        if keeps_quality(row.price):
+            lines.append(f"{row.name} takes {duration(row.exposed)}, but replaces the optimizer; see --methods.")
+    if any(codec.is_sparse for codec in codecs.values()):
+        lines.append("Top-k of raw gradients raises the loss or diverges, so it needs error_reset=True.")
+    others = [*(row for row in rows[2:] if codecs[row.name] not in CANDIDATES), *paying]
+    if faster := [row for row in others if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
         lines.append(f"Faster, but not shown to keep the {benchmark.measure}: {prices}.")
     return "\n".join([*lines, *_densities_needed(training, rows, group)])
 
 
 class Choice(NamedTuple):
-    """plain: the faster dense row. in_step: the best without local methods. paying: those that are clearly faster."""
+    """plain: the row of float32. in_step: the best without local methods. paying: those that are clearly faster."""
 
     plain: Row
     in_step: Row
@@ -179,40 +187,42 @@ class Choice(NamedTuple):
     best: Row
 
 
-def choice(
-    codecs: Mapping[str, Codec], rows: Sequence[Row], local: Sequence[Row], group: Group, compute: float
-) -> Choice:
-    plain = min(rows[:2], key=lambda row: row.exposed)
-    in_step = fastest_in_step(codecs, rows, plain)
+def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group: Group) -> Choice:
+    plain, compute, candidates = rows[0], training.compute, _candidates(rows, training.codecs)
+    is_slow = not group.memory and plain.seconds > WORTHWHILE * min(row.seconds for row in candidates.values())
+    in_step = candidates[best_of({name: training.step(row) for name, row in candidates.items()})] if is_slow else plain
     # A local method changes the course of training, which only a link, and a clearly shorter step, is a reason for.
     paying = [row for row in local if (compute + row.exposed) * NEAR < compute + in_step.exposed and not group.memory]
     best = min((row for row in paying if keeps_quality(row.price)), key=lambda row: row.exposed, default=in_step)
-    return Choice(plain, in_step, paying, best)
+    return Choice(plain, in_step, paying, best if training.allows_local else in_step)
 
 
-def fastest_in_step(codecs: Mapping[str, Codec], rows: Sequence[Row], plain: Row) -> Row:
-    """Of the codecs that keep the quality, the fastest or a more precise one near it; `plain` if none is faster."""
-    paying = [row for row in rows[2:] if keeps_quality(row.price) and row.exposed < plain.exposed]
-    near = [row for row in paying if row.exposed <= min(each.exposed for each in paying) * NEAR]
-    return max(near, key=lambda row: (fidelity(codecs[row.name]), -row.exposed), default=plain)
+def _candidates(rows: Sequence[Row], codecs: Mapping[str, Codec]) -> dict[str, Row]:
+    """The rows among which codec="auto" chooses, by its names for them."""
+    return {NONE: rows[0]} | {CANDIDATES[codecs[row.name]]: row for row in rows[2:] if codecs[row.name] in CANDIDATES}
 
 
-def _why_no_codec(rows: Sequence[Row], plain: Row, benchmark: Benchmark) -> str:
+def _why_no_codec(rows: Sequence[Row], codecs: Mapping[str, Codec]) -> str:
+    plain, *candidates = _candidates(rows, codecs).values()
     if rows[0].exposed == 0:
         return f"Use no codec: {DENSE} takes {duration(rows[0].seconds)} and is hidden behind the compute."
     said = f"Use no codec: {plain.name} takes {duration(plain.exposed)} per step"
-    if not rows[2:]:
-        return f"{said}."
-    nearest = min(rows[2:], key=lambda row: row.exposed)
+    if not candidates:
+        return f"{said}, and --codecs names none of {', '.join(list(EXTRA_STEPS)[1:])}."
+    nearest = min(candidates, key=lambda row: row.exposed)
     if nearest.exposed < plain.exposed:
-        return f"{said}, and no faster codec was shown to keep the {benchmark.measure}."
+        return f"{said}, and {nearest.name} saves too little of the step to be worth its rounding."
     cause = "kernels" if nearest.kernels > nearest.wire else "communication"
     return f"{said}. The fastest codec, {nearest.name}, takes {duration(nearest.exposed)}, mostly for {cause}."
 
 
 def _why(best: Row, plain: Row, group: Group) -> str:
     link = f", because the bandwidth of {speed_of(group.link.bandwidth)} is below its break-even"
-    why = f"{link}, {speed_of(best.pays_below)}" if best.pays_below and math.isfinite(best.pays_below) else ""
+    why = (
+        f"{link}, {speed_of(best.pays_below)}"
+        if best.pays_below and group.link.bandwidth < best.pays_below < math.inf
+        else ""
+    )
     return (
         f"Use {best.name}: {duration(best.exposed)} per step instead of {duration(plain.exposed)} for {plain.name}, "
         f"{plain.exposed / max(best.exposed, 1e-9):.1f} times faster{why}."
@@ -290,7 +300,7 @@ def origin_of_prices(benchmark: Benchmark, optimizer: str | None) -> str:
     """The line below the table. optimizer: None if the command does not know it."""
     said = (
         f"{benchmark.measure}: change against dense training of {benchmark.task} with {benchmark.optimizer} "
-        f"({benchmark.page}); up to {TOLERANCE:g} % is accepted"
+        f"({benchmark.page}); up to {TOLERANCE:g} % is accepted of a local method"
     )
     if optimizer is None:
         return f"{said}\nwithout --optimizer, {benchmark.optimizer} is assumed, which is the conservative choice"

@@ -52,7 +52,7 @@ class Prediction(NamedTuple):
 
 
 def predict(training: Training, group: Group) -> Prediction:
-    buckets, _, _, speed_of, add, compute, _ = training
+    buckets, _, _, speed_of, add, *_ = training
     codecs, refused = {}, {}
     for name, codec in training.codecs.items():
         try:
@@ -67,7 +67,7 @@ def predict(training: Training, group: Group) -> Prediction:
         return cost.total(buckets, lambda bucket: cost.dense(bucket.count, group, add, algo=algo)).seconds
 
     algorithms = {algo: by(algo) for algo in cost.algorithms(group)}
-    best = report.choice(codecs, rows, local, group, compute).best
+    best = report.choice(training, rows, local, group).best
     return Prediction(group, codecs, refused, rows, local, algorithms, best.name)
 
 
