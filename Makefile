@@ -333,6 +333,7 @@ bench-codec: ## codecs beside memory bandwidth and torch; allreduce with each of
 bench-accuracy: ## seconds to 97 % test accuracy over slow links, beside DDP on Gloo; root, an hour
 bench-language: ## a small GPT's loss against bytes and seconds, beside DDP on Gloo; root, an hour
 bench-training: ## quantizers, error reset and SparseLoCo on small tasks, beside three baselines; root, several hours
+bench-auto: ## --codec auto in 18 unchanged scripts, and beside the best fixed codec in 40 conditions; root, 40 minutes
 bench-hosts: ## allreduce between hosts beside Open MPI and MPICH; root
 bench-federated: ## deployed rounds and Fashion-MNIST beside Flower; root, half an hour
 bench-mapreduce: ## word count and index of 2 GiB beside PySpark; Java, half an hour

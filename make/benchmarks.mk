@@ -26,6 +26,10 @@ bench-language: $(OPENMPI)/build $(OPENMPI)/demo
 bench-training: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks
 	.venv/bin/python bench/training_suite.py --json out/training-suite.json
 
+bench-auto: $(OPENMPI)/build $(OPENMPI)/demo .venvs/apps/.stamps/setup
+	cd bench && ../.venv/bin/python -m workloads.scripts --json ../out/scripts.json
+	cd bench && ../.venv/bin/python -m workloads.auto_choice --json ../out/auto-choice.json
+
 bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup
 	mkdir -p out
 	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
