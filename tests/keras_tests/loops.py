@@ -70,10 +70,12 @@ def loss_scaling(*how):
 
 def unused_parameters(*how):
     model = make(*how, global_clipnorm=0.5)
+    # Gradients share a direction, as real ones do. Two bits leave at least a quarter of pure noise as their error.
+    common = [np.random.default_rng(99).standard_normal(w.shape, "f4") for w in model.weights]
     for step in range(STEPS):
         numbers, before = np.random.default_rng([step, comm.rank]), model.get_weights()[0]
         size = (SPIKE if step in BAD else 1) / 200
-        gradients = [keras.ops.cast(size * numbers.standard_normal(w.shape, "f4"), w.dtype) for w in model.weights]
+        gradients = [keras.ops.cast(size * (x + numbers.standard_normal(x.shape, "f4")), how[1]) for x in common]
         is_used = step % 3 == 0 or step == 1
         model.optimizer.apply([gradients[0] if is_used else None, *gradients[1:]], model.weights)
         assert np.array_equal(before, model.get_weights()[0]) != is_used
