@@ -29,7 +29,7 @@ import numpy as np
 import pytest
 from keras import layers, optimizers
 from numpy.testing import assert_allclose, assert_array_equal
-from support.links import pretend_rate
+from support.links import link, pretend_rate
 
 import pycoll
 from pycoll import DistributedOptimizer
@@ -139,6 +139,7 @@ def codecs_send_less_and_keep_the_loss():
 
     dense, dense_bytes, *_ = trained()
     pretend_rate(1e4).start()  # This link is slow enough for error reset.
+    auto_codec.probe = lambda *_: link(1e4)  # Real probes would seem to cost no time there, and would keep sending.
     for how, share in (
         ({"codec": "int4"}, 0.25),
         ({"error_reset": True}, 0.1),

@@ -1,0 +1,119 @@
+"""What codec="auto" decides in simulated training. test_auto_on_a_link.py has real links."""
+
+import random
+from itertools import groupby
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from support.links import link
+
+from pycoll.gradients import auto_codec, step_timer
+from pycoll.gradients.auto_codec import AutoCodec
+from pycoll.gradients.link_probe import Workload
+
+COMM = SimpleNamespace(rank=0, size=2, transport="tcp", allreduce=lambda x, op: x)
+EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
+
+
+class Simulation:
+    """Buckets get ready at equal distances in the last 60 % of the computation."""
+
+    def __init__(self, monkeypatch):
+        self.now, self.probes, self.choices, self.random = 0.0, 0, [], random.Random(0)
+        for module in auto_codec, step_timer:
+            monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=lambda: self.now))
+        monkeypatch.setattr(auto_codec, "probe", self.probe)
+        self.auto = AutoCodec("test")
+
+    def jitter(self):
+        return 1 + self.noise * self.random.random()
+
+    def probe(self, *_):
+        self.probes += 1
+        self.now += self.link.cost
+        return self.link._replace(seconds={codec: each * self.jitter() for codec, each in self.link.seconds.items()})
+
+    def train(self, steps, rate, compute, sizes=EVEN, *, noise=0.0, latency=0.0, unforeseen=(), error_reset=False):
+        """Returns the last choice. unforeseen: codecs that slow the backward pass, which no probe shows."""
+        self.link, self.noise, auto = link(rate, latency), noise, self.auto
+        work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset)
+        for _ in range(steps):
+            codec, seconds = auto.choice.codec, compute * self.jitter()
+            ready = done = self.now + 0.4 * seconds
+            for size in sizes:
+                self.now = ready = ready + 0.6 * seconds / len(sizes)
+                note_end = auto.timer.note_bucket(None, size)
+                if not auto.choice.error_reset:
+                    self.now = done = max(done, ready) + latency + size * self.link.seconds[codec]
+                    ready += size * self.link.processor[codec] + 0.1 * (codec in unforeseen)
+                note_end()
+            auto.timer.end_step()
+            if auto.count_step():
+                auto.choice = auto.decide(COMM, work, auto.measure(COMM, work))
+            self.choices.append(auto.choice.codec)
+        return self.choices[-1]
+
+    @property
+    def course(self):
+        return [codec for codec, _ in groupby(self.choices)]
+
+
+@pytest.fixture
+def simulation(monkeypatch):
+    return Simulation(monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("rate", "compute", "sizes", "wanted"),
+    [
+        (25e9, 0.001, EVEN, "none"),
+        (1e9, 1.0, EVEN, "none"),
+        (1e9, 1.0, LARGE_LAST, "int8"),
+        (1e9, 0.03, EVEN, "int4"),
+        (1e8, 2.0, EVEN, "int8"),
+        (1e8, 0.05, EVEN, "elias:2"),
+        (1e7, 10.0, LARGE_LAST, "elias:3"),  # Two bits would save 3.5 % of this step, and need more steps than that.
+    ],
+)
+def test_it_takes_the_shortest_time_to_the_dense_loss(simulation, rate, compute, sizes, wanted, caplog):
+    assert simulation.train(20, rate, compute, sizes) == wanted
+    assert f'trains with codec="{wanted}"' in caplog.messages[-1] and len(caplog.messages) <= 2
+
+
+def test_a_long_step_needs_no_probe(simulation):
+    assert simulation.train(100, 1e9, 30.0, LARGE_LAST) == "none" and simulation.probes == 0
+
+
+def test_no_codec_shortens_latency(simulation):
+    assert simulation.train(20, 1e9, 0.01, [10_000], latency=0.05) == "none"
+
+
+def test_it_follows_the_link_both_ways(simulation):
+    for rate, wanted in (25e9, "none"), (2e7, "elias:2"), (1e9, "int4"), (2e7, "elias:2"), (25e9, "none"):
+        assert simulation.train(40, rate, 0.03) == wanted
+    assert len(simulation.course) == 5
+
+
+def test_a_choice_that_did_not_pay_is_taken_back_and_seldom_tried_again(simulation, caplog):
+    assert simulation.train(100, 1e8, 0.05, unforeseen=["elias:2"]) == "elias:3"
+    assert simulation.course.count("elias:2") <= 2 and 'codec="elias:2" did not pay' in caplog.text
+
+
+def test_a_larger_batch_is_not_blamed_on_the_new_codec(simulation, caplog):
+    assert simulation.train(1, 1e8, 0.05, LARGE_LAST) == "elias:2"
+    assert simulation.train(20, 1e8, 5.0, LARGE_LAST) != "none" and "did not pay" not in caplog.text
+
+
+@pytest.mark.parametrize("exponent", range(28, 42))
+def test_noise_causes_no_flapping(simulation, exponent):
+    simulation.train(1000, 10 ** (exponent / 4), 0.3, [1_000_000] * 8, noise=0.4)
+    assert len(list(groupby(simulation.choices[20:]))) <= 2, simulation.course
+
+
+@pytest.mark.parametrize(
+    ("rate", "compute", "wanted"), [(1e8, 2.0, "int8"), (1e7, 0.35, "tiles:0.03"), (1e5, 0.35, "tiles:0.015")]
+)
+def test_error_reset_hides_a_link_that_two_bits_do_not(simulation, rate, compute, wanted):
+    assert simulation.train(20, rate, compute, error_reset=True) == wanted
+    assert simulation.auto.choice.error_reset == wanted.startswith("tiles")

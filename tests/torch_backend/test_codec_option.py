@@ -1,0 +1,192 @@
+"""PYCOLL_CODEC on rate-limited links, with scripts that know nothing of pycoll."""
+
+import contextlib
+import copy
+import io
+import os
+
+import pytest
+
+torch = pytest.importorskip("torch", "2.9")
+pytest.importorskip("torch._dynamo")  # DDP imports it, which each forked rank would do anew.
+import torch.distributed as dist  # noqa: E402
+from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
+from torch import nn  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
+from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
+from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+
+import _pycoll_torch  # noqa: E402
+import pycoll.torch  # noqa: E402
+
+pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+WIDTH = 512
+
+
+def run(places, body, *lines, backend="gloo", rate="20mbit", **variables):
+    """Rank 0 must write a line with each of these words, and the others nothing."""
+
+    def rank_main(rank):
+        os.environ.update(variables, GLOO_SOCKET_IFNAME="eth0")
+        _pycoll_torch.register()
+        dist.init_process_group(backend)
+        torch.manual_seed(0)
+        with contextlib.redirect_stderr(io.StringIO()) as text:
+            body(rank)
+        said = [line for line in text.getvalue().splitlines() if line.startswith("pycoll: ")]
+        assert len(said) == len(lines) * (rank == 0) and all(map(str.__contains__, said, lines)), said
+        dist.barrier()
+
+    run_on_hosts(places, rank_main, rate)
+
+
+def bytes_of(call):
+    dist.barrier()
+    before = sent_by_host()
+    dist.barrier()
+    call()
+    dist.barrier()
+    return sent_by_host() - before
+
+
+def backward(model, rank):
+    x = torch.randn(16, WIDTH, generator=torch.Generator().manual_seed(rank))
+    model(x.to(next(model.parameters()).dtype)).square().mean().backward()
+
+
+def train(model, steps, optimizer=None):
+    optimizer = optimizer or torch.optim.SGD(model.parameters(), 0.0)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        backward(model, dist.get_rank())
+        optimizer.step()
+
+
+def sharded(model, *shape):
+    names = ("replicate", "shard")[-len(shape) :]
+    return fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", shape, mesh_dim_names=names))
+
+
+def check_scale(model, exact):
+    """Rounding errors are nearly orthogonal to the mean, so a wrong scale shows in the projection on it."""
+    for rank in range(dist.get_world_size()):
+        backward(exact, rank)
+    mean, wanted = model.weight.grad.full_tensor().float(), exact.weight.grad.float() / dist.get_world_size()
+    assert (mean * wanted).sum() / wanted.square().sum() == pytest.approx(1, abs=0.1)
+    most = mean.clone()
+    dist.all_reduce(most, dist.ReduceOp.MAX)
+    assert most.equal(mean)
+
+
+def state_of(model):
+    return pycoll.torch.fsdp.groups_of(model)[0][1]._pycoll_state
+
+
+@pytest.mark.parametrize(
+    ("codec", "backend", "dtype"), [("auto", "gloo", torch.bfloat16), ("elias:2", "pycoll", torch.float32)], ids=str
+)
+def test_hsdp_compresses_only_between_replicas(codec, backend, dtype):
+    def body(rank):
+        exact = nn.Linear(WIDTH, WIDTH, dtype=dtype)
+        train(model := sharded(copy.deepcopy(exact), 2, 2), 5)
+        assert bytes_of(lambda: train(model, 1)) < 1.2 * WIDTH**2
+        check_scale(model, exact)
+        saved = state_of(model).state_dict()
+        assert not saved["residuals"] and saved["shard_residuals"]["weight"].numel() == WIDTH**2 / 2
+
+    lines = [] if codec == "auto" else ["FSDP2 compresses its gradients between hosts"]
+    run((0, 0, 1, 1), body, *lines, backend=backend, PYCOLL_CODEC=codec)
+
+
+@pytest.mark.parametrize("codec", ["auto", "elias:2"])
+def test_fsdp_keeps_exact_weights_and_no_residual(codec):
+    def body(rank):
+        exact = nn.Linear(WIDTH, WIDTH)
+        train(model := sharded(copy.deepcopy(exact), 2), 5)
+        # A rank sends half of the weights as they are, and half of the gradients in at most a byte each.
+        assert bytes_of(lambda: train(model, 1)) < 1.1 * (4 + 1) * WIDTH**2 / 2
+        check_scale(model, exact)
+        assert model(torch.ones(WIDTH)).equal(exact(torch.ones(WIDTH))) and not state_of(model).stats()["buckets"]
+
+    lines = [] if codec == "auto" else ["stochastic"]
+    run((0, 1), body, *lines, "weights between hosts uncompressed", PYCOLL_CODEC=codec)
+
+
+def test_compress_fsdp_resumes_the_choices_of_auto():
+    def body(rank):
+        net = nn.Linear(WIDTH, WIDTH)
+        models = [sharded(copy.deepcopy(net), 2, 2) for _ in range(2)]
+        state, resumed = (pycoll.torch.compress_fsdp(model, "auto", None) for model in models)
+        train(models[0], 5)
+        saved = state.state_dict()
+        assert saved["auto"] == {"version": 1, "codec": "none", "error_reset": False} != saved["replica_auto"]
+        resumed.load_state_dict(saved)
+        for model in models:
+            train(model, 1)
+        assert torch.equal(*(model.weight.grad.to_local() for model in models))
+
+    run((0, 0, 1, 1), body, "the script has replaced its collectives", PYCOLL_CODEC="int8")
+
+
+def test_on_one_host_nothing_is_rounded():
+    def body(rank):
+        exact = nn.Linear(WIDTH, WIDTH)
+        train(ddp := DistributedDataParallel(copy.deepcopy(exact)), 1)
+        train(fsdp := sharded(copy.deepcopy(exact), 2), 1)
+        backward(exact, 0), backward(exact, 1)
+        assert ddp.module.weight.grad.equal(exact.weight.grad / 2)
+        assert fsdp.weight.grad.full_tensor().equal(exact.weight.grad / 2)
+
+    run((0, 0), body, "all ranks are on one host", "its ranks are on one host", PYCOLL_CODEC="int4")
+
+
+@pytest.mark.parametrize(("variable", "backend"), [("PYCOLL_CODEC", "gloo"), ("PYCOLL_DDP_CODEC", "pycoll")])
+def test_equal_weights_and_buffers_stay_at_home_until_a_rank_changes_them(variable, backend):
+    def body(rank):
+        net, made = nn.Sequential(nn.Linear(WIDTH, WIDTH).requires_grad_(False), nn.Linear(WIDTH, 1)), []
+        net.register_buffer("table", torch.randn(WIDTH, WIDTH).T)
+        wanted, size = net.table.clone(), net.table.nbytes
+        assert bytes_of(lambda: made.append(DistributedDataParallel(net))) < size / 20
+        train(model := made[0], 2)
+        assert bytes_of(lambda: train(model, 1)) < size / 20
+        for writer in 1, 0:
+            net.table.data[7, 9] += rank == writer  # No version counter sees this.
+            wanted[7, 9] += writer == 0
+            train(model, 1)
+            assert net.table.equal(wanted)
+        assert bytes_of(lambda: dist.broadcast(wanted.contiguous(), 0)) > size / 2 or rank
+
+    run((0, 1), body, "compresses its gradients", backend=backend, **{variable: "int8"})
+
+
+def by_hand(rank):
+    train(nn.Linear(WIDTH, 4), 4)
+
+
+def fsdp(rank):
+    train(sharded(nn.Linear(WIDTH, 4), 2), 4)
+
+
+def zero_redundancy(rank):
+    model = DistributedDataParallel(nn.Linear(WIDTH, 4))
+    train(model, 10, ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD))
+
+
+def other_collectives(rank):
+    model = DistributedDataParallel(nn.Linear(WIDTH, 4))
+    for _ in range(10):
+        train(model, 1)
+        dist.all_reduce(torch.randn(10_000))
+
+
+@pytest.mark.parametrize(
+    ("script", "lines"),
+    [
+        (by_hand, ["compressed nothing, since no model has trained under DistributedDataParallel"]),
+        (fsdp, ["use --codec or PYCOLL_CODEC"]),
+        (zero_redundancy, ["compresses its gradients", "ShardedOptimizer"]),
+        (other_collectives, ["compresses its gradients", "travel uncompressed"]),
+    ],
+)
+def test_one_line_says_what_stays_uncompressed(script, lines):
+    run((0, 1), script, *lines, backend="pycoll", rate="none", PYCOLL_DDP_CODEC="int8")
