@@ -27,7 +27,8 @@ from ..error import CommandError
 from . import evidence, groups, local_methods, report, scaling, speeds, verify, workload
 from .cost import MOST_RANKS, Bucket
 
-CODECS = "bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4,elias:3,elias:2"
+CODECS = "bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4"
+FURTHER_CODECS = "elias:3,elias:2"  # The default table also has these, so that it has all that "auto" can choose.
 MOST_PARAMETERS = 10**13  # every matrix of a million is listed
 # What a list of ranks is predicted with where the command line leaves it open: each with the words for it.
 ASSUMED = {"parameters": (25 * 10**6, "25e6"), "compute": (1.0, "1")}
@@ -53,7 +54,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     what.add_argument(
         "--from", dest="model", metavar="FILE.py:FUNCTION", help="returns a torch model or (model, optimizer)"
     )
-    add("--codecs", default=CODECS, metavar="A,B", help="codecs to compare (default %(default)s)")
+    add("--codecs", default=CODECS, metavar="A,B", help=f"codecs to compare (default {CODECS}, with {FURTHER_CODECS})")
     add("--methods", metavar="A,B", help="local methods to compare, or none; default: all, but none with --codecs")
     add("--optimizer", metavar="NAME", help="adamw, sgd, muon, ...: selects the quality benchmark (default adamw)")
     add("--compute", type=values.duration, default=0.0, metavar="S", help="compute time per step, in seconds")
@@ -76,7 +77,8 @@ def main(args: argparse.Namespace) -> int:
         raise CommandError(HOW)
     check(args)
 
-    codecs, methods = codecs_of(args.codecs), methods_of(args)
+    names = f"{CODECS},{FURTHER_CODECS}" if args.codecs == CODECS else args.codecs
+    codecs, methods = codecs_of(names), methods_of(args)
     with init() as comm:
         disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         if comm.rank == 0:
