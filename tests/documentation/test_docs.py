@@ -83,7 +83,8 @@ def test_make_demo(tmp_path):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     commands = re.sub(r".*\$\(MAKE\).*\n|\t@|\.venv/bin/", "", recipe).replace("--epochs 10", "--epochs 1")
     done = run_command(shell(commands), 410, cwd=tmp_path, env=ENV)
-    assert done.returncode == 0 and not done.stderr, done  # It would have warnings, or a progress bar.
+    # Any other line would be a warning, or a progress bar.
+    assert done.returncode == 0 and re.fullmatch(r'.*trains with codec="none".*\n', done.stderr), done
     assert re.search(r"ring +tree +default +mpi4py(?s:.*)\nint8 +[\d,]+ +3\.9× +\d\.\d%\n", done.stdout), done.stdout
     assert len(re.findall(r"s +\d+\.\d×", done.stdout)) == 3 * 3 + 4 * 4 and "\ntopk:0.05 " in done.stdout
     assert max(map(len, done.stdout.splitlines())) <= 110
