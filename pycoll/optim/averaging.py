@@ -88,6 +88,8 @@ class GradientAveraging(Strategy):
         self._finish_round()
 
     def _finish_round(self) -> None:
+        if self._unused:
+            self._unused[0].count_dense_round()
         with torch.no_grad():
             if self._codec and not self._buckets.launched:
                 self._codec.before_first_launch()

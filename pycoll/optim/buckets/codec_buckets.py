@@ -95,6 +95,13 @@ class CodecBuckets:
         """Whether gradients are clipped "before" or "after" they are averaged."""
         return self.how.clip_norm > 0 and self.how.clip == when
 
+    def count_dense_round(self) -> None:
+        """Other buckets have this round. A checkpoint is to be the same as if these had averaged without a codec."""
+        for view in self.store.views:
+            view.step += 1
+        if self._used:
+            self._used.note_gradients()
+
     def before_first_launch(self) -> None:
         """Begins the compressor's pass."""
         self.compressor.begin_pass(self._used.save if self._used else None)

@@ -157,12 +157,17 @@ class UsedParameters:
         for i, entry in enumerate(self._entries):
             self._seen[i] |= entry.name in names
 
+    def note_gradients(self) -> None:
+        """Remembers those that have their first one now."""
+        for i in np.flatnonzero(self._seen == 0).tolist():
+            self._seen[i] = self._entries[i].parameter.grad is not None
+
     def launch(self) -> None:
         """Starts to ask, unless all ranks know that all have had one, and carriers report the rest."""
         if self._all_here and self.all_watched:
             return
+        self.note_gradients()
         for i, entry in enumerate(self._entries):
-            self._seen[i] |= entry.parameter.grad is not None
             self._here[i] = self._seen[i] and not self._is_absent(entry.parameter)
         comm = self.duplicate if self.duplicate and self._all_here else self._comm
         self._work = comm.allreduce(self._here, op="max", wait=False)
