@@ -27,7 +27,9 @@ _FAR = 0.008  # Latency is high from so many seconds on.
 _SHARE = 0.01  # Routine probes take at most this share of the time.
 _UNUSUAL = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
 # Another choice must promise to save this share. The first steps allocate and compile, and so say little.
-_HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.02, 0.1, 0.25
+_HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
+# In doubt gradients stay exact. Among codecs, a shorter step is more certain than its further steps are.
+_PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])))
 _BACKOFF = 8  # A choice that did not pay is not tried until the run is so many times as long.
 _PATIENCE, _CLEAR_LOSS = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
 
@@ -201,9 +203,19 @@ class AutoCodec(Codec):
         steps = {codec: each for codec, each in step.predicted.items() if self._retry_at.get(codec, 0) <= self._steps}
         if self.choice.codec not in steps and self._before:
             steps = {self._before.codec: self._before.step.seconds}
-        elif self.choice.codec in steps and not self.choice.error_reset:
-            steps[self.choice.codec] *= 1 - (self._hysteresis if self._steps > 2 else _FIRST_HYSTERESIS)
+        elif not self.choice.error_reset:
+            steps = {codec: each / (1 - self._margin(codec)) for codec, each in steps.items()}
         return step._replace(predicted=steps)
+
+    def _margin(self, codec: str) -> float:
+        """The share of a step that a change to it must save. A margin in one direction suffices against flapping."""
+        present = self.choice.codec
+        if codec == present:
+            return 0.0
+        if self._steps <= 2:
+            return _FIRST_HYSTERESIS
+        is_preferred = _PREFERENCE.index(codec) < _PREFERENCE.index(present)
+        return self._hysteresis - _HYSTERESIS * is_preferred
 
     def announce(self, rank: int, choice: Choice, cause: str) -> None:
         """Logs a new choice on rank 0, as a warning, since only those show by default."""

@@ -81,6 +81,11 @@ def test_it_takes_the_shortest_time_to_the_dense_loss(simulation, rate, compute,
     assert f'trains with codec="{wanted}"' in caplog.messages[-1] and len(caplog.messages) <= 2
 
 
+def test_a_mild_first_choice_does_not_outlast_the_slow_step_that_caused_it(simulation):
+    assert simulation.train(1, 1e7, 10.0, LARGE_LAST) == "elias:3"
+    assert simulation.train(19, 1e7, 4.0, LARGE_LAST) == "elias:2"  # It saves 8 % of the step.
+
+
 def test_a_long_step_needs_no_probe(simulation):
     assert simulation.train(100, 1e9, 30.0, LARGE_LAST) == "none" and simulation.probes == 0
 

@@ -2,6 +2,8 @@
 
 import copy
 import statistics
+import subprocess
+import time
 from itertools import pairwise
 
 import pytest
@@ -65,6 +67,33 @@ def test_at_20_mbit_a_step_sends_a_fraction_of_the_gradients(front_end, places, 
         assert ('codec="auto" trains with' in caplog.text) == (rank == 0)
 
     run_on_hosts(places, body, "20mbit")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("front_end", [wrapped, hooked])
+def test_it_follows_a_link_that_slows_down_and_recovers(front_end, caplog):
+    def body(rank):
+        torch.manual_seed(0)
+        model, optimizer = front_end(torch.nn.Linear(WIDTH, WIDTH))
+        comm = pycoll.init()
+
+        def train_until(*, is_dense):
+            for step in range(40):
+                time.sleep(0.2)  # Beside this, the unlimited link costs nothing even on a busy machine.
+                optimizer.zero_grad()
+                loss_of(model, rank, step).backward()
+                optimizer.step()
+                said = comm.allgather_object(caplog.messages)[0]
+                if said and ('with codec="none"' in said[-1]) == is_dense:
+                    return
+            pytest.fail(caplog.text)
+
+        train_until(is_dense=True)
+        for change in "replace dev eth0 root tbf rate 10mbit burst 16kb latency 100ms", "del dev eth0 root":
+            subprocess.run(["tc", "qdisc", *change.split()], check=True, timeout=30)
+            train_until(is_dense=change.startswith("del"))
+
+    run_on_hosts((0, 1), body)
 
 
 def test_the_sharded_optimizer_compresses_without_a_residual_and_resumes():
