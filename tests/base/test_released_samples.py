@@ -83,7 +83,7 @@ def resume(comm, name, saved):
 @pytest.mark.parametrize("name", workloads.OPTIMIZERS)
 def test_an_optimizer_goes_on(name):
     samples = [load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")]
-    assert (HERE / RELEASES[-1] / f"{name}.pt").exists()
+    assert samples, f"there is no sample of {name}"
     loopback.run(2, lambda comm: [resume(comm, name, saved) for saved in samples])
 
 
@@ -105,7 +105,7 @@ def go_on_with_torch(comm, names, scratch):
 
 @pytest.mark.extended
 def test_hooks_fsdp_torch_checkpoints_and_snapshots_go_on(tmp_path):
-    names = sorted({"hsdp", *workloads.HOOKS, *checkpoints.BY_TORCH} - set(workloads.SITES))
+    names = sorted({*workloads.FSDP, *workloads.HOOKS, *checkpoints.BY_TORCH} - set(workloads.SITES))
     in_processes(2, lambda comm: go_on_with_torch(comm, names, tmp_path))
 
 

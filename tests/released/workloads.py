@@ -129,6 +129,7 @@ OPTIMIZERS = {
     "distributed-elias": Optimizer(pycoll.DistributedOptimizer, {"codec": ELIAS}, _heavy_ball),
     "distributed-rotated": Optimizer(pycoll.DistributedOptimizer, {"codec": ROTATED}, _heavy_ball),
     "distributed-auto-elias": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
+    "sharded-auto": Optimizer(pycoll.ShardedOptimizer, {"codec": "auto", "on_failure": "continue"}),
 }
 HOOKS = {"hook": TOPK, "hook-auto": "auto", "hook-elias": ELIAS, "hook-rotated": ROTATED, "hook-auto-elias": "auto"}
 #: What "auto" was made to choose. A resumed run chooses anew after its first step, so only that step is compared.
@@ -138,8 +139,12 @@ CHOSEN = {
     "hook-auto": ("int4", False),
     "distributed-auto-elias": ("elias:2", False),
     "hook-auto-elias": ("elias:2", False),
+    "sharded-auto": ("int4", False),
+    "fsdp-auto": ("int8", False),
+    "hsdp-auto": ("elias:3", False),
 }
-TRAININGS = (*OPTIMIZERS, *HOOKS, "fsdp", "hsdp")
+FSDP = {"fsdp": {}, "hsdp": {}, "fsdp-auto": {"codec": "auto"}, "hsdp-auto": {"codec": "auto"}}
+TRAININGS = (*OPTIMIZERS, *HOOKS, *FSDP)
 SITES = ("sparseloco-sites", "hsdp-sites")  # These run on 2 sites of 2 ranks.
 
 
@@ -150,8 +155,8 @@ class Training:
         self.rank, self.model = comm.rank, Model()
         self._after = AFTER[:1] if name in CHOSEN else AFTER
         self._put(parameters)
-        if name in ("fsdp", "hsdp", *SITES):
-            shape, names = ((comm.size,), None) if name == "fsdp" else ((2, comm.size // 2), ("site", "shard"))
+        if name in (*FSDP, *SITES):
+            shape, names = ((comm.size,), None) if "fsdp" in name else ((2, comm.size // 2), ("site", "shard"))
             mesh = dist.device_mesh.init_device_mesh("cpu", shape, mesh_dim_names=names)
             self.module = fully_shard(self.model, mesh=mesh["shard"] if name == "sparseloco-sites" else mesh)
             self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05)
@@ -160,7 +165,7 @@ class Training:
                 self.keeper = self.optimizer = pycoll.SparseLoCo(self.optimizer, named, mesh["site"], sync_every=4)
                 self._put(parameters)  # Wrapping gave every site those of site 0.
             else:
-                self.keeper = pycoll.torch.compress_fsdp(self.model)
+                self.keeper = pycoll.torch.compress_fsdp(self.model, **FSDP.get(name, {}))
             return
         if name in HOOKS:
             self.module = torch.nn.parallel.DistributedDataParallel(self.model)
