@@ -44,8 +44,11 @@ def test_a_script_for_nccl(start, case):
 @pytest.mark.skipif(not HAS_TORCH, reason="torch has no CUDA tensors here")
 @over_ranks(
     on_hosts("0,0,1,1", "device_front_ends", seed=1, INIT_METHOD="mpi://"),
-    on_hosts("0,1", "device_front_ends", seed=2, INIT_METHOD="mpi://", FULL="1").campaign(),
-    on_hosts("0,0,1,1", "device_front_ends", seed=3, INIT_METHOD="mpi://", FULL="1").campaign(),
+    *(
+        on_hosts(nodes, "device_front_ends", seed=2 + part, INIT_METHOD="mpi://", PART=str(part)).campaign()
+        for nodes in ("0,1", "0,0,1,1")
+        for part in range(4)
+    ),
 )
 @pytest.mark.slow
 def test_loops_over_nccl(start, case):

@@ -1,6 +1,6 @@
 """The row of the hook over NCCL in the table of support/front_ends.py. device_nccl_hook.py says what stands in for it.
 
-FULL=1 takes every codec and type in each loop. Otherwise they take turns.
+PART, from 0 to 3, takes a quarter of the loops with every codec and type. Without it they take turns.
 """
 
 import itertools
@@ -27,5 +27,7 @@ def each_loop_ends_near_dense_training():
     world = SimpleNamespace(rank=RANK, size=SIZE, allgather_object=allgather_object)
     turns = zip(LOOPS, itertools.cycle(TOLERANCES), itertools.cycle(DTYPES), strict=False)
     cells = [(loop, [codec], dtype) for loop, codec, dtype in turns]
-    for cell in itertools.product(LOOPS, [TOLERANCES], DTYPES) if os.environ.get("FULL") else cells:
+    if part := os.environ.get("PART"):
+        cells = itertools.product(list(LOOPS)[int(part) :: 4], [TOLERANCES], DTYPES)
+    for cell in cells:
         check_cell(world, front_end, *cell, "cuda")
