@@ -3,11 +3,12 @@
     cd bench && sudo ../.venv/bin/python -m workloads.auto_choice --json ../out/auto-choice.json
 
 "auto" first trains for 20 steps. Then it takes turns of 8 steps with the fixed choices, in the same processes, and the
-median turn counts. Fixed choices that a first look shows to be far behind take no turns. DDP and HSDP get what
+median ratio within a round counts. Fixed choices that a first look shows to be far behind take no turns. On an
+unlimited link, it also takes turns with no codec alone, for twice as long. DDP and HSDP get what
 `pycoll run --replace-gloo --codec NAME` gives them. The exit code is 1 if a target is missed.
 
 {"schema": "pycoll-auto-choice/1", "environment", "settings",
- "results": [{the condition, "ms": {codec: step}, "choices": [logged codecs], "same_bits"}]}
+ "results": [{the condition, "ms": {codec: step}, "choices": [logged codecs], "same_bits", "over_none"}]}
 """
 
 from __future__ import annotations
@@ -133,7 +134,16 @@ class Run:
             return nn.functional.mse_loss(self.model(x).float(), y)
 
 
-def measure(condition: Condition, rounds: int, rank: int) -> dict[str, Any]:
+def in_turns(comm: pycoll.Communicator, runs: dict[str, Run], step: float, duration: float) -> dict[str, float]:
+    """The seconds of each run's step. Ratios within a round cancel the drift of the machine's speed."""
+    rounds = max(3, round(duration / (step * TURN * len(runs))))
+    turns = slowest_in_turns(comm, {codec: partial(run.train, TURN) for codec, run in runs.items()}, rounds)
+    return {
+        codec: float(np.median(each / turns[AUTO]) * np.median(turns[AUTO])) / TURN for codec, each in turns.items()
+    }
+
+
+def measure(condition: Condition, duration: float, rank: int) -> dict[str, Any]:
     os.environ.pop("PYCOLL_LOSSLESS")  # The harness has switched this default off.
     comm = pycoll.init()
     training.start_process_group("pycoll")
@@ -148,13 +158,14 @@ def measure(condition: Condition, rounds: int, rank: int) -> dict[str, Any]:
         if seconds[codec] > FAR_BEHIND**2 * min(seconds.values()) and condition.rate != "none":
             break  # The link is the limit, and milder codecs send even more.
     close = [codec for codec in runs if seconds[codec] < FAR_BEHIND * min(seconds.values())]
-    runs[AUTO], same_bits = Run(condition, AUTO, mesh), None
+    runs[AUTO], same_bits, over_none = Run(condition, AUTO, mesh), None, None
     runs[AUTO].train(FIRST_STEPS)
     if condition.rate == "none":
         runs[NONE].train(FIRST_STEPS - 3)
         close, same_bits = [*close, NONE], runs[NONE].checksum() == runs[AUTO].checksum()
-    turns = slowest_in_turns(comm, {codec: partial(runs[codec].train, TURN) for codec in (*close, AUTO)}, rounds)
-    seconds |= {codec: np.median(each) / TURN for codec, each in turns.items()}
+        pair = in_turns(comm, {codec: runs[codec] for codec in (NONE, AUTO)}, seconds[NONE], 2 * duration)
+        over_none = pair[AUTO] / pair[NONE]
+    seconds |= in_turns(comm, {codec: runs[codec] for codec in (*close, AUTO)}, min(seconds.values()), duration)
     said = [record.getMessage() for record in lines.buffer]
     sums = comm.allgather_object([run.checksum() for run in runs.values()])
     first = rank - rank % shape[1]  # Each host has the whole model.
@@ -162,6 +173,7 @@ def measure(condition: Condition, rounds: int, rank: int) -> dict[str, Any]:
         "ms": {codec: 1e3 * each for codec, each in seconds.items()},
         "choices": re.findall(r'trains with codec="(.*?)"', "\n".join(said)),
         "same_bits": same_bits,
+        "over_none": over_none,
         "said": said,
         "weights": sums[first : first + shape[1]],
     }
@@ -188,8 +200,8 @@ def check(results: list[dict[str, Any]], targets: Targets) -> None:
     needless = sum(over_best(each, NONE) <= 1.03 and each["choices"][-1] != NONE for each in results)
     targets.check("conditions with a codec, although dense is within 3 %", needless, most=0)
     if unlimited := [each for each in results if each["rate"] == "none"]:
-        ratio = float(np.median([each["ms"][AUTO] / each["ms"][NONE] for each in unlimited]))
-        targets.check("unlimited links: the median ratio to no codec", ratio, most=1.02)
+        ratio = max(each["over_none"] for each in unlimited)
+        targets.check("unlimited links: the worst ratio to no codec", ratio, most=1.02)
         targets.want("unlimited links: the same bits as with no codec", all(each["same_bits"] for each in unlimited))
 
 
@@ -202,7 +214,7 @@ def main() -> None:
         hosts, each = map(int, condition.layout.split("x"))
         places, delay = [rank // each for rank in range(hosts * each)], f"{condition.delay}ms" * bool(condition.delay)
         with busy_process() if condition.is_busy else nullcontext():
-            ranks = training.run(places, partial(measure, condition, args.rounds), args.timeout, condition.rate, delay)
+            ranks = training.run(places, partial(measure, condition, args.seconds), args.timeout, condition.rate, delay)
         result = {"seed": seed, **condition._asdict(), **training.agreed(ranks)}
         steps = ", ".join(f"{codec} {ms:.0f}" for codec, ms in result["ms"].items())
         say(f"{seed} {' '.join(map(str, condition))}: {over_best(result, AUTO):.2f} times the best; ms: {steps}")
@@ -217,7 +229,7 @@ def parse() -> argparse.Namespace:
     parser = parser_with_json(__doc__)
     add = parser.add_argument
     add("--seeds", nargs="+", type=int, default=list(range(40)), help="one for each condition; by default 0 to 39")
-    add("--rounds", type=int, default=3, help="timed turns of each codec")
+    add("--seconds", type=float, default=8, help="of all timed turns, of which each codec has at least three")
     add("--timeout", type=float, default=600, help="timeout of one condition, in seconds")
     return parser.parse_args()
 
