@@ -254,7 +254,9 @@ TEST("rounds: pairwise") {
       const bool even = largest_of(layout) <= layout.back().count + 1;
       const auto chunk = [&](int i) { return 4 * layout[size_t(i)].count; };
       const size_t segment = size == 1 ? 1 : std::clamp(2048 * KiB / peers, 4 * KiB, 256 * KiB);
-      const int reduce = int(ceil_div(ceil_div(4 * largest_of(layout), segment) * peers, window));
+      const size_t segments = ceil_div(4 * largest_of(layout), segment);
+      const size_t fitting = segments ? 256 * KiB / (4 * ceil_div(largest_of(layout), segments)) : window;
+      const int reduce = int(ceil_div(segments * peers, std::min(window, std::max<size_t>(fitting, 2))));
       const int gather = int(ceil_div(ceil_div(4 * largest_of(layout), 256 * KiB) * peers, window)),
                 root_links = int(ceil_div(peers, window));
       expect("pairwise_reduce_scatter", count, record_reduce_scatter(size, layout, algo::pairwise_reduce_scatter),

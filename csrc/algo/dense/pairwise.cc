@@ -1,6 +1,6 @@
 // Pairwise: every chunk goes straight from its giver to its taker, once. Owners sum in rank order and round once.
 // Everybody starts with the next rank, so that no rank is sent to by all at once, and keeps at most 16 messages each
-// way in flight, or what the transport's depth asks for.
+// way in flight, or what the transport's depth asks for. On a near network, long sums keep fewer: see depth_for_sums().
 //
 // Cost of P ranks, S bytes, chunk c_i of rank i, W = min(16, P-1), k and m segments of the largest chunk:
 //   reduce_scatter    ceil(k(P-1)/W) rounds          S - c_r bytes sent by rank r
@@ -63,6 +63,14 @@ SegmentCut segment_cut_of(const Net& net, const Layout& layout, DType dtype) {
   return {segments, segments ? (largest + segments - 1) / segments : 0};
 }
 
+// TCP limits what one connection queues, but several together overflow a near link's queue, and one that loses all of
+// its packets stalls for 200 ms. So each half of an allreduce keeps half of a ring's bytes in flight.
+size_t depth_for_sums(const Net& net, const Layout& layout, ConstBuffer in) {
+  if (net.size() <= 2 || net.shared() || net.round_trip() >= kLongWay || !in.device.is_host()) return depth_of(net);
+  const size_t segment = std::max<size_t>(segment_cut_of(net, layout, in.dtype).count * size_of(in.dtype), 1);
+  return std::clamp<size_t>(net.pipeline().bytes * net.pipeline().depth / 2 / segment, 2, depth_of(net));
+}
+
 // The reduce-scatter. summed(segment, count) is called on all ranks for every segment of `count` elements, in order,
 // once this rank has the sum of its own.
 template <class Summed>
@@ -76,7 +84,7 @@ void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout,
   const auto [segments, count] = segment_cut_of(net, layout, in.dtype);
   if (segments == 0) return;
   // A segment's slots are used again once the window is past it: that many segments are under way, or being summed.
-  const size_t depth = depth_of(net), slots = std::min(segments, 1 + (depth - 1 + peers - 1) / peers);
+  const size_t depth = depth_for_sums(net, layout, in), slots = std::min(segments, 1 + (depth - 1 + peers - 1) / peers);
   const Buffer landed = borrow(scratch, slots * peers * count, in.dtype);
   const auto slot = [&](size_t segment, size_t peer) {
     return landed[{(segment % slots * peers + peer) * count, segment_of(own, segment, count).count}];
@@ -129,7 +137,7 @@ void pairwise_allgather(Net& net, Buffer x, const Layout& layout) {
 // never idle between the two halves.
 void pairwise_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
   const Layout layout = layout_of(Partition{in.count, size_t(net.size())});
-  Window window(net, depth_of(net));
+  Window window(net, depth_for_sums(net, layout, in));
   reduce_segments(net, in, out[layout[size_t(net.rank())]], layout, reduction, scratch,
                   [&](size_t segment, size_t count) { show_segment(net, window, out, layout, segment, count); });
   window.finish_all();
@@ -143,7 +151,7 @@ void plan_pairwise(const Net& net, ConstBuffer in, const Layout& layout, EarlySe
   const pattern::Rotation rotation{net.rank(), net.size()};
   const size_t peers = size_t(net.size() - 1);
   const SegmentCut cut = segment_cut_of(net, layout, in.dtype);
-  for (size_t i = 0; i < std::min(depth_of(net), cut.segments * peers); ++i) {
+  for (size_t i = 0, depth = depth_for_sums(net, layout, in); i < std::min(depth, cut.segments * peers); ++i) {
     const int to = rotation.to(1 + int(i % peers));
     early_sends.plan(to, in[segment_of(layout[size_t(to)], i / peers, cut.count)].span());
   }
