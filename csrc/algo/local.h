@@ -29,7 +29,7 @@ inline void reduce_inputs(Buffer out, std::span<const std::byte* const> inputs, 
 
 // A reduction of one rank.
 inline void alone(ConstBuffer in, Buffer out, Reduction reduction) {
-  copy_into(out, in);
+  kernels::convert_into(out, in);
   complete(out, reduction.divisor);
 }
 

@@ -343,9 +343,11 @@ void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction 
 
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   how.feedback.report = {};
-  if (suits_one_shot(how.codec, in.count, net.size(), net.round_trip()))
-    return one_shot_allreduce(net, in, out, how, scratch);
-  kCompressedAllreduces[size_t(how.codec.properties().allreduce)](net, in, out, how, scratch);
+  const auto allreduce = suits_one_shot(how.codec, in.count, net.size(), net.round_trip())
+                             ? one_shot_allreduce
+                             : kCompressedAllreduces[size_t(how.codec.properties().allreduce)];
+  const auto run = [&](ConstBuffer from, Buffer to) { allreduce(net, from, to, how, scratch); };
+  allreduce == two_shot_allreduce || allreduce == coarse_allreduce ? run(in, out) : in_float32(in, out, how, run);
 }
 
 void run_encoded(const Algorithm& algorithm, On o, const Compression& how) {

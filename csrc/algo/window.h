@@ -30,6 +30,7 @@ class Window {
   void finish_all() {
     while (finished_ < begun_) finish();
   }
+  size_t begun() const { return begun_; }
   size_t finished() const { return finished_; }
 
  private:

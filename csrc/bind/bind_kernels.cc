@@ -5,6 +5,7 @@
 #include "bind/bind.h"
 #include "bind/matrix_product.h"
 #include "bind/parse.h"
+#include "core/codec_threads.h"
 #include "kernels/checksum.h"
 #include "kernels/delta.h"
 #include "kernels/simd.h"
@@ -80,6 +81,8 @@ py::list algorithm_rows() {
 void bind_kernels(py::module_& m) {
   m.def("simd", [] { return std::string(kernels::simd()); }, "The instruction set of the kernels in use.");
   m.def("select_simd", &kernels::select_simd, py::arg("name"), "Another one from now on, to compare them.");
+  m.def("codec_threads", &codec_threads);
+  m.def("set_codec_threads", &set_codec_threads, py::arg("threads"));
   m.def("checksum", &checksum<kernels::checksum64>, py::arg("bytes"),
         "64 bits, the same for the same bytes on any machine.");
   m.def("encode_delta", &encode_delta, py::arg("base"), py::arg("next"), py::arg("width"), py::arg("patch"));

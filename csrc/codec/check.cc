@@ -5,6 +5,7 @@
 #include "codec/blocks.h"
 #include "codec/codec.h"
 #include "codec/elias.h"
+#include "codec/entries.h"
 #include "codec/randomk.h"
 #include "codec/sparse.h"
 #include "codec/tiles.h"
@@ -92,6 +93,15 @@ WireHeader check(ConstBytes wire, size_t count, const std::string& source) {
 }
 
 #undef PYCOLL_WANT
+
+// A payload that has not travelled needs no check.
+size_t Codec::round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
+                         float* decoded) const {
+  const size_t bytes = encode(in, residual, moment, wire);
+  const WireHeader header = header_of(wire);
+  kDecoders[header.codec].into({decoded, in.size()}, header, payload_of(header, wire), "of this rank");
+  return bytes;
+}
 
 void decode_into(std::span<float> out, ConstBytes wire, const std::string& source) {
   if (DryRun::skips(Task::decode, out.size())) return;

@@ -56,6 +56,9 @@ class Codec {
   // Writes header and payload of `in`, or of in + residual where there is a residual, which then becomes what the
   // payload does not carry. `residual` is null or as long as `in`; `wire` has most_bytes(). Returns the bytes written.
   virtual size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const = 0;
+  // The same, and `decoded`, which may be `in`, becomes what the payload says. Some encoders know that already.
+  virtual size_t round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
+                            float* decoded) const;
 };
 
 // How the payloads of one CodecId are read: a row of the table in check.cc. All functions may raise TransportError.

@@ -30,10 +30,11 @@ WireHeader Elias::header(size_t count) const {
   return {.codec = uint8_t(id()), .count = count, .bytes = layout(count).bytes(), .parameter = words_};
 }
 
-size_t Elias::encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const {
+size_t Elias::round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
+                         float* decoded) const {
   const WireHeader front = header(in.size());
   const Bytes payload = wire.subspan(sizeof(WireHeader), front.bytes);
-  kernels::encode_elias(layout(in.size()), in.data(), residual, payload.data(), moment.rule);
+  kernels::encode_elias(layout(in.size()), in.data(), residual, payload.data(), moment.rule, decoded);
   return seal(wire, front, kernels::checksum(payload));
 }
 

@@ -4,6 +4,7 @@
 #include "codec/device_codec.h"
 #include "codec/entries.h"
 #include "codec/floats.h"
+#include "core/codec_threads.h"
 #include "core/copy.h"
 #include "core/dry_run.h"
 #include "kernels/reduce.h"
@@ -31,17 +32,6 @@ Buffer floats_in(Scratch& scratch, size_t count) {
   return {scratch.get(count * sizeof(float)).data(), count, DType::f32, scratch.device()};
 }
 
-// The receiver knows only the longest that a wire can be, so a shorter one is padded.
-void encode_wire(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire) {
-  if (!in.device.is_host()) {
-    fill_with_zeros({wire.data(), wire.size(), DType::u8, in.device});
-    device_codecs().encode(codec, in, floats(residual), moment, wire, current_stream());
-  } else if (!DryRun::skips(Task::encode, in.count)) {
-    std::ranges::fill(wire.subspan(codec.encode({floats(in), in.count}, floats(residual), moment, wire)), std::byte{0});
-  }
-  if (residual.data && codec.properties().selects_globally) drop_non_finite(residual);
-}
-
 void decode_wire(Store store, Buffer to, ConstBytes wire, int source) {
   if (to.count == 0) return;
   const std::string from = concat("from rank ", source);
@@ -50,9 +40,9 @@ void decode_wire(Store store, Buffer to, ConstBytes wire, int source) {
 }
 
 void add_own(Buffer sum, const kernels::ChunkCodec::Sum& what) {
-  if (!what.residual) return kernels::add_into(sum, what.own, ReduceOp::sum);
+  if (!what.residual) return kernels::add_widened(sum, what.own);
   const Buffer residual{reinterpret_cast<std::byte*>(what.residual), sum.count, DType::f32, sum.device};
-  kernels::add_into(residual, what.own, ReduceOp::sum);
+  kernels::add_widened(residual, what.own);
   kernels::add_into(sum, residual, ReduceOp::sum);
   fill_with_zeros(residual);
 }
@@ -79,30 +69,82 @@ size_t Payloads::carried(const Codec& codec, ConstBytes payload, size_t count) c
   return CodecId(header.codec) == CodecId::identity ? count : header.parameter;
 }
 
+Buffer Payloads::wide(Buffer array) {
+  return is_half(array.dtype) ? floats_in(sum_, array.count) : array;
+}
+
+void Payloads::for_each(size_t tasks, const std::function<void(Payloads&, size_t)>& body) {
+  const size_t threads = on_device_ || tasks < 2 ? 1 : codec_threads();
+  while (helpers_.size() + 1 < threads) helpers_.push_back(std::make_unique<Payloads>(nullptr));
+  run_in_parallel(tasks, threads,
+                  [&](size_t task, size_t thread) { body(thread ? *helpers_[thread - 1] : *this, task); });
+}
+
+size_t Payloads::batch_for(size_t segments) const {
+  const size_t threads = on_device_ ? 1 : codec_threads();
+  return threads == 1 ? 1 : std::clamp<size_t>(segments / 4, 1, 8 * threads);
+}
+
+void Payloads::for_parts(std::span<const Part> parts, const std::function<void(Payloads&, const Part&)>& body) {
+  const auto run = [&](Payloads& own, size_t i) { parts[i].range.count ? body(own, parts[i]) : void(); };
+  size_t elements = 0;
+  for (const Part& part : parts) elements += part.range.count;
+  if (elements >= kParallelSlice) return for_each(parts.size(), run);
+  for (size_t i = 0; i < parts.size(); ++i) run(*this, i);
+}
+
+// The receiver knows only the longest that a wire can be, so a shorter one is padded.
+void Payloads::encode_part(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire,
+                           Buffer decoded) {
+  if (is_half(in.dtype)) {
+    const Buffer widened = floats_in(sum_, in.count);
+    kernels::convert_into(widened, in);
+    in = widened;
+  }
+  if (on_device_) {
+    fill_with_zeros({wire.data(), wire.size(), DType::u8, in.device});
+    device_codecs().encode(codec, in, floats(residual), moment, wire, current_stream());
+  } else if (!DryRun::skips(Task::encode, in.count)) {
+    const Buffer values = wide(decoded);
+    const std::span x(floats(in), in.count);
+    const size_t bytes = decoded.data ? codec.round_trip(x, floats(residual), moment, wire, floats(values))
+                                      : codec.encode(x, floats(residual), moment, wire);
+    std::ranges::fill(wire.subspan(bytes), std::byte{0});
+    kernels::convert_into(decoded, values);
+  } else if (decoded.data) {
+    DryRun::skips(Task::decode, in.count);
+  }
+  if (residual.data && codec.properties().selects_globally) drop_non_finite(residual);
+}
+
 void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, Moment moment, std::span<const Part> parts,
-                      int weight) {
+                      int weight, Buffer decoded) {
   const auto kernels = fused(codec);
   moment.rule.share = 1 / float(weight);
   if (kernels) {
     const kernels::ChunkCodec::Encoding what{in,          floats(residual), moment.step, moment.index, moment.stream,
                                              moment.rule, float(weight)};
     in_batches(codec, parts, [&](const Chunks& to) { kernels->encode(what, to); });
-    if (kernels->is_fused()) return;
   }
-  for (const auto& [range, payload, source] : parts) {
-    if (range.count == 0) continue;
-    const Buffer lost = residual.data ? residual[range] : Buffer{};
-    if (!kernels)
-      encode_wire(codec, in[range], lost, {moment.step, moment.stream, moment.index + range.begin, moment.rule},
-                  payload);
-    if (lost.data && weight != 1) kernels::scale_into(lost, lost, weight);
-  }
+  if (!kernels || !kernels->is_fused())
+    for_parts(parts, [&](Payloads& own, const Part& part) {
+      const auto part_of = [&](Buffer x) { return x.data ? x[part.range] : Buffer{}; };
+      const Buffer lost = part_of(residual);
+      const Moment of_part{moment.step, moment.stream, moment.index + part.range.begin, moment.rule};
+      if (!kernels) own.encode_part(codec, in[part.range], lost, of_part, part.payload, part_of(decoded));
+      if (lost.data && weight != 1) kernels::scale_into(lost, lost, weight);
+    });
+  if (on_device_ && decoded.data) decode(codec, decoded, parts);
 }
 
 void Payloads::decode(const Codec& codec, Buffer out, std::span<const Part> parts) {
   if (const auto kernels = fused(codec))
     return in_batches(codec, parts, [&](const Chunks& from) { kernels->decode(out, from); });
-  for (const Part& part : parts) decode_wire(Store::into, out[part.range], part.payload, part.source);
+  for_parts(parts, [&](Payloads& own, const Part& part) {
+    const Buffer values = own.wide(out[part.range]);
+    decode_wire(Store::into, values, part.payload, part.source);
+    kernels::convert_into(out[part.range], values);
+  });
 }
 
 // The fused sum starts from +0, so it would lose the sign of -0 + -0.
@@ -112,7 +154,8 @@ void Payloads::add(const Codec& codec, Buffer sums, std::span<const Part> parts)
     decode(codec, terms, parts);
     return kernels::add_into(sums, terms, ReduceOp::sum);
   }
-  for (const Part& part : parts) decode_wire(Store::add, sums[part.range], part.payload, part.source);
+  for_parts(parts,
+            [&](Payloads&, const Part& part) { decode_wire(Store::add, sums[part.range], part.payload, part.source); });
 }
 
 void Payloads::sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std::span<const ConstBytes> payloads) {
@@ -126,7 +169,7 @@ void Payloads::sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std
     for (const ConstBytes payload : payloads) from.push_back(term(payload));
     return kernels->sum(what, from);
   }
-  const Buffer sum = what.own.data ? floats_in(sum_, what.out.count) : what.out;  // `own` may be `out`.
+  const Buffer sum = what.own.data ? floats_in(sum_, what.out.count) : wide(what.out);  // `own` may be `out`.
   fill_with_zeros(sum);
   for (size_t rank = 0; rank < payloads.size(); ++rank) {
     if (payloads[rank].empty()) {
@@ -141,12 +184,13 @@ void Payloads::sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std
     }
   }
   if (what.divisor != 1) kernels::divide(sum, what.divisor);
-  if (what.own.data) copy_into(what.out, sum);
+  kernels::convert_into(what.out, sum);
 }
 
 void Payloads::trim(size_t keep) {
   sum_.trim(keep);
   decoded_.trim(keep);
+  for (const auto& helper : helpers_) helper->trim(keep);
 }
 
 }  // namespace pycoll::codec

@@ -3,8 +3,12 @@
 // Host arrays have the wires of codec.h. A device uses the fused kernels and the bare payloads of
 // kernels/chunk_codec.h, and only enqueues. For TopK and RandomK it keeps to wires, which are shorter than its lists of
 // entries; decoding one waits for its check.
+//
+// Arrays are f32. On the host they may also be halves, which are converted one part at a time.
 #pragma once
+#include <functional>
 #include <span>
+#include <vector>
 
 #include "codec/codec.h"
 #include "core/partition.h"
@@ -32,22 +36,34 @@ class Payloads {
 
   // The residual is as long as `in`, or has no data. It becomes what the payloads lack, times `weight`.
   // Under a bound it is divided by that first. Otherwise a residual with a weight must be zero.
-  // moment.index is that of the first element of `in`.
+  // moment.index is that of the first element of `in`. `decoded` has no data, or gets what the payloads say, and may be
+  // `in`.
   void encode(const Codec& codec, ConstBuffer in, Buffer residual, Moment moment, std::span<const Part> parts,
-              int weight = 1);
-  // These raise TransportError for a corrupted wire. The parts of add() cover `sums`.
+              int weight = 1, Buffer decoded = {});
+  // These raise TransportError for a corrupted wire. The parts of add() cover `sums`, which are f32.
   void decode(const Codec& codec, Buffer out, std::span<const Part> parts);
   void add(const Codec& codec, Buffer sums, std::span<const Part> parts);
   // Adds one payload of each rank in rank order. An empty one stands for `what.own`.
   void sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std::span<const ConstBytes> payloads);
 
+  // Where f32 values for `array` can be kept: in that itself, or else until the next use for another array of halves.
+  Buffer wide(Buffer array);
+  // Calls body(payloads, task) for each task, on the host by the codec's threads, each with Payloads of its own.
+  void for_each(size_t tasks, const std::function<void(Payloads&, size_t)>& body);
+  // How many of so many segments are best taken at a time. More keep the threads busier, but delay the first message.
+  size_t batch_for(size_t segments) const;
+
   void trim(size_t keep);
 
  private:
   std::unique_ptr<kernels::ChunkCodec> fused(const Codec& codec);
+  void for_parts(std::span<const Part> parts, const std::function<void(Payloads&, const Part&)>& body);
+  void encode_part(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire,
+                   Buffer decoded);
 
   const bool on_device_;
   Scratch sum_, decoded_;
+  std::vector<std::unique_ptr<Payloads>> helpers_;
 };
 
 }  // namespace pycoll::codec

@@ -1,6 +1,7 @@
 #include "codec/topk.h"
 
 #include "codec/sparse.h"
+#include "core/codec_threads.h"
 #include "core/error.h"
 #include "core/scratch.h"
 #include "kernels/topk.h"
@@ -40,7 +41,7 @@ size_t TopK::encode(std::span<const float> in, float* residual, const Moment&, B
     sparse_lost(value, found, wire);
     for (size_t i = 0; i < found; ++i) residual[index[i]] = value[i];
   }
-  selecting.trim(kKept);
+  selecting.trim(kKept * codec_threads());  // Each thread has room for all entries, and touches only its share.
   selected.trim(kKept);
   return bytes;
 }

@@ -47,6 +47,7 @@ void Dispatcher::set_order(const SumOrder& order) {
 void Dispatcher::trim(size_t keep) {
   scratch_.trim(keep);
   sums_.trim(keep);
+  wide_.trim(keep);
   residual_.trim(keep);
   payloads_.trim(keep);
   entries_.trim(keep);
@@ -166,7 +167,8 @@ algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
           chosen,
           algo::on_one_level(call.kind, call.algo),
           call.op == ReduceOp::avg ? world_.size() : 1,
-          sums_};
+          sums_,
+          wide_};
 }
 
 ConstBytes Dispatcher::encode(const Call& call) {

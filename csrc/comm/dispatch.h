@@ -72,7 +72,7 @@ class Dispatcher {
     int rails = 0;
   } by_node_, by_site_;
   algo::Sites sites_;
-  Scratch scratch_, sums_;
+  Scratch scratch_, sums_, wide_;
   WorkingResidual residual_;
   codec::Payloads payloads_;
   codec::DeviceEntries entries_;

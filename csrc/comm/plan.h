@@ -63,6 +63,8 @@ struct Plan {
 
   Algo algo() const { return algorithm->algo; }
   bool is_eager() const { return path == Path::eager || path == Path::eager_inline; }
+  // A codec's algorithms convert the host's halves by themselves.
+  bool widens_first() const { return widen && !(encoded && device.is_host() && path == Path::algorithm && !premul()); }
   bool premul() const { return op == ReduceOp::premul_sum && reduces(kind); }
   bool fits(const Call& call) const {
     return !encoded && !call.compression.codec && kind == call.kind && asked == call.algo && op == call.op &&

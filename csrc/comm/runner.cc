@@ -1,12 +1,24 @@
 #include "comm/runner.h"
 
+#include <utility>
+
 namespace pycoll {
 namespace {
 
-// Larger scratch buffers are released after the operation that needed them.
-constexpr size_t kScratchKept = 16 << 20;
+// Larger scratch buffers are released after the operation that needed them, unless long calls with a codec recur within
+// so many calls. Mapping their memory anew would take longer than their codec does.
+constexpr size_t kScratchKept = 16 << 20, kRecurringCalls = 1024;
 // Timing the phases of a shorter call in shared memory would slow it down noticeably.
 constexpr size_t kTimedBytes = 32 << 10;
+
+// Arrays that lie side by side and get their own results, as in a bucket of gradients, need no packing.
+std::optional<Buffer> as_one_array(const Call& call) {
+  if (!call.compression.codec || !call.device.is_host() || call.pieces_out.empty()) return {};
+  Buffer whole = call.pieces_out.front()[{0, 0}];
+  for (size_t i = 0; i < call.pieces_in.size(); whole.count += call.pieces_in[i++].count)
+    if (call.pieces_in[i].data != whole.at(whole.count) || call.pieces_out[i].data != whole.at(whole.count)) return {};
+  return whole;
+}
 
 // Copies arrays of one type into `scratch`, one after another.
 Buffer pack(const std::vector<ConstBuffer>& pieces, Scratch& scratch) {
@@ -61,7 +73,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
     is_short ? call.trace->begin(plan.signature, ticks()) : begin_timed_event(call, plan, ticks());
   }
   converts ? convert_and_execute(call, plan, deadline) : execute(call, plan, deadline);
-  if (converts || !plan.is_eager()) trim(kScratchKept);
+  if (converts || !plan.is_eager()) release_scratch(plan);
   peers_.complete();
 }
 
@@ -70,7 +82,10 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   const Ticks before_packing = is_list ? ticks() : 0;
   std::optional<algo::Stopwatch> packing;
   if (is_list && call.compression.codec) packing.emplace();
-  if (is_list) call.in = call.out = pack(call.pieces_in, packed_);
+  if (is_list) {
+    const auto whole = as_one_array(call);
+    call.in = call.out = whole ? *whole : pack(call.pieces_in, packed_);
+  }
   if (!repeats) plan = make_plan(call);
   call.by_tree = plan.by_tree;
   peers_.start(plan.signature);
@@ -84,14 +99,14 @@ void CollectiveRunner::execute(const Call& call, const Plan& plan, Deadline dead
 
 void CollectiveRunner::convert_and_execute(const Call& call, const Plan& plan, Deadline deadline) {
   Call inner = call;
-  if (plan.widen || plan.premul()) {
+  if (plan.widens_first() || plan.premul()) {
     if (!call.is_resumed) convert(call, plan);
     inner.in = converted_in_, inner.out = converted_out_;
     if (plan.premul()) inner.op = ReduceOp::sum;
   }
   execute(inner, plan, deadline);
   const algo::CodecSpan span(trace::Phase::decode, call.compression.codec.get());
-  if (plan.widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
+  if (plan.widens_first()) kernels::convert_into(call.out, inner.out);
   if (call.kind != Kind::reduce || network_.rank() == call.root) unpack(call.pieces_out, call.in);
 }
 
@@ -110,6 +125,15 @@ void CollectiveRunner::begin_timed_event(const Call& call, const Plan& plan, Tic
   if (call.kind == Kind::alltoall) signature.count = total_of(call.layout);  // Ranks may differ in this count.
   call.trace->begin(signature, started);
   call.trace->time_phases(plan.algo(), plan.encoded ? call.compression.codec->describe() : "");
+}
+
+void CollectiveRunner::release_scratch(const Plan& plan) {
+  const size_t bytes = std::max(plan.in_count, plan.out_count) * sizeof(float);
+  if (plan.encoded && plan.device.is_host() && bytes > kScratchKept / 2)
+    recurs_ = std::exchange(recent_, kRecurringCalls) > 0;
+  else if (recent_ > 0 && --recent_ == 0)
+    recurs_ = false;
+  if (!recurs_) trim(kScratchKept);
 }
 
 void CollectiveRunner::trim(size_t keep) {

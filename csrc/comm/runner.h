@@ -42,11 +42,14 @@ class CollectiveRunner {
   void begin_timed_event(const Call& call, const Plan& plan, Ticks started) const;
   void convert_and_execute(const Call& call, const Plan& plan, Deadline deadline);
   void convert(const Call& call, const Plan& plan);
+  void release_scratch(const Plan& plan);
 
   std::array<Plan, kKinds> plans_;  // of the last collective of each kind
   Scratch packed_, wide_in_, wide_out_;
   ConstBuffer converted_in_;  // A resumed call needs these two, since its early sends may still be reading the input.
   Buffer converted_out_;
+  size_t recent_ = 0;  // For so many further calls, a long one with a codec counts as recurring.
+  bool recurs_ = false;
 };
 
 }  // namespace pycoll

@@ -1,20 +1,47 @@
 #include "kernels/elias.h"
 
+#include <mutex>
+
+#include "core/codec_threads.h"
 #include "kernels/cpu/tables.h"
 
 namespace pycoll::kernels {
+namespace {
+
+// Calls body(the layout of a slice, its first element, its first byte).
+void for_elias_slices(const EliasLayout& layout, auto&& body) {
+  for_parallel_slices(layout.count, [&](Range slice) {
+    body(EliasLayout{layout.words, slice.count}, slice.begin, EliasLayout{layout.words, slice.begin}.bytes());
+  });
+}
+
+}  // namespace
 
 void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload,
-                  const FeedbackRule& rule) {
-  pick(&Tables::elias).encode(layout, in, residual, payload, rule);
+                  const FeedbackRule& rule, float* decoded) {
+  const auto encode = pick(&Tables::elias).encode;
+  for_elias_slices(layout, [&](const EliasLayout& slice, size_t at, size_t byte) {
+    encode(slice, in + at, residual ? residual + at : nullptr, payload + byte, rule, decoded ? decoded + at : nullptr);
+  });
 }
 
 EliasFault check_elias(const EliasLayout& layout, const std::byte* payload) {
-  return pick(&Tables::elias).check(layout, payload);
+  EliasFault first;
+  std::mutex mutex;
+  for_elias_slices(layout, [&](const EliasLayout& slice, size_t at, size_t byte) {
+    EliasFault fault = pick(&Tables::elias).check(slice, payload + byte);
+    if (!fault.kind) return;
+    fault.block += at / EliasLayout::kBlock;
+    const std::lock_guard lock(mutex);
+    if (!first.kind || fault.block < first.block) first = fault;
+  });
+  return first;
 }
 
 void decode_elias(Store store, const EliasLayout& layout, float* out, const std::byte* payload) {
-  (store == Store::into ? pick(&Tables::elias).into : pick(&Tables::elias).add)(layout, out, payload);
+  const auto decode = store == Store::into ? pick(&Tables::elias).into : pick(&Tables::elias).add;
+  for_elias_slices(layout,
+                   [&](const EliasLayout& slice, size_t at, size_t byte) { decode(slice, out + at, payload + byte); });
 }
 
 }  // namespace pycoll::kernels

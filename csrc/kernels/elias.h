@@ -31,9 +31,10 @@ struct EliasLayout {
   PYCOLL_ANYWHERE uint64_t bytes() const { return 4 * (count / kBlock * words + words_for(uint32_t(count % kBlock))); }
 };
 
-// `residual` is null or as long as `in`; `payload` has layout.bytes().
+// `residual` is null or as long as `in`; `payload` has layout.bytes(). `decoded` is null, or gets what the payload
+// decodes to, and may be `in`.
 void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload,
-                  const FeedbackRule& rule = {});
+                  const FeedbackRule& rule = {}, float* decoded = nullptr);
 
 struct EliasFault {
   enum Kind : uint8_t { none, step, outside, too_long, too_large };

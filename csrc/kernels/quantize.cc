@@ -6,6 +6,7 @@
 #include <cassert>
 #include <cstring>
 
+#include "core/codec_threads.h"
 #include "kernels/cpu/tables.h"
 
 namespace pycoll::kernels {
@@ -20,6 +21,15 @@ constexpr size_t kBits[kGrids] = {8, 4, 8, 8, 1};
 Half half_of(DType dtype) {
   assert(is_half(dtype));
   return dtype == DType::f16 ? Half::f16 : Half::bf16;
+}
+
+void dequantize_by(auto body, Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count) {
+  assert(is_block(block));
+  const std::byte* const codes = payload + scale_bytes(block, count);
+  for_parallel_slices(count, [&](Range slice) {
+    const size_t at = slice.begin;
+    body({block, out + at, slice.count, payload + at / block * 4, codes + at * kBits[int(grid)] / 8});
+  });
 }
 
 }  // namespace
@@ -38,17 +48,22 @@ void quantize(const Quantizer& how, const float* in, float* residual, size_t cou
   if (count == 0) return;  // payload may be null
   const size_t scales = (count + how.block - 1) / how.block * 4, padded = scale_bytes(how.block, count);
   std::memset(payload + scales, 0, padded - scales);
-  pick(&Tables::quantize).quantize[int(how.grid)]({how, in, residual, count, payload, payload + padded, rule});
+  const auto body = pick(&Tables::quantize).quantize[int(how.grid)];
+  for_parallel_slices(count, [&](Range slice) {
+    const size_t at = slice.begin;
+    Quantizer of_slice = how;
+    of_slice.index += at;
+    body({of_slice, in + at, residual ? residual + at : nullptr, slice.count, payload + at / how.block * 4,
+          payload + padded + at * kBits[int(how.grid)] / 8, rule});
+  });
 }
 
 void dequantize_into(Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count) {
-  assert(is_block(block));
-  pick(&Tables::quantize).into[int(grid)]({block, out, count, payload, payload + scale_bytes(block, count)});
+  dequantize_by(pick(&Tables::quantize).into[int(grid)], grid, block, out, payload, count);
 }
 
 void dequantize_add(Grid grid, uint32_t block, float* acc, const std::byte* payload, size_t count) {
-  assert(is_block(block));
-  pick(&Tables::quantize).add[int(grid)]({block, acc, count, payload, payload + scale_bytes(block, count)});
+  dequantize_by(pick(&Tables::quantize).add[int(grid)], grid, block, acc, payload, count);
 }
 
 void halve(DType half, const float* in, float* residual, size_t count, std::byte* halves, const FeedbackRule& rule) {

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cassert>
 #include <cstring>
 
@@ -26,6 +27,9 @@ void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op,
   if (!dst.device.is_host()) return device_runtime().reduce_all(dst, srcs, op, divisor, current_stream());
   const trace::Span span(trace::Phase::reduce);
   const Kernel kernel = kernel_of(op, dst.dtype);
+  // A product is several times as fast as a quotient, and has the same bits for a power of two.
+  if (srcs.size() == 1 && dst.dtype == DType::f32 && divisor > 1 && std::has_single_bit(unsigned(divisor)))
+    return scale_into(dst, {srcs[0], dst.count, dst.dtype}, 1.0 / divisor);
   const auto reduce = pick(&Tables::reduce).reduce[int(kernel.op)][int(kernel.dtype)];
   reduce({dst.data, srcs.data(), srcs.size(), dst.count * kernel.parts, divisor});
 }
@@ -83,6 +87,18 @@ void narrow_into(Buffer dst, const float* src) {
   assert(is_half(dst.dtype));
   if (!dst.device.is_host()) return device_runtime().narrow_into(dst, src, current_stream());
   pick(&Tables::reduce).narrow[int(dst.dtype)](dst.data, reinterpret_cast<const std::byte*>(src), dst.count);
+}
+
+void convert_into(Buffer dst, ConstBuffer src) {
+  if (dst.count == 0 || dst.dtype == src.dtype) return copy_into(dst, src);
+  is_half(src.dtype) ? widen_into(reinterpret_cast<float*>(dst.data), src)
+                     : narrow_into(dst, reinterpret_cast<const float*>(src.data));
+}
+
+void add_widened(Buffer acc, ConstBuffer x) {
+  if (!is_half(x.dtype)) return add_into(acc, x, ReduceOp::sum);
+  if (!DryRun::skips(Task::move, 5 * x.bytes()))
+    halves_add(x.dtype, reinterpret_cast<float*>(acc.data), x.data, x.count);
 }
 
 }  // namespace pycoll::kernels

@@ -42,5 +42,9 @@ void scale_into(Buffer dst, ConstBuffer src, double factor);
 // Halves to f32 (exact) and back (nearest even, NaN stays NaN).
 void widen_into(float* dst, ConstBuffer src);
 void narrow_into(Buffer dst, const float* src);
+// One of these two, or a copy if the types are equal.
+void convert_into(Buffer dst, ConstBuffer src);
+// acc += x, where acc is f32, and x is f32 or the host's halves.
+void add_widened(Buffer acc, ConstBuffer x);
 
 }  // namespace pycoll::kernels

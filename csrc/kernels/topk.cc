@@ -11,7 +11,10 @@
 #include <array>
 #include <bit>
 #include <cassert>
+#include <cstring>
+#include <vector>
 
+#include "core/codec_threads.h"
 #include "core/dry_run.h"
 #include "kernels/cpu/tables.h"
 #include "kernels/element.h"
@@ -111,21 +114,41 @@ uint32_t collect(Collect c, size_t k, uint32_t least, Candidates& all) {
   }
 }
 
+// The same for a whole array, of which each of the codec's threads takes a part. A part drops only what is not among
+// its own k largest, so the choice that follows is the same for any number of them. It raises `least` if it can.
+Candidates collect_in_parts(const float* in, float* residual, size_t count, size_t k, uint32_t& least,
+                            Scratch& scratch) {
+  constexpr size_t margin = 4096;
+  const Partition parts{count, std::clamp<size_t>(count / kParallelSlice, 1, codec_threads())};
+  const size_t room = std::min(parts[0].count, 2 * k + margin), stride = room + Candidates::kSlack;
+  const size_t bytes = parts.parts * stride * sizeof(float);
+  std::byte* const memory = scratch.get(2 * bytes).data();
+  Candidates all{reinterpret_cast<uint32_t*>(memory), reinterpret_cast<float*>(memory + bytes), 0, room};
+  if (parts.parts == 1) return least = collect({in, residual, 0, count, 0}, k, least, all), all;
+  std::vector<Candidates> found(parts.parts);
+  run_in_parallel(parts.parts, parts.parts, [&](size_t part, size_t) {
+    Candidates own{all.index + part * stride, all.value + part * stride, 0, room};
+    collect({in, residual, parts[part].begin, parts[part].end(), 0}, k, least, own);
+    found[part] = own;
+  });
+  for (const Candidates& own : found) {
+    std::memmove(all.index + all.entries, own.index, own.entries * sizeof(uint32_t));
+    std::memmove(all.value + all.entries, own.value, own.entries * sizeof(float));
+    all.entries += own.entries;
+  }
+  return all;
+}
+
 // At least `fewest` and at most k of the largest.
 size_t select(const float* in, float* residual, size_t count, size_t k, size_t fewest, TopkState& state, Entries out,
               Scratch& scratch) {
-  constexpr size_t margin = 4096;
-  const size_t room = k < count / 2 ? std::min(count, 2 * k + margin) : count;
   uint32_t least = k == 0 ? kInfinite : estimate(in, residual, TopkSample(count, fewest), scratch);
-  const size_t bytes = (room + Candidates::kSlack) * sizeof(float);
-  std::byte* const memory = scratch.get(2 * bytes).data();
-  Candidates all{reinterpret_cast<uint32_t*>(memory), reinterpret_cast<float*>(memory + bytes), 0, room};
-  least = collect({in, residual, 0, count, 0}, k, least, all);
+  Candidates all = collect_in_parts(in, residual, count, k, least, scratch);
   const bool again = all.entries < fewest;
   if (again) {
     for (size_t i = 0; residual && i < all.entries; ++i) residual[all.index[i]] = all.value[i];
-    all.entries = 0;
-    least = collect({residual ? residual : in, nullptr, 0, count, 0}, k, 0, all);
+    least = 0;
+    all = collect_in_parts(residual ? residual : in, nullptr, count, k, least, scratch);
   }
   if (all.entries > k) {
     least = keep_largest(all, k, least, again ? nullptr : residual, out).threshold;

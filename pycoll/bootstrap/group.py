@@ -25,6 +25,7 @@ from ..key import Key, draw
 from ..logger import counted, log
 from ..trace.journal import journal
 from ..trace.observer import observer
+from .codec_threads import Allowance, set_codec_threads
 from .link_extension import Extension
 from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
 from .roster import Peer, Roster, found_site
@@ -216,6 +217,11 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         if link and address:
             link.drop_inbox(address[1])
         raise
+    # Containers on one kernel are different nodes, but share its cores.
+    boot = _if_shown(boot_id)
+    sharers = neighbours if boot == "hidden" else [i for i, peer in enumerate(roster.peers) if boot in peer.node]
+    machine = {i: Allowance(int(core_masks[i], 16), roster.peers[i].quotas) for i in {*neighbours, *sharers}}
+    set_codec_threads(settings.codec_threads, machine[rank], list(machine.values()))
     if is_throttled:
         memory.set_throttled()
     # Encryption does not hide compressed lengths, which depend on the data.

@@ -30,6 +30,7 @@ NAMES = (
     "PYCOLL_ALGO",
     "PYCOLL_AUDIT",
     "PYCOLL_CODEC",
+    "PYCOLL_CODEC_THREADS",  # also read by csrc/core/codec_threads.cc
     "PYCOLL_CUDA_DIRECT",  # read by csrc/device/trial.cc
     "PYCOLL_CUDA_MPI",
     "PYCOLL_DDP_CODEC",
@@ -139,6 +140,7 @@ class Settings:
     expects_losses: bool = False
     later_timeout: float = 0
     mpi_zero_copy: bool = False
+    codec_threads: int = 0  # 0: by the cores
     tentative: bool = False
     job: Job | None = None
     join_port: int = 0
@@ -202,6 +204,7 @@ class Settings:
             algo=_algo(),
             rules=rules,
             warning=warning,
+            codec_threads=variables.count("PYCOLL_CODEC_THREADS", 0),
             mpi_zero_copy=bool(variables.flag("PYCOLL_MPI_ZERO_COPY")),
             lossless=lossless_mode(),
             cuda_mpi=variables.flag("PYCOLL_CUDA_MPI"),

@@ -3,6 +3,7 @@
 #include <limits>
 
 #include "compressed.h"
+#include "core/codec_threads.h"
 
 namespace {
 
@@ -227,4 +228,21 @@ TEST("ranks with different codecs all raise one sentence that names them") {
   });
   CHECK(said[0] == said[1]);
   CHECK(said[0].find("int8") != std::string::npos && said[0].find("topk ratio 0.1") != std::string::npos, said[0]);
+}
+
+TEST("ranks that share the codec's threads get the bits of one thread") {
+  const Comms comms = threads::make(messages(2));
+  const Floats inputs[] = {input(0, 1'100'001), input(1, 1'100'001)};
+  const std::shared_ptr<Codec> codecs[] = {blocks(ValueFormat::int4), topk(0.01), std::make_shared<codec::Elias>(2),
+                                           codec::Tiled::top_k({0.03}, 256, 8)};
+  for (const auto& codec : codecs) {
+    const Wanted wanted{.codec = codec, .count = inputs[0].size(), .input = [&](int rank) { return inputs[rank]; }};
+    set_codec_threads(3);
+    const Result shared = run_on(comms, wanted);
+    set_codec_threads(1);
+    const Result alone = run_on(comms, wanted);
+    for (const size_t rank : {0, 1})
+      CHECK(same_bits(shared.out[rank], alone.out[rank]) && same_bits(shared.residual[rank], alone.residual[rank]),
+            codec->describe());
+  }
 }

@@ -35,10 +35,6 @@ void rescale(Buffer x, double factor) {
   if (x.count && factor != 1) kernels::scale_into(x, x, factor);
 }
 
-Buffer residual_in(Buffer residual, Range range) {
-  return residual.data ? residual[range] : Buffer{};
-}
-
 void move_residual(Buffer sum, Buffer residual) {
   if (residual.count == 0) return;
   kernels::add_into(sum, residual, ReduceOp::sum);
@@ -83,8 +79,14 @@ void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums) {
     add_at_owners(in, sums);
   else
     add_on_the_way(in, sums);
-  if (sums.count) complete(sums, how_.divisor);
   report().decode += clock_.lap(trace::Phase::decode);
+}
+
+void CirculantShots::allreduce(ConstBuffer in, Buffer out) {
+  const Range own = layout_[size_t(net_.rank())];
+  const Buffer sums = is_half(out.dtype) ? borrow(how_.sums, own.count, DType::f32) : out[own];
+  reduce_scatter(in, sums);
+  allgather(sums, out, residual_in(how_.residual, own));
 }
 
 // Block i of a rank is chunk (rank + i) mod P. A rank sends every block but its own once, and keeps what that loses.
@@ -107,7 +109,8 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums) {
   const Buffer partial{memory.data, total_of(blocks), DType::f32, memory.device};
   const Buffer outgoing = memory[{sum_bytes, total_of(wires)}],
                landed = memory[{sum_bytes + outgoing.count, most_landed}];
-  for (size_t block = 0; block < blocks.size(); ++block) copy_into(partial[blocks[block]], in[chunk(block)]);
+  for (size_t block = 0; block < blocks.size(); ++block)
+    kernels::convert_into(partial[blocks[block]], in[chunk(block)]);
 
   // Before round k a rank holds blocks [0, skip(k)), as in circulant_reduce_scatter.
   Window window(net_, 1);
@@ -146,7 +149,8 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums) {
     report().decode += clock_.lap(trace::Phase::decode);
   }
   move_residual(partial[blocks[0]], residual_to_add(how_, chunk(0)));
-  copy_into(sums, partial[blocks[0]]);
+  if (sums.count) complete(partial[blocks[0]], how_.divisor);
+  kernels::convert_into(sums, partial[blocks[0]]);
 }
 
 void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums) {
@@ -166,7 +170,8 @@ void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums) {
   report().encode += clock_.lap(trace::Phase::encode);
   bruck_alltoall(net_, outgoing, wires_, landed, scratch_);
   report().wire += clock_.lap();
-  if (own.count) how_.payloads.sum(how_.codec, {sums, 1, in[own], codec::floats(residual_to_add(how_, own))}, payloads);
+  if (own.count)
+    how_.payloads.sum(how_.codec, {sums, how_.divisor, in[own], codec::floats(residual_to_add(how_, own))}, payloads);
 }
 
 size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {

@@ -25,6 +25,7 @@ class CirculantShots {
   // The same, with another dense algorithm for the payloads.
   using DenseAllgather = std::function<void(Net&, Buffer, const Layout&, Scratch&)>;
   size_t allgather(ConstBuffer own, Buffer out, Buffer residual, const DenseAllgather& exchange);
+  void allreduce(ConstBuffer in, Buffer out);
 
  private:
   void add_on_the_way(ConstBuffer in, Buffer sums);

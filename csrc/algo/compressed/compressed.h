@@ -1,4 +1,5 @@
-// Allreduce of float32 whose chunks travel encoded. Sums or averages; ranks end with the same bits.
+// Collectives whose chunks travel encoded. Sums or averages; ranks end with the same bits. The host's arrays may be
+// halves, whose result is that of float32, rounded once.
 //
 // Every rank calls with an equal codec and step. With feedback, what a rank lost when it encoded its own numbers, and
 // what the owner of a chunk lost when it encoded the sum, is kept in the residuals of the rank that lost it, in units
@@ -33,6 +34,7 @@ struct Compression {
   Algo asked;     // by the call, for further dense steps; automatic: by size
   int divisor;    // 1, or the number of ranks for an average
   Scratch& sums;  // of the sums; the dense allreduces inside use another one
+  Scratch& wide;  // for halves as f32
 };
 
 inline codec::Moment moment_of(const Compression& how, uint32_t stream, uint64_t index = 0) {
@@ -41,6 +43,10 @@ inline codec::Moment moment_of(const Compression& how, uint32_t stream, uint64_t
 
 inline bool is_bounded(const Compression& how) {
   return how.residual.data && how.feedback.rule.bound > 0;
+}
+
+inline Buffer residual_in(Buffer residual, Range range) {
+  return residual.data ? residual[range] : Buffer{};
 }
 
 // The part of the residual that joins this rank's term where that is added without being encoded. It may have no data.
@@ -53,7 +59,21 @@ inline bool relays(const Compression& how) {
   return how.algo == Algo::circulant;
 }
 
-// registry.cc: runs the allreduce that the codec names, on float32 of the host or of a device. `in` may be `out`.
+// Runs body(in, out) on float32, for an algorithm that cannot convert halves by segment.
+void in_float32(ConstBuffer in, Buffer out, const Compression& how, auto&& body) {
+  if (!is_half(out.dtype)) return body(in, out);
+  Stopwatch clock;
+  const Buffer wide = borrow(how.wide, in.count, DType::f32);
+  kernels::convert_into(wide, in);
+  clock.lap(trace::Phase::encode);
+  body(wide, wide);
+  clock.lap();
+  kernels::convert_into(out, wide);
+  clock.lap(trace::Phase::decode);
+}
+
+// registry.cc: runs the allreduce that the codec names. `in` may be `out`. For an `out` of halves it may also be f32,
+// at the start of how.wide.
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 
 // one_shot.cc: codecs whose payloads stand alone, where that is the quickest.
@@ -114,7 +134,10 @@ void random_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::RandomK
 
 // sum = in + residual, or `in` if the residual has no data. `sum` may be the residual itself.
 inline void add_residual(Buffer sum, ConstBuffer in, Buffer residual) {
-  residual.data ? kernels::reduce_into(sum, in, residual, ReduceOp::sum) : copy_into(sum, in);
+  if (!residual.data) return kernels::convert_into(sum, in);
+  if (!is_half(in.dtype)) return kernels::reduce_into(sum, in, residual, ReduceOp::sum);
+  copy_into(sum, residual);
+  kernels::add_widened(sum, in);
 }
 
 // hierarchical_compressed.cc: dense inside nodes, each rail's chunk encoded between them.

@@ -45,21 +45,29 @@ Compression on_rail(const Levels& levels, Compression how, Kind kind, size_t cou
   return how;
 }
 
-// An unbounded residual joins the node's sums, so that none stays in chunks that this rank does not encode.
-Buffer take_residual(ConstBuffer in, const Compression& how) {
-  const Buffer sums = borrow(how.sums, in.count, DType::f32);
+// This rank's term of the node's sums. An unbounded residual joins it, so that none stays in chunks that this rank does
+// not encode. It is then in `sums`, as it is for an algorithm that works in place.
+ConstBuffer term_of(ConstBuffer in, Buffer sums, const Compression& how, bool in_place) {
   const Buffer residual = residual_to_add(how, {0, in.count});
+  if (!residual.data && !in_place) return in;
   if (in.count) add_residual(sums, in, residual);
   if (residual.count) fill_with_zeros(residual);
   return sums;
+}
+
+// Only the ring sums halves as f32. The other algorithm is for short arrays.
+bool sums_by_ring(const Levels& levels, size_t count) {
+  return !takes_few_rounds(levels, count * sizeof(float), levels.node.size());
 }
 
 }  // namespace
 
 void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
                                  const Compression& how, Scratch& scratch) {
-  const Buffer sums = take_residual(in, how);
-  if (takes_few_rounds(levels, sums.bytes(), levels.ranks)) {
+  const Buffer sums = borrow(how.sums, in.count, DType::f32);  // Mostly, only the chunks of this rail are touched.
+  const bool is_short = takes_few_rounds(levels, sums.bytes(), levels.ranks);
+  const ConstBuffer term = term_of(in, sums, how, is_short);
+  if (is_short) {
     ByRail sorted(levels, layout, DType::f32, scratch);
     sorted.reduce_scatter(sums, ReduceOp::sum);
     sorted.put_own(sums);
@@ -68,7 +76,9 @@ void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, con
       const auto [all, each] = chunks_of_node(levels, layout, node);
       if (all.count == 0) continue;
       const Buffer own = sums[all][each[size_t(levels.node.rank())]];
-      reduce_scatter_inside(levels, sums[all], own, each, {ReduceOp::sum}, scratch);
+      const bool widens = is_half(term.dtype) && !sums_by_ring(levels, all.count);
+      if (widens) kernels::convert_into(sums[all], term[all]);
+      reduce_scatter_inside(levels, widens ? ConstBuffer(sums[all]) : term[all], own, each, {ReduceOp::sum}, scratch);
     }
   }
   compressed_reduce_scatter(*levels.across, sums, out, chunks_of_rail(levels, layout),
@@ -80,7 +90,7 @@ void hierarchical_allgather(Levels& levels, ConstBuffer in, Buffer out, const La
   compressed_allgather(*levels.across, in, out, chunks_of_rail(levels, layout),
                        on_rail(levels, how, Kind::allgather, in.count), scratch);
   if (takes_few_rounds(levels, out.bytes(), levels.ranks)) {
-    ByRail sorted(levels, layout, DType::f32, scratch);
+    ByRail sorted(levels, layout, out.dtype, scratch);
     sorted.take_own(out);
     return sorted.allgather(out);
   }
@@ -93,16 +103,17 @@ void hierarchical_allgather(Levels& levels, ConstBuffer in, Buffer out, const La
 void uneven_reduce_scatter(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
                            const Compression& how, Scratch& scratch) {
   const pattern::UnevenRails rails{*levels.uneven, layout, size_t(levels.node.rank()), size_t(levels.node.size())};
-  const Buffer sums = take_residual(in, how);
+  const Buffer sums = borrow(how.sums, in.count, DType::f32);
+  const ConstBuffer term = term_of(in, sums, how, false);
   rails.for_all_chunks([&](const Layout& chunks) {
     if (rails.size == 1) return;
     const Buffer own = sums[chunks[rails.place]];
-    levels.node.devices() ? reduce_scatter_inside(levels, sums, own, chunks, {ReduceOp::sum}, scratch)
-                          : ring_reduce_scatter(levels.node, sums, own, chunks, {ReduceOp::sum}, scratch);
+    levels.node.devices() ? reduce_scatter_inside(levels, term, own, chunks, {ReduceOp::sum}, scratch)
+                          : ring_reduce_scatter(levels.node, term, own, chunks, {ReduceOp::sum}, scratch);
   });
   rails.for_own_rails([&](const std::vector<int>& members, const Layout& chunks, bool is_own) {
     Net rail = net.among(members);
-    compressed_reduce_scatter(rail, sums, is_own ? out : out[{0, 0}], chunks,
+    compressed_reduce_scatter(rail, rails.size == 1 ? term : ConstBuffer(sums), is_own ? out : out[{0, 0}], chunks,
                               on_rail(levels, how, Kind::reduce_scatter, in.count), scratch);
   });
 }
@@ -127,15 +138,19 @@ void uneven_allgather(const Operands& o, const Compression& how) {
 }
 
 void hierarchical_compressed(Levels& levels, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
+  if (is_half(in.dtype) && !sums_by_ring(levels, in.count))
+    return in_float32(in, out, how,
+                      [&](ConstBuffer from, Buffer to) { hierarchical_compressed(levels, from, to, how, scratch); });
   const Layout layout = pattern::rail_layout(in.count, levels.node.size(), levels.rails);
   const Range own = layout[size_t(levels.node.rank())];
   const Buffer chunk = out[{own.count ? own.begin : 0, own.count}];
-  reduce_scatter_inside(levels, in, chunk, layout, {ReduceOp::sum}, scratch);
+  const Buffer sums = is_half(in.dtype) ? borrow(how.wide, chunk.count, DType::f32) : chunk;
+  reduce_scatter_inside(levels, in, sums, layout, {ReduceOp::sum}, scratch);
   if (levels.across) {
     Compression across = on_rail(levels, how, Kind::allreduce, chunk.count);
     // This rank's residual is of its own chunk; the rest of it stays zero.
     across.residual = how.residual.data ? how.residual[{own.count ? own.begin : 0, own.count}] : Buffer{};
-    compressed_allreduce(*levels.across, chunk, chunk, across, scratch);
+    compressed_allreduce(*levels.across, sums, chunk, across, scratch);
   }
   allgather_inside(levels, out, layout, scratch);
 }

@@ -76,20 +76,32 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
     return memory.subspan((segment % slots * 2 + size_t(rank)) * most, how.codec.most_bytes(range(segment).count));
   };
   Window window(net, slots);
-  const auto add_oldest = [&] {
-    const size_t segment = window.finished();
-    window.finish();
-    report.wire += clock.lap();
+  const size_t batch = std::min(how.payloads.batch_for(segments), kOneShotWindow / 2);
+  // The encoder leaves this rank's own term in the result, unless that cannot hold it exactly.
+  const Buffer own = is_half(out.dtype) ? Buffer{} : out;
+  const auto add = [&](codec::Payloads& payloads, size_t segment) {
+    const Buffer sum = out[range(segment)];
     const ConstBytes both[] = {payload(segment, 0), payload(segment, 1)};
-    how.payloads.sum(how.codec, {out[range(segment)], how.divisor}, both);
+    if (!own.data) return payloads.sum(how.codec, {sum, how.divisor}, both);
+    const codec::Part theirs{{0, sum.count}, payload(segment, peer), peer};
+    payloads.add(how.codec, sum, {&theirs, 1});
+    complete(sum, how.divisor);
+  };
+  const auto add_oldest = [&] {
+    const size_t first = window.finished(), count = std::min(batch, segments - first);
+    while (window.finished() < first + count) window.finish();
+    report.wire += clock.lap();
+    how.payloads.for_each(count, [&](codec::Payloads& payloads, size_t i) { add(payloads, first + i); });
     report.decode += clock.lap(trace::Phase::decode);
   };
-  for (size_t segment = 0; segment < segments; ++segment) {
-    if (segment >= slots) add_oldest();
-    const codec::Part part{range(segment), payload(segment, net.rank())};
-    how.payloads.encode(how.codec, in, how.residual, moment_of(how, uint32_t(net.rank())), {&part, 1});
+  std::vector<codec::Part> parts;
+  for (size_t first = 0; first < segments; first += batch) {
+    parts.resize(std::min(batch, segments - first));
+    if (first + parts.size() > window.finished() + slots) add_oldest();
+    for (size_t i = 0; i < parts.size(); ++i) parts[i] = {range(first + i), payload(first + i, net.rank())};
+    how.payloads.encode(how.codec, in, how.residual, moment_of(how, uint32_t(net.rank())), parts, 1, own);
     report.encode += clock.lap(trace::Phase::encode);
-    window.exchange(peer, part.payload, peer, payload(segment, peer));
+    for (size_t i = 0; i < parts.size(); ++i) window.exchange(peer, parts[i].payload, peer, payload(first + i, peer));
     report.wire += clock.lap();
   }
   while (window.finished() < segments) add_oldest();

@@ -3,8 +3,8 @@
 // P - 1 times as in a ring.
 //
 // Cost of P ranks, S bytes encoded (a header of 32 bytes for each 64 Ki elements), chunk c_i of rank i, W = min(16,
-// P-1), k segments of the largest chunk: 2 ceil(k(P-1)/W) rounds, S + (P-2) c_r bytes sent by rank r.
-// An owner's own contribution is added as it is, unencoded. The owner decodes its own payload, so all end alike.
+// P-1), k segments of the largest chunk: at most 2 ceil(k(P-1)/W) rounds, S + (P-2) c_r bytes sent by rank r.
+// An owner's own contribution is added as it is, unencoded. The owner keeps what its payload says, so all end alike.
 //
 // The first shot alone is a reduce-scatter, of S - c_r bytes sent; the second an allgather, of (P-1) c_r. Each takes
 // half of the rounds. Many ranks take those of circulant_shots.cc.
@@ -23,6 +23,8 @@ namespace {
 // and takes the chunks of all peers whole, in one kernel.
 constexpr size_t kHostSegment = 64 << 10, kDeviceSegment = 1 << 30;
 constexpr size_t kWindow = 16;
+// The second shot is at least so many segments behind the first, so that several threads can sum at once.
+constexpr size_t kLeastLag = 4;
 // Elements of a chunk of many ranks, at least: each has a header, and its own scales.
 constexpr size_t kLeastChunk = 1024;
 
@@ -31,151 +33,195 @@ size_t segment_for(const codec::Codec& codec, const Layout& layout, Device devic
   return device.is_host() ? kHostSegment : kDeviceSegment;
 }
 
-// One operation: its chunks, its memory, and the clock that its report is made with.
+// One operation. Its segments pass through a pipeline, so the memory that it takes does not grow with the array.
+//
+// All ranks post the same exchanges in the same order. Ranks with several threads only encode further ahead of those,
+// and decode further behind.
 class TwoShot {
  public:
-  TwoShot(Net& net, const Layout& layout, const Compression& how, Scratch& scratch, Device device)
-      : net_(net), how_(how), segment_(segment_for(how.codec, layout, device)), layout_(layout) {
-    const size_t peers = size_t(net.size() - 1), largest = largest_of(layout_);
-    segments_ = (largest + segment_ - 1) / segment_;
-    most_ = (how.payloads.bytes(how.codec, std::min(largest, segment_)) + 63) / 64 * 64;
-    batch_ = device.is_host() ? 1 : std::max<size_t>(peers, 1);
-    window_ = device.is_host() ? std::min(kWindow, std::max<size_t>(peers, 1) * segments_) : batch_;
-    // A segment's landing places are used again once the window is past it.
-    landings_ = peers == 0 ? 0 : std::min(segments_, 1 + (window_ - 1 + peers - 1) / peers);
-    const Bytes memory = scratch.get((window_ + landings_ * peers) * most_);
-    outgoing_ = memory.first(window_ * most_);
-    landed_ = memory.subspan(outgoing_.size());
-  }
+  TwoShot(Net& net, const Layout& layout, const Compression& how, Scratch& scratch)
+      : net_(net), how_(how), layout_(layout), scratch_(scratch) {}
 
   // sums = this rank's chunk of `in`, reduced. The residual is as long as `in`.
   void reduce_scatter(ConstBuffer in, Buffer sums) {
-    const size_t peers = size_t(net_.size() - 1);
-    Window window(net_, window_);
-    size_t summed = 0;
-    const auto sum = [&](size_t until) {
-      report().wire += clock_.lap();
-      for (; summed < until; ++summed) add(summed, in, sums);
-      report().decode += clock_.lap(trace::Phase::decode);
-    };
-    for (size_t i = 0; i < segments_ * peers; ++i) {
-      if (batch_ > 1 && i % batch_ == 0) window.finish_all();
-      sum(window.make_room() / peers);
-      if (i % batch_ == 0) encode_for_peers(i, in);
-      const auto [to, from] = partners(i % peers);
-      window.exchange(to, parts_[i % batch_].payload, from, landing(i / peers, from, rank()));
-    }
-    window.finish_all();
-    sum(segments_);
+    in_ = in, own_ = sums;
+    run(Kind::reduce_scatter);
   }
-
   // out = every rank's `own` chunk. The residual is as long as that. Returns the elements that this rank's payloads
-  // carried. Payloads land where those of the first shot did.
+  // carried.
   size_t allgather(ConstBuffer own, Buffer out, Buffer residual) {
-    const size_t peers = size_t(net_.size() - 1);
-    Window window(net_, window_);
-    size_t decoded = 0, sent = 0;
-    const auto decode_until = [&](size_t segment) {
-      report().wire += clock_.lap();
-      for (; decoded < segment; ++decoded) {
-        parts_.clear();
-        for (int owner = 0; owner < net_.size(); ++owner)
-          if (owner != rank()) parts_.push_back({range(owner, decoded), landing(decoded, owner, owner), owner});
-        decode(out, parts_);
-      }
-      report().decode += clock_.lap(trace::Phase::decode);
-    };
-    const auto show = [&](size_t segment) {
-      const codec::Part part{range(rank(), segment), encode_own(segment, own, residual), rank()};
-      sent += decode(out, {&part, 1});
-      report().decode += clock_.lap(trace::Phase::decode);
-      return part.payload;
-    };
-    for (size_t segment = 0; peers == 0 && segment < segments_; ++segment) show(segment);
-    ConstBytes mine;
-    for (size_t i = 0; i < segments_ * peers; ++i) {
-      decode_until(window.make_room() / peers);
-      const size_t segment = i / peers;
-      if (i % peers == 0) mine = show(segment);
-      const auto [to, from] = partners(i % peers);
-      window.exchange(to, mine, from, landing(segment, from, from));
-    }
-    window.finish_all();
-    decode_until(segments_);
-    return sent;
+    in_ = own, out_ = out, own_ = out[chunk()], own_residual_ = residual;
+    run(Kind::allgather);
+    return own_elements_;
   }
-
-  static Buffer part_of(Buffer residual, Range range) { return residual.data ? residual[range] : Buffer{}; }
+  void allreduce(ConstBuffer in, Buffer out) {
+    in_ = in, out_ = out, own_ = out[chunk()], own_residual_ = residual_in(how_.residual, chunk());
+    run(Kind::allreduce);
+  }
 
  private:
-  codec::Report& report() { return how_.feedback.report; }
-  int rank() const { return net_.rank(); }
-  Range range(int owner, size_t segment) const { return segment_of(layout_[size_t(owner)], segment, segment_); }
-  // The same of this rank, counted from the begin of its chunk.
-  Range in_own(size_t segment) const { return segment_of({0, layout_[size_t(rank())].count}, segment, segment_); }
-  size_t wire_bytes(Range range) const { return how_.payloads.bytes(how_.codec, range.count); }
-  // Who is sent to and received from in exchange i of a segment.
-  std::pair<int, int> partners(size_t i) const { return {rotation_.to(1 + int(i)), rotation_.from(1 + int(i))}; }
-  // Where a peer's payload of a segment of `owner`'s chunk lands.
-  Bytes landing(size_t segment, int peer, int owner) {
-    const size_t index = segment % landings_ * size_t(net_.size() - 1) + size_t(rotation_.distance(peer) - 1);
-    return landed_.subspan(index * most_, wire_bytes(range(owner, segment)));
+  void run(Kind kind) {
+    kind_ = kind;
+    const size_t lag = kind == Kind::allreduce ? lag_ : 0;
+    slots_ = std::min(segments_, lag + in_flight_ + 2 * batch_ - 1);
+    memory_ = scratch_.get(slots_ * (width_ + peers_) * most_);
+    for (size_t step = 0; step < segments_ + lag; ++step) {
+      if (kind != Kind::reduce_scatter && step >= lag) send_result(step - lag);
+      if (kind != Kind::allgather && step < segments_) send_terms(step);
+    }
+    complete_until(segments_);
   }
 
-  // Leaves the payloads of a batch of exchanges in parts_.
-  void encode_for_peers(size_t first, ConstBuffer in) {
-    const size_t peers = size_t(net_.size() - 1);
-    clock_.lap();
-    parts_.clear();
-    for (size_t i = first; i < first + batch_; ++i) {
-      const Range theirs = range(partners(i % peers).first, i / peers);
-      parts_.push_back({theirs, outgoing_.subspan(i % window_ * most_, wire_bytes(theirs))});
+  // The first shot of a segment.
+  void send_terms(size_t segment) {
+    for (size_t i = 0; i < peers_; ++i) {
+      make_room();
+      if (segment * peers_ + i == encoded_terms_) encode_terms();
+      exchange(i, outgoing(segment, i, to(i)), landing(segment, from(i), rank()));
     }
-    how_.payloads.encode(how_.codec, in, how_.residual, moment_of(how_, uint32_t(rank())), parts_);
+    terms_end_.push_back(window_.begun());
+  }
+
+  // The second shot, whose payloads lie where those of the first did.
+  void send_result(size_t segment) {
+    if (segment == encoded_results_) encode_results();
+    for (size_t i = 0; i < peers_; ++i) {
+      make_room();
+      exchange(i, outgoing(segment, 0, rank()), landing(segment, from(i), from(i)));
+    }
+    results_end_.push_back(window_.begun());
+  }
+
+  void encode_terms() {
+    const size_t end = std::min(segments_ * peers_, encoded_terms_ + (on_host_ && batch_ == 1 ? 1 : batch_ * peers_));
+    free_slot((end - 1) / peers_);
+    report().wire += clock_.lap();
+    parts_.clear();
+    for (; encoded_terms_ < end; ++encoded_terms_) {
+      const size_t segment = encoded_terms_ / peers_, i = encoded_terms_ % peers_;
+      parts_.push_back({range(to(i), segment), outgoing(segment, i, to(i))});
+    }
+    how_.payloads.encode(how_.codec, in_, how_.residual, moment_of(how_, uint32_t(rank())), parts_);
     report().sent += carried(how_, parts_);
     report().encode += clock_.lap(trace::Phase::encode);
   }
 
-  // A segment of this rank's own chunk, whose input nobody needs any more.
-  void add(size_t segment, ConstBuffer in, Buffer sums) {
-    const Range own = range(rank(), segment);
-    if (own.count == 0) return;
-    std::vector<ConstBytes> payloads;
-    for (int peer = 0; peer < net_.size(); ++peer)
-      payloads.push_back(peer == rank() ? Bytes() : landing(segment, peer, rank()));
-    how_.payloads.sum(how_.codec,
-                      {sums[in_own(segment)], how_.divisor, in[own], codec::floats(residual_to_add(how_, own))},
-                      payloads);
+  void encode_results() {
+    const size_t first = encoded_results_, end = encoded_results_ = std::min(segments_, first + batch_);
+    kind_ == Kind::allreduce ? await(terms_end_[end - 1]) : free_slot(end - 1);
+    report().wire += clock_.lap();
+    how_.payloads.for_each(end - first,
+                           [&](codec::Payloads& payloads, size_t i) { encode_result(payloads, first + i); });
+    for (size_t segment = first; segment < end; ++segment) {
+      const size_t elements = how_.payloads.carried(how_.codec, outgoing(segment, 0, rank()), in_own(segment).count);
+      own_elements_ += elements, report().kept += elements;
+    }
   }
 
   // What encoding loses of a chunk is one rank's to keep, its owner's: of an average in units of a contribution.
-  Bytes encode_own(size_t segment, ConstBuffer own, Buffer residual) {
-    clock_.lap();
+  void encode_result(codec::Payloads& payloads, size_t segment) {
     const Range mine = in_own(segment);
-    const codec::Part part{mine, outgoing_.subspan(segment % std::max<size_t>(landings_, 1) * most_, wire_bytes(mine))};
+    if (mine.count == 0) return;
+    const bool is_caller = &payloads == &how_.payloads;
+    const ConstBuffer result = kind_ == Kind::allreduce ? sum(payloads, segment, payloads.wide(own_[mine])) : in_[mine];
+    if (is_caller) report().decode += clock_.lap(trace::Phase::decode);
     // The stream of a chunk is one that no rank has.
-    const codec::Moment moment = moment_of(how_, ~0u, layout_[size_t(rank())].begin);
-    how_.payloads.encode(how_.codec, own, residual, moment, {&part, 1}, how_.divisor);
-    report().encode += clock_.lap(trace::Phase::encode);
-    return part.payload;
+    const codec::Moment moment = moment_of(how_, ~0u, range(rank(), segment).begin);
+    const codec::Part part{{0, mine.count}, outgoing(segment, 0, rank()), rank()};
+    payloads.encode(how_.codec, result, residual_in(own_residual_, mine), moment, {&part, 1}, how_.divisor, own_[mine]);
+    if (is_caller) report().encode += clock_.lap(trace::Phase::encode);
   }
 
-  // Returns the elements that the payloads carried.
-  size_t decode(Buffer out, std::span<const codec::Part> parts) {
-    how_.payloads.decode(how_.codec, out, parts);
-    const size_t elements = carried(how_, parts);
-    report().kept += elements;
-    return elements;
+  // Of a segment of this rank's own chunk, whose input nobody needs any more. Returns `sums`.
+  ConstBuffer sum(codec::Payloads& payloads, size_t segment, Buffer sums) {
+    const Range own = range(rank(), segment);
+    if (own.count == 0) return sums;
+    std::vector<ConstBytes> terms;
+    for (int peer = 0; peer < net_.size(); ++peer)
+      terms.push_back(peer == rank() ? Bytes() : landing(segment, peer, rank()));
+    payloads.sum(how_.codec, {sums, how_.divisor, in_[own], codec::floats(residual_to_add(how_, own))}, terms);
+    return sums;
+  }
+
+  // Waits for the last payloads of so many segments, and writes their results.
+  void complete_until(size_t segments) {
+    while (completed_ < segments) {
+      const size_t first = completed_, end = completed_ = std::min(segments_, first + batch_);
+      await(last_ends()[end - 1]);
+      report().wire += clock_.lap();
+      if (kind_ == Kind::reduce_scatter)
+        how_.payloads.for_each(end - first, [&](codec::Payloads& payloads, size_t i) {
+          sum(payloads, first + i, own_[in_own(first + i)]);
+        });
+      else
+        decode_results(first, end);
+      report().decode += clock_.lap(trace::Phase::decode);
+    }
+  }
+
+  void decode_results(size_t first, size_t end) {
+    parts_.clear();
+    for (size_t segment = first; segment < end; ++segment)
+      for (int owner = 0; owner < net_.size(); ++owner)
+        if (owner != rank()) parts_.push_back({range(owner, segment), landing(segment, owner, owner), owner});
+    how_.payloads.decode(how_.codec, out_, parts_);
+    report().kept += carried(how_, parts_);
+  }
+
+  // For one more exchange. What has arrived is completed while the rest travels.
+  void make_room() {
+    const size_t finished = window_.make_room(), end = completed_ + batch_;
+    if (end <= last_ends().size() && last_ends()[end - 1] <= finished) complete_until(end);
+  }
+  void free_slot(size_t segment) {
+    if (segment >= slots_) complete_until(segment - slots_ + 1);
+  }
+  void await(size_t exchanges) {
+    while (window_.finished() < exchanges) window_.finish();
+  }
+  const std::vector<size_t>& last_ends() const { return kind_ == Kind::reduce_scatter ? terms_end_ : results_end_; }
+
+  codec::Report& report() { return how_.feedback.report; }
+  int rank() const { return net_.rank(); }
+  Range chunk() const { return layout_[size_t(rank())]; }
+  Range range(int owner, size_t segment) const { return segment_of(layout_[size_t(owner)], segment, segment_); }
+  // The same of this rank, counted from the begin of its chunk.
+  Range in_own(size_t segment) const { return segment_of({0, chunk().count}, segment, segment_); }
+  // The partners in exchange i of a segment.
+  int to(size_t i) const { return rotation_.to(1 + int(i)); }
+  int from(size_t i) const { return rotation_.from(1 + int(i)); }
+  void exchange(size_t i, ConstBytes out, Bytes in) { window_.exchange(to(i), out, from(i), in); }
+  // Where the payloads of a segment of `owner`'s chunk lie. A slot has the outgoing ones, and then one from each peer.
+  Bytes outgoing(size_t segment, size_t i, int owner) const {
+    const size_t index = segment % slots_ * (width_ + peers_) + i;
+    return memory_.subspan(index * most_, how_.payloads.bytes(how_.codec, range(owner, segment).count));
+  }
+  Bytes landing(size_t segment, int peer, int owner) const {
+    return outgoing(segment, width_ + size_t(rotation_.distance(peer) - 1), owner);
   }
 
   Net& net_;
-  const pattern::Rotation rotation_{net_.rank(), net_.size()};
   const Compression& how_;
-  const size_t segment_;
-  const Layout layout_;
-  size_t segments_, most_, window_, landings_;
-  size_t batch_;  // exchanges whose payloads are encoded together
-  Bytes outgoing_, landed_;
+  const Layout& layout_;
+  Scratch& scratch_;
+  const pattern::Rotation rotation_{net_.rank(), net_.size()};
+  const bool on_host_ = scratch_.device().is_host();
+  const size_t peers_ = size_t(net_.size() - 1), width_ = std::max<size_t>(peers_, 1);
+  const size_t segment_ = segment_for(how_.codec, layout_, scratch_.device());
+  const size_t most_ = kernels::round_up(how_.payloads.bytes(how_.codec, std::min(largest_of(layout_), segment_)), 64);
+  // These count segments.
+  const size_t segments_ = (largest_of(layout_) + segment_ - 1) / segment_;
+  const size_t in_flight_ = (kWindow + width_ - 1) / width_, lag_ = std::max(in_flight_, kLeastLag);
+  const size_t batch_ = std::min(how_.payloads.batch_for(segments_), std::max(lag_ / 2, kLeastLag));
+  size_t slots_ = 0, encoded_results_ = 0, completed_ = 0;
+
+  Kind kind_ = Kind::none;
+  ConstBuffer in_;
+  Buffer out_, own_, own_residual_;  // own_ is the result of this rank's chunk.
+  Bytes memory_;
+  Window window_{net_, on_host_ ? kWindow : width_};
+  std::vector<size_t> terms_end_, results_end_;  // By segment, so many exchanges had begun at the end of each shot.
+  size_t encoded_terms_ = 0, own_elements_ = 0;
   std::vector<codec::Part> parts_;
   Stopwatch clock_;
 };
@@ -184,7 +230,7 @@ class TwoShot {
 template <class Body>
 void with_shots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch, Body&& body) {
   if (relays(how)) return body(CirculantShots(net, layout, how, scratch));
-  body(TwoShot(net, layout, how, scratch, scratch.device()));
+  body(TwoShot(net, layout, how, scratch));
 }
 
 }  // namespace
@@ -194,11 +240,7 @@ void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression&
   const size_t ranks = size_t(net.size());
   const Layout layout =
       relays(how) ? spread_layout(in.count, kLeastChunk, ranks) : layout_of(Partition{in.count, ranks});
-  const Range own = layout[size_t(net.rank())];
-  with_shots(net, layout, how, scratch, [&](auto&& shots) {
-    shots.reduce_scatter(in, out[own]);
-    shots.allgather(out[own], out, TwoShot::part_of(how.residual, own));
-  });
+  with_shots(net, layout, how, scratch, [&](auto&& shots) { shots.allreduce(in, out); });
 }
 
 void compressed_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout& layout, const Compression& how,

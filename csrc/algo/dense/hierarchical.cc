@@ -52,7 +52,7 @@ void reduce_scatter_inside(Levels& levels, ConstBuffer in, Buffer out, const Lay
   if (node.devices())
     return direct_reduce_scatter(node, in, out, layout, reduction,
                                  (node.rank() + 1) % node.size());  // the ring's order
-  if (takes_few_rounds(levels, in.bytes(), node.size()))
+  if (takes_few_rounds(levels, in.count * size_of(out.dtype), node.size()))
     return circulant_reduce_scatter(node, in, out, layout, reduction, scratch);
   ring_reduce_scatter(node, in, out, layout, reduction, scratch);
 }

@@ -9,6 +9,7 @@
 // Chunk i is summed in the order of ranks i+1, i+2, ..., P-1, 0, ..., i.
 //
 // `in` is read once and `out` written once: sums on their way stay in a few segments of scratch, which a cache holds.
+// A reduce-scatter can sum the host's halves into f32.
 #include "pattern/ring.h"
 
 #include <algorithm>
@@ -51,7 +52,7 @@ class Relay {
         ring_{net.rank(), net.size()},
         cut_(cut_of(job.layout, job.own, net.pipeline())),
         flights_(cut_.depth) {
-    if (scratch) slots_ = borrow(*scratch, 2 * cut_.depth * cut_.count, job.own.dtype);
+    if (scratch) slots_ = borrow(*scratch, (widens() ? 3 : 2) * cut_.depth * cut_.count, job.own.dtype);
   }
 
   // Items are (block, round, segment of the block), the last fastest: item i sends what item i - depth has received
@@ -85,6 +86,8 @@ class Relay {
     return {job_.first_round + int(row % rounds), row / rounds * cut_.depth + i % cut_.depth};
   }
 
+  bool widens() const { return job_.in.dtype != job_.own.dtype; }
+
   void start(size_t i) {
     const auto [round, segment] = item(i);
     const Range sent = part(round, segment), received = part(round + 1, segment);
@@ -102,7 +105,12 @@ class Relay {
       if (round < ring_.rounds()) {
         const bool last = round + 1 == ring_.rounds();
         const Buffer sum = landing(i, round, received), result = last ? own(segment) : sum;
-        kernels::reduce_into(result, sum, job_.in[received], job_.reduction.op);
+        if (widens()) {
+          copy_into(result, sum);
+          kernels::add_widened(result, job_.in[received]);
+        } else {
+          kernels::reduce_into(result, sum, job_.in[received], job_.reduction.op);
+        }
         if (last) complete(result, job_.reduction.divisor);
       }
     }
@@ -114,9 +122,14 @@ class Relay {
     if (round >= ring_.rounds()) return job_.all[range];
     return slots_[{i % (2 * cut_.depth) * cut_.count, range.count}];
   }
+  ConstBuffer widened(size_t i, Range range) const {
+    const Buffer slot = slots_[{(2 * cut_.depth + i % cut_.depth) * cut_.count, range.count}];
+    kernels::convert_into(slot, job_.in[range]);
+    return slot;
+  }
   ConstBuffer source(size_t i, int round, size_t segment) const {
     const Range range = part(round, segment);
-    if (round == 0) return job_.in[range];
+    if (round == 0) return widens() ? widened(i, range) : job_.in[range];
     if (round == ring_.rounds()) return own(segment);
     return landing(i - cut_.depth, round - 1, range);
   }

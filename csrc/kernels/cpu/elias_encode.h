@@ -80,17 +80,19 @@ class Encoder {
  public:
   explicit Encoder(float rounding) : rounding_(rounding) {}
 
-  // x is padded.
+  // x is padded, and so is `out`, which gets the decoded values unless it is null.
   template <class Source>
-  void encode(Source x, uint32_t length, uint32_t words, std::byte* record) {
+  void encode(Source x, uint32_t length, uint32_t words, std::byte* record, float* out) {
     length_ = length, padded_ = (length + kRun - 1) / kRun * kRun;
     const uint32_t largest = measure(x);
     memset(record_, 0, 4 * words + 8);
     if (largest >= 0x7f800000) {
       store(record_, kNotFinite);
       for (size_t i = 0; i < padded_; i += lanes) x.lose(i, F{});
+      for (size_t i = 0; out && i < padded_; i += lanes) store_floats(out + i, quiet_nan<F>());
     } else if (as<float>(largest) < kLeastSize) {
       for (size_t i = 0; i < padded_; i += lanes) x.lose(i, owed<F>(x, i));
+      if (out) memset(out, 0, 4 * padded_);
     } else {
       UnitSearch search(as<float>(largest), length, 32 * (words - 1));
       size_t fetched = 0;
@@ -99,7 +101,7 @@ class Encoder {
                                 : bits_with<false>(inverse_unit, x, fetched);
       };
       while (!search.note(bits(1 / search.unit()))) fetched += kBlock / 4;
-      quantize(x, search.unit());
+      quantize(x, search.unit(), out);
       write(search.unit());
     }
     memcpy(record, record_, 4 * words);
@@ -162,7 +164,7 @@ class Encoder {
 
   // Replaces the sizes by symbols, and marks those with a magnitude.
   template <class Source>
-  void quantize(Source x, float unit) {
+  void quantize(Source x, float unit, float* out) {
     const float inverse_unit = 1 / unit, rounding = rounding_;
     for (size_t i = 0, end = padded_; i < end; i += kGroup) {
       x.template prefetch<Cache::second>(kBlock + kBlock / 2 + i / 2);
@@ -173,6 +175,7 @@ class Encoder {
         const S magnitude = converted<S>(rounded_up(sizes_at(i + j), inverse_unit, rounding));
         const U decoded = as<U>(value_of(converted<F>(magnitude), unit)) | (as<U>(value) & 0x80000000u);
         x.lose(i + j, F(magnitude > 0 ? total - as<F>(decoded) : total));
+        if (out) store_floats(out + i + j, F(magnitude > 0 ? as<F>(decoded) : F{}));
         store(bytes_at(sizes_ + i + j), U(as<U>(S(magnitude + magnitude)) | as<U>(value) >> 31));
         marks |= Isa::signs(as<U>(S(-magnitude))) << j;
       }
@@ -227,23 +230,24 @@ class Encoder {
 };
 
 template <class Isa>
-void encode(const EliasLayout& layout, const float* in, float* residual, std::byte* payload, const FeedbackRule& rule) {
+void encode(const EliasLayout& layout, const float* in, float* residual, std::byte* payload, const FeedbackRule& rule,
+            float* decoded) {
   Encoder<Isa> encoder(rounding_for(layout.words));
   Bound<Isa> bound(rule, in, residual, layout.count, kBlock);
-  const auto encode_block = [&](const float* x, float* lost, uint32_t length) {
+  const auto encode_block = [&](const float* x, float* lost, uint32_t length, float* out) {
     const uint32_t words = layout.words_for(length);
     if (!residual)
-      encoder.encode(Plain{x}, length, words, payload);
+      encoder.encode(Plain{x}, length, words, payload, out);
     else if (rule.feed != 1)
-      encoder.encode(PartlyFed{{x, lost}, rule.feed}, length, words, payload);
+      encoder.encode(PartlyFed{{x, lost}, rule.feed}, length, words, payload, out);
     else
-      encoder.encode(Fed{x, lost}, length, words, payload);
+      encoder.encode(Fed{x, lost}, length, words, payload, out);
     payload += 4 * words;
   };
   const size_t whole = layout.count / kBlock * kBlock;
   for (size_t i = 0; i < whole; i += kBlock) {
     bound.reach(i + kBlock);
-    encode_block(in + i, residual ? residual + i : nullptr, kBlock);
+    encode_block(in + i, residual ? residual + i : nullptr, kBlock, decoded ? decoded + i : nullptr);
   }
   const uint32_t length = uint32_t(layout.count - whole);
   if (length == 0) return;
@@ -255,7 +259,8 @@ void encode(const EliasLayout& layout, const float* in, float* residual, std::by
   float values[kBlock], lost[kBlock];
   pad(values, in + whole);
   if (residual) pad(lost, residual + whole);
-  encode_block(values, lost, length);
+  encode_block(values, lost, length, values);
+  if (decoded) memcpy(decoded + whole, values, length * 4);
   if (residual) memcpy(residual + whole, lost, length * 4);
 }
 

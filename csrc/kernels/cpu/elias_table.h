@@ -5,7 +5,8 @@
 namespace pycoll::kernels {
 
 struct EliasTable {
-  void (*encode)(const EliasLayout&, const float* in, float* residual, std::byte* payload, const FeedbackRule&);
+  void (*encode)(const EliasLayout&, const float* in, float* residual, std::byte* payload, const FeedbackRule&,
+                 float* decoded);
   EliasFault (*check)(const EliasLayout&, const std::byte* payload);
   void (*into)(const EliasLayout&, float* out, const std::byte* payload);
   void (*add)(const EliasLayout&, float* acc, const std::byte* payload);
