@@ -280,7 +280,7 @@ bool goes_through_leaders(const SelectionInput& q) {
   const bool has_site_leaders = q.has_sites() && q.sites != q.nodes;
   if (has_one_receiver(q.kind))
     return !has_site_leaders && q.bytes * ranks <= most_combined(q.bytes / ranks) * size_t(q.nodes);
-  // Only the routes of long arrays balance unequal shares, and scale averages so that they cannot overflow.
+  // Only the routes of long arrays balance unequal shares, and keep the sums of an average from overflowing.
   const bool has_shares = q.kind == Kind::allgather || q.kind == Kind::reduce_scatter;
   const bool are_equal = !has_site_leaders && !q.has_counts && q.largest_node * q.nodes == q.ranks;
   if ((has_shares && !are_equal && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;

@@ -68,6 +68,20 @@ def test_an_average_of_float16_does_not_overflow(on_hosts):
     on_hosts(body)
 
 
+@pytest.mark.parametrize("largest", [1, 61440, -61440])
+def test_an_average_of_float16_keeps_small_values_beside_large_ones(on_hosts, largest):
+    def body(comm, _):
+        every = np.random.default_rng(0).normal(0, 5e-6, (comm.size, 20_005)).astype(np.float16)
+        every[:, 0], every[:, -1] = 6e-8, [largest, 0, largest, 0, 0]
+        x, wanted = every[comm.rank], every.mean(0, np.float64).astype(np.float16)
+        assert np.array_equal(comm.allreduce(x.copy(), "avg"), wanted)
+        assert np.array_equal(comm.reduce_scatter(x, op="avg"), np.split(wanted, comm.size)[comm.rank])
+        comm.reduce(y := x.copy(), op="avg", root=3)
+        assert np.array_equal(y, wanted if comm.rank == 3 else x)
+
+    on_hosts(body)
+
+
 def test_a_short_call_with_a_codec_loses_no_ranks_residual(on_hosts):
     def body(comm, _):
         x, old = np.random.default_rng(comm.rank).standard_normal((2, 500), np.float32)

@@ -11,6 +11,7 @@
 
 #include <utility>
 
+#include "algo/dense/float16_range.h"
 #include "algo/host_buffer.h"
 #include "algo/local.h"
 #include "algo/select.h"
@@ -103,8 +104,6 @@ class BlockPipeline {
                                                                          : kFewBlocks),
         // The barrier that ends the next block shows that all ranks have emptied a slot, hence one more.
         slots_(std::min(blocks_, depth_ + 1)),
-        // An average of float16 is scaled down first, since partial sums could overflow. A power of two is exact.
-        prescale_(whole.dtype == DType::f16 ? int(std::bit_ceil(unsigned(o.reduction.divisor))) : 1),
         buffer_(kind, o, {slots_.size(), rails_, longest_stripe({0, routes_.pieces.size()})}, whole.dtype) {
     size_t most = 0;
     for (size_t step = 0; step < sum_steps_ && rail_ < rails_; ++step) {
@@ -174,7 +173,7 @@ class BlockPipeline {
       block.stripes.push_back({total_of(block.stripes), at - total_of(block.stripes)});
     }
     buffer_.place(block, number % slots_.size());
-    reduces(kind_) ? buffer_.sum_inputs(block, {o_.reduction.op, prescale_}) : buffer_.collect_inputs(block);
+    reduces(kind_) ? buffer_.sum_inputs(block, {o_.reduction.op}) : buffer_.collect_inputs(block);
   }
 
   // Finds a range of the sorted array in the caller's.
@@ -224,10 +223,7 @@ class BlockPipeline {
     for (const Hop& hop : step_at(step).hops)
       if (const Buffer sum = slot.data_of(hop.pieces); hop.is_outgoing && sum.count)
         kernels::add_into(sum, slot.landing[{std::exchange(landed, landed + sum.count), sum.count}], o_.reduction.op);
-    const int divisor = o_.reduction.divisor;
-    if (step + 1 < sum_steps_ || !routes_.own.count || divisor == prescale_) return;
-    const Buffer sum = slot.data_of(routes_.own);
-    prescale_ == 1 ? complete(sum, divisor) : kernels::scale_into(sum, sum, double(prescale_) / divisor);
+    if (step + 1 == sum_steps_ && routes_.own.count) complete(slot.data_of(routes_.own), o_.reduction.divisor);
   }
 
   const Kind kind_;
@@ -239,7 +235,6 @@ class BlockPipeline {
   const pattern::Multilevel routes_;
   const size_t sum_steps_, steps_, block_bytes_, blocks_, rails_, depth_;
   std::vector<Slot> slots_;
-  const int prescale_;
   HostBuffer buffer_;
 };
 
@@ -275,7 +270,17 @@ void to_one_receiver(Kind kind, const Operands& o) {
 
 void multilevel(Kind kind, const Operands& o) {
   const ConstBuffer whole = reduces(kind) ? o.in : ConstBuffer(o.out);
-  if (whole.count) BlockPipeline(kind, o, whole).run();
+  if (whole.count == 0) return;
+  const bool averages_float16 = reduces(kind) && whole.dtype == DType::f16 && o.reduction.divisor > 1;
+  if (!averages_float16 || sums_fit_float16(o)) return BlockPipeline(kind, o, whole).run();
+  // Scaling the terms down instead would round the small ones away.
+  Scratch memory = o.scratch.another();
+  const Buffer sums = borrow(memory, whole.count, DType::f32);
+  kernels::convert_into(sums, whole);
+  Operands wide = o;
+  wide.in = sums, wide.out = kind == Kind::reduce_scatter ? sums[o.layout[size_t(o.net.rank())]] : sums;
+  BlockPipeline(kind, wide, sums).run();
+  if (kind != Kind::reduce || o.net.rank() == o.root) kernels::convert_into(o.out, wide.out);
 }
 
 }  // namespace pycoll::algo

@@ -1,0 +1,56 @@
+#include "algo/dense/float16_range.h"
+
+#include <bit>
+
+#include "algo/local.h"
+
+namespace pycoll::algo {
+namespace {
+
+constexpr float kLargestFloat16Sum = 60000;  // The rest of the range is for the rounding at each hop.
+constexpr size_t kMaxima = 2048;             // Running maxima stay in the first-level cache.
+
+// As signed integers, the bits of positive numbers are the largest, and as unsigned ones those of negative numbers.
+float largest_magnitude(ConstBuffer x, Scratch& scratch) {
+  const size_t width = x.device.is_host() ? kMaxima : std::max(kMaxima, std::bit_floor(x.count) / 8);
+  const Buffer memory = borrow(scratch, 2 * width, DType::u16);
+  const Buffer maxima[] = {{memory.data, width, DType::i16, x.device}, memory[{width, width}]};
+  fill_with_zeros(memory);
+  for (size_t begin = 0; begin < x.count; begin += width)
+    for (const size_t count = std::min(width, x.count - begin); const Buffer& each : maxima)
+      kernels::add_into(each[{0, count}], {x.at(begin), count, each.dtype, x.device}, ReduceOp::max);
+  uint16_t most = 0;
+  for (const Buffer& each : maxima) {
+    for (size_t half = width / 2; half >= kMaxima; half /= 2)
+      kernels::add_into(each[{0, half}], each[{half, half}], ReduceOp::max);
+    uint16_t on_host[kMaxima] = {};
+    if (!x.device.is_host()) await_stream(current_stream());
+    copy_into({reinterpret_cast<std::byte*>(on_host), kMaxima, each.dtype}, each[{0, kMaxima}]);
+    if (!x.device.is_host()) await_stream(current_stream());
+    for (const uint16_t bits : on_host) most = std::max<uint16_t>(most, bits & 0x7fff);
+  }
+  float largest = 0;
+  kernels::widen_into(&largest, {reinterpret_cast<const std::byte*>(&most), 1, DType::f16});
+  return largest;
+}
+
+}  // namespace
+
+// With an element for each host, the shares are even, and so take the route with the fewest hops.
+bool sums_fit_float16(const Operands& o) {
+  std::vector<float> bounds(o.topology->hosts.size(), largest_magnitude(o.in, o.scratch));
+  const Buffer sum{reinterpret_cast<std::byte*>(bounds.data()), bounds.size(), DType::f32};
+  Net net = o.net.of_host();
+  Scratch scratch, wide;
+  multilevel(Kind::allreduce, {.net = net,
+                               .in = sum,
+                               .out = sum,
+                               .reduction = {ReduceOp::sum},
+                               .scratch = scratch,
+                               .wide = &wide,
+                               .topology = o.topology,
+                               .node = o.node ? &o.node->of_host() : nullptr});
+  return bounds[0] <= kLargestFloat16Sum;
+}
+
+}  // namespace pycoll::algo
