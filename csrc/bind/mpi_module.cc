@@ -39,15 +39,15 @@ uintptr_t handle_of(MPI_Comm comm) {
 }
 
 // Set-up waits like everything else: with a deadline.
-void complete(MPI_Request request, const char* what, double seconds) {
+void complete(MPI_Request request, const char* what, double seconds, bool sleeps = false) {
   const py::gil_scoped_release unlocked;
   const Deadline deadline = Deadline::after(seconds);
   constexpr int kSpins = 50;  // The probe would otherwise time the scheduler and Python's lock.
   for (int done = 0, polls = 0;; polls = std::min(polls + 1, kSpins)) {
     PYCOLL_MPI(MPI_Test(&request, &done, MPI_STATUS_IGNORE));
     if (done) return;
-    if (polls < kSpins) continue;
-    std::this_thread::yield();
+    if (polls < kSpins && !sleeps) continue;
+    sleeps ? rest(2e-3) : std::this_thread::yield();
     poll_interrupt();
     PYCOLL_CHECK_AS(Timeout, !deadline.passed(), what, " was not done by all ranks within ", seconds, " s");
   }
@@ -65,10 +65,11 @@ MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> s
 }
 
 // Collective over the link.
-void probe(MpiLink& link, double seconds) {
+void probe(MpiLink& link, const std::vector<int>& probers, double seconds) {
   if (link.is_fast.has_value()) return;
-  const ProbeResult found =
-      probe_network(link.comm(), [=](MPI_Request request) { complete(request, "the bandwidth probe", seconds); });
+  const ProbeResult found = probe_network(link.comm(), probers, [=](MPI_Request request, bool is_idle) {
+    complete(request, "the bandwidth probe", seconds, is_idle);
+  });
   link.is_fast = found.network != MpiNetwork::slow;
   link.has_low_latency = found.network == MpiNetwork::low_latency;
   link.rate = found.rate;
@@ -203,13 +204,14 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def_property_readonly("claims_devices", [](const MpiLink&) { return claims_devices(); })
       .def_property_readonly("survives_deaths", [](const MpiLink&) { return survives_deaths(); })
       .def_readwrite("is_fast", &MpiLink::is_fast)
+      .def_readonly("rate", &MpiLink::rate)
       .def_readwrite("has_low_latency", &MpiLink::has_low_latency)
       .def_property_readonly("has_threads", &MpiLink::has_threads)
       .def("follow_contexts", [](const MpiLink&) { MpiLink::follow_contexts(); })
       .def("forbid_threads", &MpiLink::forbid_threads)
       .def(
           "group_tag", [](MpiLink& link, uint32_t hash) { return link.tags().group_tag(hash); }, py::arg("hash"))
-      .def("probe", &probe, py::arg("seconds"))
+      .def("probe", &probe, py::arg("probers"), py::arg("seconds"))
       .def("covers", &covers, py::arg("handle"))
       .def("new_inbox", &MpiLink::new_inbox)
       .def("drop_inbox", &MpiLink::drop_inbox, py::arg("inbox"))

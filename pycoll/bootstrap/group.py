@@ -113,6 +113,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     sites, must_search = _sites_of(facts, is_admission=extension is not None)
     if rendezvous.rank == 0 and rendezvous.size > 1:
         warn_of_case(frozenset(fact["site"] for fact in facts))
+        if extension and any(sites) and not all(sites):
+            _warn_of_unnamed(facts[sites.index("")]["host"], max(sites))
         if not facts[0]["first_group"]:  # A later group may have only some of the job's hosts.
             warn_of_unmatched(settings.sites, set(map(str, numbers)).union(*(fact["site_entries"] for fact in facts)))
     peers = list(map(_peer, numbers, facts, processes, sites))
@@ -136,7 +138,9 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
             is_here = peer.node == peers[rendezvous.rank].node
             link.introduce(process.mpi_rank, process.pid if is_here else 0, process.started)
         if transport == "mpi" and rendezvous.size == link.size:
-            link.probe(settings.timeout)
+            # A host's link is measured by one of its ranks.
+            probers = list({peer.node: peer.mpi_rank for peer in peers}.values())
+            link.probe(probers if len(probers) > 1 else list(range(link.size)), settings.timeout)
     if transport == "tcp":
         known, spaces = [process.tcp_links for process in processes], [fact["network"] for fact in facts]
         pids = {rank: processes[rank].pid for rank in neighbours}
@@ -172,6 +176,15 @@ def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
     """What an earlier search has measured, if any of these sites come from it."""
     reused = (fact["found_site"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
     return min((found["speedup"] or math.inf for found in reused), default=math.inf)
+
+
+@cache
+def _warn_of_unnamed(host: str, site: str) -> None:
+    log.warning(
+        "grow: %s has no site while other hosts are in %r, so the job has several sites, and sends dense sums inside "
+        "each; on a flat network, give all hosts the same PYCOLL_SITE, or none",
+        *(host, site),
+    )
 
 
 @cache

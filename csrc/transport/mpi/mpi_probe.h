@@ -3,21 +3,25 @@
 #include <mpi.h>
 
 #include <functional>
+#include <vector>
 
 namespace pycoll {
 
 enum class MpiNetwork {
   slow,         // The link limits it.
-  fast,         // The processors limit it, or the link has at least 20 Gbit/s.
+  fast,         // The processors limit it, or the link is too fast for lossless compression.
   low_latency,  // Messages take microseconds, as in shared memory and with RDMA.
 };
 
 struct ProbeResult {
   MpiNetwork network;
-  double rate;  // The slowest rank sent so many bytes a second in the best turn.
+  double rate;  // The slowest link carries at least so many bytes a second.
 };
 
-// Collective, with the same result on all ranks. `wait` completes a request or throws.
-ProbeResult probe_network(MPI_Comm comm, const std::function<void(MPI_Request)>& wait);
+// Completes a request or throws. An idle rank is to leave its core to those that measure.
+using ProbeWait = std::function<void(MPI_Request, bool is_idle)>;
+
+// Collective, with the same result on all ranks. Only `probers` send, so that each has its host's link to itself.
+ProbeResult probe_network(MPI_Comm comm, const std::vector<int>& probers, const ProbeWait& wait);
 
 }  // namespace pycoll
