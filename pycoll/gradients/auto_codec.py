@@ -129,6 +129,8 @@ class AutoCodec(Codec):
         link, is_new = probe(comm, work, self._codecs, None if is_stale else old), True
         if old and old.has_rate(link.seconds[NONE]):
             link, is_new = old.best(link), False
+        elif link.is_marginal:
+            link = link.best(probe(comm, work, self._codecs, None))
         log.debug("%s: after step %d, a probe finds %s", self.who, self._steps, link)
         return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since)
 

@@ -21,6 +21,7 @@ _FIRST, _MOST = 1 << 14, 1 << 21  # These are elements.
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
 _SECONDS, _LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
+_NOISE = 1.25  # The gains that two probes find can differ by this factor.
 _CHANGE = 1.5  # Rates that differ by this factor are of different links.
 _NETWORK_SECONDS = 1e-9  # The network stack takes a processor for about so long for each byte.
 
@@ -52,17 +53,26 @@ class Workload(NamedTuple):
 class Link(NamedTuple):
     """seconds: by codec, what each element adds to a collective. processor: what of that a rank's processor works.
 
-    latency: of an empty collective. cost: the seconds that the probe took.
+    latency: of an empty collective. cost: the seconds that the probe took. itemsize: of a dense element.
     """
 
     seconds: Mapping[str, float]
     processor: Mapping[str, float]
     latency: float = 0.0
     cost: float = 0.0
+    itemsize: int = 4
 
     @property
     def is_slow(self) -> bool:
-        return self.seconds[NONE] > WORTHWHILE * min(self.seconds.values())
+        return self._gains(1)
+
+    @property
+    def is_marginal(self) -> bool:
+        """Whether noise may have decided is_slow."""
+        return self._gains(1 / _NOISE) and not self._gains(_NOISE)
+
+    def _gains(self, factor: float) -> bool:
+        return self.seconds[NONE] > factor * WORTHWHILE[self.itemsize] * min(self.seconds.values())
 
     def has_rate(self, dense: float) -> bool:
         """Whether so many seconds for each dense element are of this link, but for noise."""
@@ -72,7 +82,7 @@ class Link(NamedTuple):
         """Of two probes of the same link. Noise only ever adds time."""
         pairs = (self.seconds, later.seconds), (self.processor, later.processor)
         seconds, processor = ({codec: min(old[codec], new[codec]) for codec in old} for old, new in pairs)
-        return Link(seconds, processor, min(self.latency, later.latency), later.cost)
+        return Link(seconds, processor, min(self.latency, later.latency), later.cost, self.itemsize)
 
 
 def reduced(comm: Communicator, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
@@ -113,7 +123,7 @@ def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None]
     seconds = np.maximum(seconds, seconds[0] * widths / widths[0])  # A short payload may have passed as a burst.
     processor = np.minimum(coding / counts + widths * _NETWORK_SECONDS, seconds) * (not work.is_cuda)
     by_codec = [dict(zip(codecs, each.tolist(), strict=True)) for each in (seconds, processor)]
-    return Link(by_codec[0], by_codec[1], latency, float(shared[-1]))
+    return Link(by_codec[0], by_codec[1], latency, float(shared[-1]), 2 if work.like.itemsize == 2 else 4)
 
 
 class _Trial:

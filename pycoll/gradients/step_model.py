@@ -27,7 +27,7 @@ class Step(NamedTuple):
     """The seconds of the latest steps: of a usual one, of the fastest, without waiting, and in collectives.
 
     outside: before the first bucket and after the last collective, where no codec matters.
-    predicted: of a usual step with each codec. It is empty until there has been a probe.
+    predicted: of a usual step with each codec. It is empty unless a probe has found a slow link.
     """
 
     seconds: float
@@ -46,12 +46,12 @@ def shared_step(comm: Communicator, work: Workload, steps: Sequence[StepTime], l
     seconds, waited = fmean(step.seconds for step in usual), fmean(step.waited for step in usual)
     own = [seconds, usual[0].seconds, seconds - (fmean(sending) if work.blocks else waited), -fmean(sending)]
     own.append(seconds - waited - fmean(step.buckets[-1].ready if step.buckets else 0 for step in usual))
+    codecs = list(link.seconds) if link and link.is_slow else []
     if link:
-        own += [fmean(replay(step, link, work, of, codec) for step in usual) for codec in link.seconds]
+        own += [fmean(replay(step, link, work, of, codec) for step in usual) for codec in codecs]
     # The slowest rank sets the pace, and it is the one that waits for the link alone.
     seconds, fastest, compute, least, outside, *predicted = reduced(comm, work.across, own, "max").tolist()
-    by_codec = dict(zip(link.seconds if link else (), predicted, strict=True))
-    return Step(seconds, fastest, compute, -least, outside, by_codec)
+    return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)))
 
 
 def replay(step: StepTime, link: Link, work: Workload, of: Choice, codec: str) -> float:

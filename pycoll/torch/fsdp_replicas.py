@@ -50,16 +50,21 @@ class AllReduce:
     ) -> None:
         self.process_group = replicas_of(group)
         self._group, self._how, self._passes, self._comms, self._residuals = group, how, passes, comms, residuals
+        self._packing: Packing | None = None
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
         """Called by dist.all_reduce. All replicas decode the same payloads, and so get the same bits."""
         (shards,) = tensors
         self._passes.count += self.counts_passes
-        packing = gradient_packing(self._group, self._how, shards)
-        with self.auto.timing(self._group, packing, shards) if self.auto else nullcontext():
+        was_idle = self._residuals.compressor.is_idle
+        # Without a codec only its sizes matter, and making it anew would show in a short step.
+        if not (was_idle and self._packing and self._packing.width == shards.numel()):
+            self._packing = gradient_packing(self._group, self._how, shards)
+        with self.auto.timing(self._group, self._packing, shards) if self.auto else nullcontext():
             if self._residuals.compressor.is_idle:
                 dist.all_reduce(shards, options.reduceOp, self.process_group)
             else:
+                packing = gradient_packing(self._group, self._how, shards) if was_idle else self._packing
                 self._reduce(shards, operator_of("compress_fsdp", options.reduceOp, shards.dtype), packing)
 
     def _reduce(self, shards: torch.Tensor, operator: dict[str, Any], packing: Packing | None) -> None:

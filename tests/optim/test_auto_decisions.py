@@ -10,7 +10,7 @@ from support.links import link
 
 from pycoll.gradients import auto_codec, step_timer
 from pycoll.gradients.auto_codec import AutoCodec
-from pycoll.gradients.link_probe import Workload
+from pycoll.gradients.link_probe import Link, Workload
 
 COMM = SimpleNamespace(rank=0, size=2, transport="tcp", allreduce=lambda x, op: x)
 EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
@@ -84,6 +84,13 @@ def test_it_takes_the_shortest_time_to_the_dense_loss(simulation, rate, compute,
 def test_a_mild_first_choice_does_not_outlast_the_slow_step_that_caused_it(simulation):
     assert simulation.train(1, 1e7, 10.0, LARGE_LAST) == "elias:3"
     assert simulation.train(19, 1e7, 4.0, LARGE_LAST) == "elias:2"  # It saves 8 % of the step.
+
+
+@pytest.mark.parametrize(
+    ("itemsize", "gain", "is_slow"), [(4, 1.9, False), (4, 2.3, True), (2, 1.2, False), (2, 1.6, True)]
+)
+def test_16_bit_gradients_gain_less_on_an_equally_slow_link(itemsize, gain, is_slow):
+    assert Link({"none": gain, "int4": 1.0}, {}, itemsize=itemsize).is_slow == is_slow
 
 
 def test_a_long_step_needs_no_probe(simulation):

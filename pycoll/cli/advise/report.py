@@ -189,7 +189,7 @@ class Choice(NamedTuple):
 
 def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group: Group) -> Choice:
     plain, compute, candidates = rows[0], training.compute, _candidates(rows, training.codecs)
-    is_slow = not group.memory and plain.seconds > WORTHWHILE * min(row.seconds for row in candidates.values())
+    is_slow = not group.memory and plain.seconds > WORTHWHILE[4] * min(row.seconds for row in candidates.values())
     in_step = candidates[best_of({name: training.step(row) for name, row in candidates.items()})] if is_slow else plain
     # A local method changes the course of training, which only a link, and a clearly shorter step, is a reason for.
     paying = [row for row in local if (compute + row.exposed) * NEAR < compute + in_step.exposed and not group.memory]
