@@ -157,7 +157,8 @@ def measure(condition: Condition, duration: float, rank: int) -> dict[str, Any]:
         seconds[codec] = slowest_in_turns(comm, {codec: partial(runs[codec].train, 1)}, 2, warmup=1)[codec].min()
         if seconds[codec] > FAR_BEHIND**2 * min(seconds.values()) and condition.rate != "none":
             break  # The link is the limit, and milder codecs send even more.
-    close = [codec for codec in runs if seconds[codec] < FAR_BEHIND * min(seconds.values())]
+    # Where the link is the limit the strongest is the best, even if noise has spoilt the first look at it.
+    close = [codec for i, codec in enumerate(runs) if i == 0 or seconds[codec] < FAR_BEHIND * min(seconds.values())]
     runs[AUTO], same_bits, over_none = Run(condition, AUTO, mesh), None, None
     runs[AUTO].train(FIRST_STEPS)
     if condition.rate == "none":

@@ -119,11 +119,21 @@ def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None]
     runs = [[trial.run() for trial in trials] for _ in range(repeats)]
     shared = reduced(comm, work.across, np.append(runs, time.perf_counter() - begin), "avg")
     whole, coding = shared[:-1].reshape(repeats, -1, 2).min(0).T
-    seconds = np.maximum(whole - latency, 0) / counts
-    seconds = np.maximum(seconds, seconds[0] * widths / widths[0])  # A short payload may have passed as a burst.
+    seconds = without_noise(np.maximum(whole - latency, 0) / counts, widths, list(map(type, codecs.values())))
     processor = np.minimum(coding / counts + widths * _NETWORK_SECONDS, seconds) * (not work.is_cuda)
     by_codec = [dict(zip(codecs, each.tolist(), strict=True)) for each in (seconds, processor)]
     return Link(by_codec[0], by_codec[1], latency, float(shared[-1]), 2 if work.like.itemsize == 2 else 4)
+
+
+def without_noise(seconds: np.ndarray, widths: np.ndarray, kinds: Sequence[type]) -> np.ndarray:
+    """Corrects the codecs' times by their bytes, which are known exactly. The first is dense.
+
+    A short payload may have passed as a burst. Codecs of one kind add the same to the link's time, and differ by less
+    than the noise of a probe.
+    """
+    wire = seconds[0] * widths / widths[0]
+    added = np.maximum(seconds - wire, 0)
+    return np.asarray(wire + [added[[other is kind for other in kinds]].min() for kind in kinds])
 
 
 class _Trial:

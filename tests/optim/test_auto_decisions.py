@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 from support.links import link
 
+from pycoll import Elias, Int4
 from pycoll.gradients import auto_codec, step_timer
 from pycoll.gradients.auto_codec import AutoCodec
-from pycoll.gradients.link_probe import Link, Workload
+from pycoll.gradients.link_probe import Link, Workload, without_noise
 
 COMM = SimpleNamespace(rank=0, size=2, transport="tcp", allreduce=lambda x, op: x)
 EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
@@ -91,6 +92,11 @@ def test_a_mild_first_choice_does_not_outlast_the_slow_step_that_caused_it(simul
 )
 def test_16_bit_gradients_gain_less_on_an_equally_slow_link(itemsize, gain, is_slow):
     assert Link({"none": gain, "int4": 1.0}, {}, itemsize=itemsize).is_slow == is_slow
+
+
+def test_neither_a_burst_nor_a_stall_in_the_probe_reorders_the_codecs():
+    seconds = without_noise(np.array([320.0, 25, 35, 50]), np.array([32, 4, 3, 2]), [type(None), Int4, Elias, Elias])
+    assert seconds.tolist() == [320, 40, 35, 25]
 
 
 def test_a_long_step_needs_no_probe(simulation):
