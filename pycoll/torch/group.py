@@ -211,14 +211,23 @@ def make_group(
     except Timeout as error:
         if not replaces_gloo:
             raise
-        option = DDP_CODEC if variables.text(DDP_CODEC) else CODEC
-        variable = option if name in ("hook", "fsdp") else "PYCOLL_REPLACE_GLOO"
-        raise Timeout(f"{error}; check that {variable} is in effect on all ranks") from None
+        variable = codec_variable() if name in ("hook", "fsdp") else "PYCOLL_REPLACE_GLOO"
+        raise without_variable(error, variable) from None
     group = ProcessGroup(store, rendezvous.session, communicator, name)
     if replaces_gloo:
         group._backend_name = "gloo"
         move_as_bytes(communicator)
     return group
+
+
+def codec_variable() -> str:
+    """The one by which this process compresses an unchanged script."""
+    return DDP_CODEC if variables.text(DDP_CODEC) else CODEC
+
+
+def without_variable(error: Timeout, variable: str) -> Timeout:
+    """The error of a rendezvous that only ranks with this variable come to."""
+    return Timeout(f"{error}; check that {variable} is in effect on all ranks")
 
 
 def _link(rendezvous: StoreRendezvous, settings: Settings, name: str) -> Any:

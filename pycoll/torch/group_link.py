@@ -6,17 +6,21 @@ import hashlib
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
 
 from ..bootstrap import group as bootstrap
 from ..codec import Codec
+from ..errors import Timeout
 from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
 from ..gradients.layout import FlatLayout
+from .group import codec_variable, without_variable
 from .group_mean import GroupMean
 
 _OPS = {"avg": dist.ReduceOp.SUM, "max": dist.ReduceOp.MAX}
@@ -56,9 +60,27 @@ class GroupLink:
 def spans_hosts(group: Any, device: torch.device) -> bool:
     """The first call for a group is collective."""
     if group not in _spans_hosts and group.size() > 1:
+        _await_option(group)
         host = int.from_bytes(hashlib.sha256(bootstrap.node_key().encode()).digest()[:7], "big")
         _spans_hosts[group] = bool(GroupLink(group, (), device).allreduce(np.array([host, -host]), "max").sum())
     return _spans_hosts.get(group, False)
+
+
+def _await_option(group: Any) -> None:
+    """A rank without the option would answer the next collective with another one, on which Gloo aborts."""
+    if group not in c10d._world.pg_map:  # Only a group that torch has registered has a store.
+        return
+    store = dist.PrefixStore("pycoll.option", c10d._get_process_group_store(group))
+    rank, seconds = group.rank(), timeout_of(group)
+    limit = timedelta(seconds=min(seconds, 1e8))
+    try:
+        if rank == 0:
+            store.wait([str(peer) for peer in range(1, group.size())], limit)
+        store.set(str(rank), "")
+        store.wait(["0"], limit)
+    except RuntimeError:
+        error = Timeout(f"init: rank {dist.get_rank()} has not met all ranks of its model within {seconds:g} s")
+        raise without_variable(error, codec_variable()) from None
 
 
 def timeout_of(group: Any) -> float:

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from torch import nn  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook  # noqa: E402
 
 import _pycoll_torch  # noqa: E402
+import pycoll  # noqa: E402
 
 
 def said(tmp_path, body, codec="int8"):
@@ -75,6 +77,21 @@ def test_uneven_inputs_accumulation_and_sparse_gradients_still_work(tmp_path):
         assert table.module.weight.grad.to_dense()[:3, 0].tolist() == [0.5, 0.5, 0]
 
     assert "since it has sparse gradients" in said(tmp_path, body, "auto")
+
+
+@pytest.mark.parametrize("owner", [0, 1])
+def test_a_variable_that_only_one_rank_has_is_named(tmp_path, owner):
+    def run(comm):
+        os.environ.update({"PYCOLL_CODEC": "auto"} if comm.rank == owner else {}, GLOO_SOCKET_IFNAME="lo")
+        _pycoll_torch.register()
+        dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
+        group = dist.new_group(timeout=timedelta(seconds=2))
+        kind, words = (pycoll.Timeout, "PYCOLL_CODEC is in effect") if comm.rank == owner else (RuntimeError, None)
+        with pytest.raises(kind, match=words):
+            nn.parallel.DistributedDataParallel(nn.Linear(64, 64), process_group=group)
+        comm.barrier()
+
+    run_group(2, run)
 
 
 def test_a_codec_that_needs_another_optimizer_is_named_and_not_used(tmp_path):
