@@ -74,6 +74,8 @@ void multilevel(Kind kind, const Operands& operands);
 size_t multilevel_rails(const pattern::Topology& topology, size_t bytes);
 // Its gather, scatter and alltoall.
 void to_one_receiver(Kind kind, const Operands& operands);
+// rail_alltoall.cc: for host arrays, without counts.
+void rail_alltoall(const Operands& operands);
 // One more than the highest number of an algorithm.
 int algo_count();
 // Throws InvalidArgument, listing the names.

@@ -30,8 +30,10 @@ constexpr double kTreeRoundTrip = 300e-6;
 // From so many bytes on, a slow link between sites costs more than the further rounds of two levels.
 constexpr size_t kLongForSites = 64 << 10;
 // A leader copies each array once for each of its ranks. That takes less time than barriers and a further round trip if
-// the array has at most kMostForLeaders bytes, or all copies together kMostCopied.
-constexpr size_t kMostForLeaders = 64 << 10, kMostCopied = 256 << 10;
+// all copies together have at most kMostCopied bytes. An invariant sum has no such alternative.
+constexpr size_t kMostCopied = 256 << 10, kMostInvariantForLeaders = 64 << 10;
+// A longer chunk takes more time to copy than its own message does to send.
+constexpr size_t kMostOnRails = 32 << 10;
 // Chunks are combined between hosts as long as a leader holds at most so many bytes. Short ones gain the most, because
 // their messages cost more than their bytes.
 constexpr size_t most_combined(size_t chunk) {
@@ -266,6 +268,10 @@ bool suits_pairwise(size_t bytes, int ranks, double round_trip) {
   return bytes <= kMostIncast || (round_trip >= kLongWay && bytes < kSteady * size_t(ranks));
 }
 
+bool suits_rail_alltoall(size_t bytes, int ranks, int hosts, int largest_host) {
+  return largest_host > 2 && largest_host * hosts == ranks && !are_many(hosts) && bytes <= kMostOnRails * size_t(ranks);
+}
+
 bool can_be_multilevel(const SelectionInput& q) {
   return q.medium == Medium::messages && q.leaders() > 1;
 }
@@ -278,13 +284,18 @@ bool goes_through_leaders(const SelectionInput& q) {
   const size_t ranks = size_t(q.ranks);
   // A site's leader gets all its hosts' data over its own link, which pays only if it saves a long round trip.
   const bool has_site_leaders = q.has_sites() && q.sites != q.nodes;
+  const size_t most_copied = kMostCopied / size_t(q.largest_node);
+  if (q.kind == Kind::alltoall && !q.has_counts && q.round_trip < kLongWay &&
+      2 * q.bytes > most_copied &&  // It also sorts them twice.
+      suits_rail_alltoall(q.bytes, q.ranks, q.nodes, q.largest_node))
+    return false;
   if (has_one_receiver(q.kind))
     return !has_site_leaders && q.bytes * ranks <= most_combined(q.bytes / ranks) * size_t(q.nodes);
   // Only the routes of long arrays balance unequal shares, and keep the sums of an average from overflowing.
   const bool has_shares = q.kind == Kind::allgather || q.kind == Kind::reduce_scatter;
   const bool are_equal = !has_site_leaders && !q.has_counts && q.largest_node * q.nodes == q.ranks;
   if ((has_shares && !are_equal && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
-  const size_t most = has_site_leaders ? 0 : std::max(kMostForLeaders, kMostCopied / size_t(q.largest_node));
+  const size_t most = has_site_leaders ? 0 : std::max(q.is_invariant ? kMostInvariantForLeaders : 0, most_copied);
   return q.bytes <= std::max(most, bytes_sent_in(q.round_trip) / (ranks - 1));
 }
 

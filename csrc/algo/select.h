@@ -28,6 +28,8 @@ bool is_one_shot(const SelectionInput& input);
 bool uses_doubling_handshake(const SelectionInput& input);
 // Whether sending to all peers at once beats a ring, for so many bytes of all chunks.
 bool suits_pairwise(size_t bytes, int ranks, double round_trip);
+// Whether an alltoall of so many bytes saves more in messages on rails than it loses in copies.
+bool suits_rail_alltoall(size_t bytes, int ranks, int hosts, int largest_host);
 bool can_be_multilevel(const SelectionInput& input);
 // Whether "multilevel" lets the leaders of hosts or sites run the whole call.
 bool goes_through_leaders(const SelectionInput& input);

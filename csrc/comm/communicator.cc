@@ -66,12 +66,19 @@ void Communicator::raise_fork(Kind kind) const {
                      ", and a fork of a rank is not a rank"));
 }
 
+[[gnu::always_inline]] inline void Communicator::note_if_long(const Call& call) {
+  size_t count = std::max(call.in.count, call.out.count);
+  for (const ConstBuffer& piece : call.pieces_in) count += piece.count;
+  if (count >= IdleBuffers::kLongCall && call.device.is_host() && !point_to_point(call.kind)) idle_.note_use();
+}
+
 void Communicator::run(Call& call) {
   if (in_fork()) raise_fork(call.kind);
   if (moves_bytes_ && moves_elements(call)) {
     Call bytes = in_bytes(call);
     return run(bytes);
   }
+  note_if_long(call);
   std::shared_ptr<Work> work;
   const auto run_inline = [&] {
     const bool repeats = on_host_.repeats(call);
@@ -133,6 +140,7 @@ std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept
   }
   if (InlineCall::runs_handlers()) engine_->check_not_nested(name_of(call.kind));
   validate(call);
+  note_if_long(call);
   call.owner = kept;
   call.ordering ? devices_.attach(call, *work, std::move(kept)) : work->keep(std::move(kept));
   enqueue(std::move(call), work);

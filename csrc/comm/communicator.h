@@ -11,6 +11,7 @@
 #include "comm/cuda/device_message.h"
 #include "comm/cuda/devices.h"
 #include "comm/engine.h"
+#include "comm/idle_buffers.h"
 #include "comm/p2p/p2p.h"
 #include "comm/runner.h"
 #include "core/fork.h"
@@ -107,6 +108,8 @@ class Communicator {
   [[noreturn]] void raise_fork(Kind kind) const;
   void check_compression(const Call& call, DType dtype) const;
   void finish();
+  void note_if_long(const Call& call);
+  bool release_buffers();
   bool is_short(const Call& call) const;
   void enqueue(Call call, std::shared_ptr<Work> work);
   Deadline deadline_of(const Call& call) const { return Deadline::after(call.timeout > 0 ? call.timeout : timeout_); }
@@ -146,6 +149,7 @@ class Communicator {
   std::atomic<bool> closed_{false}, failed_{false};
   std::optional<Failure> failure_;
   PointToPoint p2p_;
+  IdleBuffers idle_{[this] { return release_buffers(); }};
   const std::shared_ptr<Engine> engine_;  // last: its thread ends first
 };
 

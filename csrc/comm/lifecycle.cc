@@ -94,6 +94,7 @@ bool Communicator::await_idle(double seconds) {
 
 void Communicator::close() {
   if (in_fork() || closed_.exchange(true)) return;
+  idle_.close();
   // A signal handler cannot wait for the stalled call that it has interrupted. That call cleans up when it fails.
   engine_->is_in_handler() ? abort("closed its communicator in a signal handler") : finish();
   world_->peers().leave();
@@ -104,6 +105,16 @@ bool Communicator::is_gone(int rank) {
   bool gone = false;
   if (!closed_) engine_->run_here([&] { gone = world_->peers().life(rank) == Life::gone; });
   return gone;
+}
+
+bool Communicator::release_buffers() {
+  bool is_done = failed_;  // Abandoned transfers may still use them.
+  engine_->run_here([&] {
+    if (failed_ || peers_.in_collective()) return;
+    on_host_.trim(IdleBuffers::kLongCall);
+    is_done = !node_ || !node_->shared() || node_->shared()->release_buffers();
+  });
+  return is_done;
 }
 
 void Communicator::finish() {
@@ -118,6 +129,7 @@ void Communicator::finish() {
 std::shared_ptr<Transport> Communicator::hand_over() {
   engine_->check_not_nested("shrink");
   PYCOLL_CHECK_AS(Error, !closed_.exchange(true), "shrink: rank ", world_rank(rank()), " has closed this communicator");
+  idle_.close();
   // Peers may be in an operation that this rank will not come to.
   if (!failed_) announce(own_failure("is shrinking the group"));
   finish();

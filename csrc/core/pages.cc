@@ -5,6 +5,8 @@
 #include <unistd.h>
 
 #include <cstdint>
+#include <fstream>
+#include <string>
 
 namespace pycoll {
 namespace {
@@ -37,6 +39,14 @@ bool is_in_huge_page(const void* address) {
   const bool huge = ioctl(pagemap, kScan, &scan) == 1;
   close(pagemap);
   return huge;
+}
+
+bool may_have_pinned_pages() {
+  std::ifstream status("/proc/self/status");
+  int zeros = 0;
+  for (std::string word; status >> word;)
+    if (word == "VmPin:" || word == "VmLck:") zeros += status >> word && word == "0";
+  return zeros != 2;
 }
 
 }  // namespace pycoll

@@ -64,6 +64,9 @@ class SharedMemory {
   // In a group of several nodes, all ranks and the network may write here. Only the pages in use cost memory.
   static constexpr size_t kHostBufferBytes = 32 << 20;
   virtual Bytes host_buffer() { return {}; }
+  // Frees the pages of this rank's bounce buffer and of the host's, between two operations. False if a peer may still
+  // be reading them.
+  virtual bool release_buffers() { return true; }
   // How many of `ranks` ranks best share the work of summing so many bytes of each.
   virtual int reducers(size_t bytes, int ranks) const { return (void)bytes, ranks; }
   // How much of an array is best shown at once.

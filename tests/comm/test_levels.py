@@ -3,6 +3,7 @@
 import functools
 import os
 import time
+from pathlib import Path
 
 import ml_dtypes
 import numpy as np
@@ -80,6 +81,30 @@ def test_an_average_of_float16_keeps_small_values_beside_large_ones(on_hosts, la
         assert np.array_equal(y, wanted if comm.rank == 3 else x)
 
     on_hosts(body)
+
+
+@pytest.mark.parametrize("nodes", ["010101", "001122012"])
+def test_an_alltoall_on_rails(on_hosts, nodes):
+    def body(comm, _):
+        for chunk in 2001, 8192:
+            every = np.arange(comm.size**2 * chunk, dtype=np.int32).reshape(comm.size, comm.size, chunk)
+            assert np.array_equal(comm.alltoall(every[comm.rank].ravel()), every[:, comm.rank].ravel())
+
+    on_hosts(body, nodes)
+
+
+def test_idle_groups_give_their_buffers_back_unless_they_take_turns(on_hosts):
+    def body(comm, _):
+        groups, held = [comm.dup() for _ in range(12)], []
+        for group in groups * 3:
+            assert (group.allreduce(np.full(1 << 20, len(held), np.float32)) == 4 * len(held)).all()
+            comm.barrier()
+            held.append(int(Path("/proc/self/status").read_text().split("RssShmem:")[1].split()[0]))
+            comm.barrier()
+        each = held[2] - held[1]
+        assert held[11] - held[3] < 3 * each and held[-1] - held[3] > 7 * each, held
+
+    on_hosts(body, "0011")
 
 
 def test_a_short_call_with_a_codec_loses_no_ranks_residual(on_hosts):

@@ -248,6 +248,9 @@ size_t multilevel_rails(const Topology& topology, size_t bytes) {
 void to_one_receiver(Kind kind, const Operands& o) {
   const Topology& topology = *o.topology;
   const size_t host = topology.host_of(o.net.rank());
+  if (kind == Kind::alltoall && !o.uneven && o.in.device.is_host() && o.in.count &&
+      suits_rail_alltoall(o.in.bytes(), o.net.size(), int(topology.hosts.size()), int(largest_of(topology.hosts))))
+    return rail_alltoall(o);
   std::optional<Net> node = devices_of_host(o);
   if (!node || (rooted(kind) && topology.host_of(o.root) != host)) return find_algorithm(kind, Algo::pairwise)->run(o);
   Layout sent = o.layout, received = kind == Kind::alltoall ? o.received : o.layout;

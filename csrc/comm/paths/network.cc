@@ -85,8 +85,10 @@ void NetworkPath::run_alltoallv(const Call& call, const Plan& plan, Deadline dea
   Call even;
   even.kind = Kind::alltoall, even.in.dtype = call.in.dtype;
   even.received = even.layout = layout_of(Partition{count, ranks});
+  algo::SelectionInput input = selection_input_of(even, dispatcher_.planning());
+  input.has_counts = true;
   if ((ranks * count - all.total) * size_of(call.in.dtype) > kMostPadding * ranks * ranks ||
-      !algo::goes_through_leaders(selection_input_of(even, dispatcher_.planning()))) {
+      !algo::goes_through_leaders(input)) {
     Call complete = call;
     complete.largest = all.largest;
     return dispatcher_.choose_and_run(complete, selection_input_of(complete, dispatcher_.planning()), deadline);

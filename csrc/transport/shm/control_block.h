@@ -60,6 +60,12 @@ class ControlBlock final : public Peers, public Wakeup {
         return false;
     return true;
   }
+  // Whether all ranks have ended this one's last collective.
+  bool all_completed() const {
+    for (int peer = 0; peer < size(); ++peer)
+      if (status_[peer].completed.load(std::memory_order_acquire) != operation_) return false;
+    return true;
+  }
   std::string status(int rank) const override { return status_of(rank, status_[rank]); }
   void announce(const Failure& failure) override;
   void leave() override;

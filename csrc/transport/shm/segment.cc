@@ -147,6 +147,12 @@ void Segment::populate(size_t offset, size_t bytes) {
   madvise(data_ + offset - before, before + bytes, kPopulateWrite);
 }
 
+void Segment::discard(Bytes part) {
+  const size_t page = size_t(sysconf(_SC_PAGESIZE)), offset = size_t(part.data() - data_);
+  const size_t begin = (offset + page - 1) / page * page, end = (offset + part.size()) / page * page;
+  if (begin < end) madvise(data_ + begin, end - begin, MADV_REMOVE);
+}
+
 void Segment::close_fd() {
   if (fd_ >= 0) close(fd_);
   fd_ = -1;

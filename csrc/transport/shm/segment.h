@@ -32,6 +32,8 @@ class Segment {
   void detach(size_t offset, size_t bytes);
   // Allocates and maps these pages at once, and leaves their contents. Before Linux 5.14 it does nothing.
   void populate(size_t offset, size_t bytes);
+  // Frees the whole pages of this part in all processes. Their contents are undefined afterwards.
+  void discard(Bytes part);
   // To be called once every peer has opened it: the mapping stays, the descriptor goes.
   void close_fd();
 

@@ -6,6 +6,7 @@
 #include <numeric>
 
 #include "core/memory_owner.h"
+#include "core/pages.h"
 #include "core/prefetch.h"
 #include "trace/phases.h"
 
@@ -196,6 +197,15 @@ Bytes ShmTransport::host_buffer() {
   const Bytes memory{segment_->data() + layout_.bytes, std::min(kHostBufferBytes, segment_->bytes() - layout_.bytes)};
   if (!host_buffer_ && !memory.empty()) host_buffer_ = register_scratch(memory, segment_);
   return memory;
+}
+
+// Peers write to the host's buffer only once this rank has joined their operation. An RDMA adapter would go on using
+// the former pages of it, and rank 0 has one if any rank does, since it always sends.
+bool ShmTransport::release_buffers() {
+  if (!control_.all_completed()) return false;
+  segment_->discard({bounce(rank(), 0), std::min(bounce_stride_, shm::kBounceBytes)});
+  if (rank() == 0 && host_buffer_ && !may_have_pinned_pages()) segment_->discard(host_buffer());
+  return true;
 }
 
 std::unique_ptr<ShmTransport::Queue> ShmTransport::make_queue(int peer, Traffic traffic, bool sending) const {

@@ -73,6 +73,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   std::byte* common(size_t place) override { return bounce(size(), place); }
   size_t bounce_bytes() const override { return many_ && crowded_ ? kCrowdedBlock : shm::kAllocationMost; }
   Bytes host_buffer() override;
+  bool release_buffers() override;
   void set_throttled() { control_.set_throttled(); }
   // Where ranks share cores each barrier takes a switch from one to another.
   size_t block_bytes() const override { return crowded_ ? kCrowdedBlock : SharedMemory::block_bytes(); }
