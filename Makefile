@@ -57,6 +57,7 @@ help-all: ## this list
 demo: demo-build ## ring, tree and codecs beside mpi4py; torch's calls beside Gloo; training on real digits; out/*.png
 	@echo
 	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py
+	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py --transport mpi --no-codecs
 	@$(MAKE) -s $(OPENMPI)/demo
 	@GLOO_SOCKET_IFNAME=lo .venv/bin/pycoll run -q --bind none -n 2 examples/compare_gloo.py
 	@echo

@@ -6,6 +6,7 @@ The libraries take turns. Inputs are written before each call, and every result 
 collectives and sizes.
 """
 
+import argparse
 import itertools
 import statistics
 import sys
@@ -77,10 +78,15 @@ def compare_codecs(comm):
 
 
 def main():
-    with pycoll.init() as comm:
+    parser = argparse.ArgumentParser(description="Ring and tree all-reduce beside mpi4py.")
+    parser.add_argument("--transport", help="mpi sends pycoll's messages through MPI, as between hosts")
+    parser.add_argument("--no-codecs", action="store_true", help="only compare the times")
+    args = parser.parse_args()
+    with pycoll.init(transport=args.transport) as comm:
         if MPI.COMM_WORLD.size != comm.size:
             sys.exit(f"mpi4py has {MPI.COMM_WORLD.size} ranks and pycoll {comm.size}; start this script with mpirun")
-        for title, headers, rows in (compare_times(comm), compare_codecs(comm)):
+        for compare in [compare_times] if args.no_codecs else [compare_times, compare_codecs]:
+            title, headers, rows = compare(comm)
             if comm.rank == 0:
                 alignment = ["left", *["right"] * (len(headers) - 1)]
                 print(title, tabulate(rows, headers, "plain", colalign=alignment, disable_numparse=True), "", sep="\n")

@@ -90,8 +90,8 @@ class Values:
         return all(table.startswith(bits[at : at + self.period].data, start) for at in range(0, bits.size, self.period))
 
 
-class Noise(Values):
-    """Values that are as random as exact sums allow, so that no library gains by compressing them.
+class Gradients(Values):
+    """Values with random mantissas and the exponents of Gaussian numbers, whose sums are still exact in any order.
 
     All ranks scale an element by the same power of two, and leave only the bits free that the sum's carries need.
     """
@@ -100,7 +100,8 @@ class Noise(Values):
 
     def _draw(self, random: np.random.Generator, kind: str, ranks: int) -> np.ndarray:
         most = 2 ** (8 if kind.endswith("bfloat16") else 24) // ranks
-        return random.integers(-most, most, (ranks, self.period)) * 2.0 ** random.integers(-120, 100, self.period)
+        exponents = np.frexp(random.standard_normal(self.period))[1] - most.bit_length()
+        return np.ldexp(random.integers(-most, most, (ranks, self.period)), exponents)
 
 
 def operands(call: str, x: Buffer, out: Buffer, rank: int, ranks: int) -> tuple[Buffer, Buffer, list[Piece]]:

@@ -14,7 +14,7 @@ from collectives import algorithms_rank, ordinary
 from collectives.everyday import launch
 from collectives.everyday.plan import CALLS, SETTINGS
 from collectives.everyday.results import comparisons_of
-from harness.buffers import PERIOD, Noise, Piece, allocate
+from harness.buffers import PERIOD, Gradients, Piece, allocate
 from harness.calls import Blocks, Cell, Checked, Timer
 from harness.libraries import Pycoll, Unsupported
 from support.launch import run_group
@@ -109,13 +109,13 @@ def test_a_run_and_its_file(tmp_path, capsys):
     assert status == ("MISSED" in printed)
 
 
-def test_noise_has_exact_sums_and_hardly_compresses():
-    noise, buffers = Noise("numpy-float32", 8), [allocate("numpy-float32", 100_000, None) for _ in range(8)]
+def test_gradients_have_exact_sums_and_compress_about_as_gaussian_numbers_do():
+    noise, buffers = Gradients("numpy-float32", 8), [allocate("numpy-float32", 100_000, None) for _ in range(8)]
     for rank, buffer in enumerate(buffers):
         noise.write(buffer.bits, rank, 5)
     assert noise.are_in(Piece(sum(buffer.array for buffer in buffers).view("int32"), None), 5)
     sent = b"".join(buffer.bits.tobytes() for buffer in buffers)
-    assert len(zlib.compress(sent, 1)) > 0.9 * len(sent)
+    assert len(zlib.compress(sent, 1)) == pytest.approx(0.92 * len(sent), rel=0.05)
 
 
 def test_hosts_are_skipped_in_one_line(tmp_path, capsys, monkeypatch):

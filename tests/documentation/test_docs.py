@@ -86,7 +86,7 @@ def test_make_demo(tmp_path):
     # Any other line would be a warning, or a progress bar.
     assert done.returncode == 0 and re.fullmatch(r'.*trains with codec="none".*\n', done.stderr), done
     assert re.search(r"ring +tree +default +mpi4py(?s:.*)\nint8 +[\d,]+ +3\.9× +\d\.\d%\n", done.stdout), done.stdout
-    assert len(re.findall(r"s +\d+\.\d×", done.stdout)) == 3 * 3 + 4 * 4 and "\ntopk:0.05 " in done.stdout
+    assert len(re.findall(r"s +\d+\.\d×", done.stdout)) == 2 * 3 * 3 + 4 * 4 and "\ntopk:0.05 " in done.stdout
     assert max(map(len, done.stdout.splitlines())) <= 110
     assert float(re.search(r"largest parameter difference: (\S+)", done.stdout)[1]) < 1e-4
     assert {file.name for file in tmp_path.glob("out/*.png")} == {"demo.png", "codecs.png"}

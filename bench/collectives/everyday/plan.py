@@ -75,6 +75,18 @@ SETTINGS = {
         peers=("openmpi",),
         worst_of=("allreduce",),
     ),
+    "10gbit": Setting(
+        "2 hosts of 1 rank, 10 Gbit/s, MPI",
+        2,
+        "mpi",
+        0.95,
+        1.0,
+        16 * MIB,
+        peers=("openmpi",),
+        worst_of=("allreduce",),
+        hosts=2,
+        rate="10gbit",
+    ),
     **_on_hosts(2, 2, 500, 1.15),
     **_on_hosts(2, 4, 200, 1.3),
 }
@@ -83,7 +95,7 @@ SETTINGS = {
 def cells_of(setting: Setting, arrays: Sequence[str], sizes: Sequence[int] | None, calls: Sequence[str]) -> list[Cell]:
     """Those that use the same buffers follow each other. A barrier has no array, and is measured once."""
     cells = [Cell(arrays[0], 0, "barrier")] if "barrier" in calls else []
-    usual = SIZES_ON_HOSTS if setting.hosts > 1 else SIZES
+    usual = SIZES_ON_HOSTS if setting.rate.endswith("mbit") else SIZES
     for kind in arrays:
         for nbytes in sizes or [size for size in usual[kind] if size <= setting.largest]:
             left_out = ("barrier", "mixed") if nbytes > LARGEST_MIXED else ("barrier",)

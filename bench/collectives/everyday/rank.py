@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from harness.buffers import Noise, Values
+from harness.buffers import Gradients, Values
 from harness.calls import Cell, Timer
 from harness.libraries import Gloo, Library, Mpi4py, Mpi4pyOnHosts, Pycoll
 from mpi4py import MPI
@@ -34,7 +34,7 @@ def main() -> None:
     comm = pycoll.init(transport=order["transport"], **place)
     libraries: dict[str, Library] = {"pycoll": Pycoll(comm)}
     os.sched_setaffinity(0, cores)  # Gloo's threads inherit this. They are not to share the rank's one core.
-    mpi4py, values = (Mpi4pyOnHosts, Noise) if order["hosts"] > 1 else (Mpi4py, Values)
+    mpi4py, values = (Mpi4pyOnHosts, Gradients) if order["hosts"] > 1 else (Mpi4py, Values)
     for peer in order["peers"]:
         libraries[peer] = Gloo(f"file://{folder}/store", rank, ranks) if peer == "gloo" else mpi4py()
     os.sched_setaffinity(0, own_cores)
