@@ -23,6 +23,7 @@ _SECONDS, _LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
 _NOISE = 1.25  # The gains that two probes find can differ by this factor.
 _CHANGE = 1.5  # Rates that differ by this factor are of different links.
+_LOSSLESS_GAIN = 1.5  # Lossless compression makes a dense byte at most so many times as fast as an encoded one.
 _NETWORK_SECONDS = 1e-9  # The network stack takes a processor for about so long for each byte.
 
 
@@ -86,9 +87,9 @@ class Link(NamedTuple):
 
 
 def reduced(comm: Communicator, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
-    """Over all ranks that decide together. Collective."""
+    """Over all ranks that decide together. Collective. Of groups that share a link, a step waits for the last."""
     result = comm.allreduce(np.array(numbers, np.float64), op)
-    return result if across is None else across.allreduce(result, op)
+    return result if across is None else across.allreduce(result, "max")
 
 
 def latency_of(comm: Communicator, across: Communicator | None = None) -> float:
@@ -128,12 +129,13 @@ def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None]
 def without_noise(seconds: np.ndarray, widths: np.ndarray, kinds: Sequence[type]) -> np.ndarray:
     """Corrects the codecs' times by their bytes, which are known exactly. The first is dense.
 
-    A short payload may have passed as a burst. Codecs of one kind add the same to the link's time, and differ by less
+    A short payload may have passed as a burst. Codecs of one kind differ only in the time of their bytes, which is less
     than the noise of a probe.
     """
     wire = seconds[0] * widths / widths[0]
-    added = np.maximum(seconds - wire, 0)
-    return np.asarray(wire + [added[[other is kind for other in kinds]].min() for kind in kinds])
+    further = wire[:, None] - wire
+    by_others = np.maximum(seconds, wire) + np.maximum(further, _LOSSLESS_GAIN * further)
+    return np.asarray(np.where([[other is kind for other in kinds] for kind in kinds], by_others, np.inf).min(1))
 
 
 class _Trial:

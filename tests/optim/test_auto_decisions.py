@@ -94,9 +94,14 @@ def test_16_bit_gradients_gain_less_on_an_equally_slow_link(itemsize, gain, is_s
     assert Link({"none": gain, "int4": 1.0}, {}, itemsize=itemsize).is_slow == is_slow
 
 
-def test_neither_a_burst_nor_a_stall_in_the_probe_reorders_the_codecs():
-    seconds = without_noise(np.array([320.0, 25, 35, 50]), np.array([32, 4, 3, 2]), [type(None), Int4, Elias, Elias])
-    assert seconds.tolist() == [320, 40, 35, 25]
+@pytest.mark.parametrize(
+    ("measured", "wanted"),
+    [([25, 35, 50], [40, 35, 25]), ([60, 90, 25], [60, 40, 25]), ([52, 39, 26], [52, 39, 26])],
+    ids=["a burst and a stall", "a stall of the milder codec", "lossless compression of dense gradients"],
+)
+def test_the_probe_corrects_what_the_bytes_cannot_explain(measured, wanted):
+    seconds = without_noise(np.array([320.0, *measured]), np.array([32, 4, 3, 2]), [type(None), Int4, Elias, Elias])
+    assert seconds.tolist() == [320, *wanted]
 
 
 def test_a_long_step_needs_no_probe(simulation):
