@@ -19,7 +19,7 @@ from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
 from ..environment.job_key import warn_of_short_secret
 from ..environment.settings import Settings
-from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched
+from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched, warn_of_unnamed
 from ..errors import Error, InvalidArgument, MismatchError, TransportError
 from ..key import Key, draw
 from ..logger import counted, log
@@ -113,8 +113,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     sites, must_search = _sites_of(facts, is_admission=extension is not None)
     if rendezvous.rank == 0 and rendezvous.size > 1:
         warn_of_case(frozenset(fact["site"] for fact in facts))
-        if extension and any(sites) and not all(sites):
-            _warn_of_unnamed(facts[sites.index("")]["host"], max(sites))
+        if extension and len(set(sites)) > 1:
+            warn_of_unnamed([fact["host"] for fact in facts], [fact["site"] for fact in facts])
         if not facts[0]["first_group"]:  # A later group may have only some of the job's hosts.
             warn_of_unmatched(settings.sites, set(map(str, numbers)).union(*(fact["site_entries"] for fact in facts)))
     peers = list(map(_peer, numbers, facts, processes, sites))
@@ -176,15 +176,6 @@ def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
     """What an earlier search has measured, if any of these sites come from it."""
     reused = (fact["found_site"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
     return min((found["speedup"] or math.inf for found in reused), default=math.inf)
-
-
-@cache
-def _warn_of_unnamed(host: str, site: str) -> None:
-    log.warning(
-        "grow: %s has no site while other hosts are in %r, so the job has several sites, and sends dense sums inside "
-        "each; on a flat network, give all hosts the same PYCOLL_SITE, or none",
-        *(host, site),
-    )
 
 
 @cache

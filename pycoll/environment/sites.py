@@ -75,6 +75,16 @@ def warn_of_case(names: frozenset[str]) -> None:
         log.warning("the site names %s differ only in case, and count as different sites", _quoted(similar))
 
 
+def warn_of_unnamed(hosts: Sequence[str], names: Sequence[str]) -> None:
+    """For a job of several sites that ranks have joined. Warns if only some ranks have named theirs."""
+    if any(names) and not all(names):
+        log.warning(
+            'grow: %s names no site while %s is in "%s", so the job has several sites, and sends dense sums inside '
+            "each; on a flat network, give all hosts the same PYCOLL_SITE, or none",
+            *(hosts[names.index("")], hosts[names.index(max(names))], max(names)),
+        )
+
+
 def _quoted(names: list[str]) -> str:
     return ", ".join(f'"{name}"' for name in names[:4]) + (f" and {len(names) - 4} more" if names[4:] else "")
 

@@ -88,6 +88,23 @@ def test_joins_and_recovery_keep_the_sites(monkeypatch: pytest.MonkeyPatch) -> N
     run_group(4, body, 60, transport="tcp")
 
 
+@pytest.mark.parametrize(("members", "newcomer", "warnings"), [("012", "", 1), ("", "lab", 1), ("", "", 0)])
+def test_a_newcomer_that_splits_a_flat_job_is_reported(monkeypatch, members, newcomer, warnings):
+    said = []
+    monkeypatch.setattr("support.launch.SITES", (tuple(members),) if members else ())
+    monkeypatch.setattr("pycoll.environment.sites.log.warning", lambda text, *args, **_: said.append(text % args))
+
+    def body(comm):
+        part = comm.split(0 if comm.rank < 2 else None)
+        address = comm.broadcast_object(part.join_address if part else None)
+        settings = Settings(30, transport="tcp", heartbeat=patience("tcp"), join=(address,), site=newcomer)
+        joined = grown(part or join(settings, pycoll.Communicator), 3)
+        assert site_of(joined) == [0, 0, warnings]
+        assert sum("the same PYCOLL_SITE" in line for line in said) == warnings * (comm.rank == 0), said
+
+    run_group(3, body, 60, transport="tcp")
+
+
 def test_who_knocks_and_dies_is_left_behind() -> None:
     def body(comm: pycoll.Communicator) -> None:
         part = comm.split(0 if comm.rank < 2 else None)
