@@ -250,13 +250,15 @@ TEST("short calls send no more messages than with one rank on each host") {
   messages.check("messages");
 }
 
-TEST("medium calls on equal hosts send one message to each other host, in any order of ranks") {
+TEST("medium calls on equal hosts combine their messages to each other host, in any order of ranks") {
   for (const Groups& hosts : {Groups{0, 0, 1, 1, 2, 2, 3, 3}, Groups{0, 1, 2, 0, 1, 2}, Groups{0, 1, 0, 1, 0, 1}}) {
     Cluster cluster(hosts, {Groups(hosts.size())}, true);
     for (const Kind kind : {Kind::allgather, Kind::reduce_scatter, Kind::alltoall, Kind::gather, Kind::scatter}) {
       const jobs::Job job = run_dense(cluster, kind, DType::f32, ReduceOp::sum, 3 * kLong);
       const int messages = cluster.load(hosts).messages;
-      CHECK(messages == int(count_of(hosts)) - 1, job.name(), cluster.name(), ": ", messages, " messages");
+      // More than two ranks share an alltoall. Each sends one message, after their leader has compared the calls.
+      const size_t each = hosts.size() / count_of(hosts), per_host = kind == Kind::alltoall && each > 2 ? each + 1 : 1;
+      CHECK(messages == int(per_host * (count_of(hosts) - 1)), job.name(), cluster.name(), ": ", messages, " messages");
     }
   }
 }

@@ -256,7 +256,10 @@ TEST("rounds: pairwise") {
       const size_t segment = size == 1 ? 1 : std::clamp(2048 * KiB / peers, 4 * KiB, 256 * KiB);
       const size_t segments = ceil_div(4 * largest_of(layout), segment);
       const size_t fitting = segments ? 256 * KiB / (4 * ceil_div(largest_of(layout), segments)) : window;
-      const int reduce = int(ceil_div(segments * peers, std::min(window, std::max<size_t>(fitting, 2))));
+      const size_t narrowed = std::min(window, std::max<size_t>(fitting, 2));
+      const int reduce = int(ceil_div(segments * peers, narrowed));
+      // A sum is sent only once it is complete, so its messages may not fill a narrowed window.
+      const int results = narrowed < window ? int(segments * ceil_div(peers, narrowed)) : reduce;
       const int gather = int(ceil_div(ceil_div(4 * largest_of(layout), 256 * KiB) * peers, window)),
                 root_links = int(ceil_div(peers, window));
       expect("pairwise_reduce_scatter", count, record_reduce_scatter(size, layout, algo::pairwise_reduce_scatter),
@@ -269,7 +272,7 @@ TEST("rounds: pairwise") {
              full && even ? Rounds::exact : Rounds::at_most);
       if (layout == fair(size, count))
         expect("pairwise_allreduce", count, record_allreduce(size, count, algo::pairwise_allreduce),
-               per_rank(2 * reduce, size, [&](int r) { return 4 * count - chunk(r) + peers * chunk(r); }),
+               per_rank(reduce + results, size, [&](int r) { return 4 * count - chunk(r) + peers * chunk(r); }),
                Rounds::at_most);
       Arena arena(count), other(count);
       for (const int root : {0, size / 3, size - 1}) {
