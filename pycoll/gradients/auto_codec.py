@@ -124,7 +124,7 @@ class AutoCodec(Codec):
         step = shared_step(comm, work, steps, old, self.choice)
         is_hidden = self.choice == CHOICES[0] and step.sending <= EXACT_WORTH * step.seconds
         is_stale = self._is_stale(step)
-        if is_hidden or not (is_stale or self._is_unusual(step)):
+        if is_hidden or not (is_stale or self._is_unusual(step, work)):
             return Measured(old, step, False, False, since)
         link, is_new = probe(comm, work, self._codecs, None if is_stale else old), True
         if old and old.has_rate(link.seconds[NONE]):
@@ -141,10 +141,16 @@ class AutoCodec(Codec):
         is_due = self.choice != CHOICES[0] or self._steps >= 4 * self._probed
         return is_due and (self._steps - self._probed) * step.seconds * _SHARE > self._link.cost
 
-    def _is_unusual(self, step: Step) -> bool:
-        if self._usual is None:
+    def _is_unusual(self, step: Step, work: Workload) -> bool:
+        if self._usual is not None:
+            least, most = self._usual
+        elif self._link and self._steps > 2 and not self.choice.error_reset:
+            # The link may have changed since the probe, and these steps would then become the usual ones.
+            probed = sum(self._link.latency + size * self._link.seconds[self.choice.codec] for size in work.sizes)
+            least, most = probed / _UNUSUAL, probed * _UNUSUAL
+        else:
             return False
-        (least, most), slack = self._usual, EXACT_WORTH * step.seconds
+        slack = EXACT_WORTH * step.seconds
         is_faster = self.choice != CHOICES[0] and step.sending < min(least / _UNUSUAL, least - slack)
         return is_faster or step.sending > max(most * _UNUSUAL, most + slack)
 

@@ -118,6 +118,13 @@ def test_it_follows_the_link_both_ways(simulation):
     assert len(simulation.course) == 5
 
 
+@pytest.mark.parametrize("steps", range(1, 6))
+@pytest.mark.parametrize(("first", "later", "wanted"), [(25e9, 2e7, "elias:2"), (2e7, 25e9, "none")])
+def test_it_follows_a_link_that_changes_just_after_a_probe(simulation, steps, first, later, wanted):
+    simulation.train(steps, first, 0.03, LARGE_LAST)
+    assert simulation.train(12, later, 0.03, LARGE_LAST) == wanted
+
+
 def test_a_choice_that_did_not_pay_is_taken_back_and_seldom_tried_again(simulation, caplog):
     assert simulation.train(100, 1e8, 0.05, unforeseen=["elias:2"]) == "elias:3"
     assert simulation.course.count("elias:2") <= 2 and 'codec="elias:2" did not pay' in caplog.text
