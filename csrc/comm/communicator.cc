@@ -66,7 +66,7 @@ void Communicator::raise_fork(Kind kind) const {
                      ", and a fork of a rank is not a rank"));
 }
 
-[[gnu::always_inline]] inline void Communicator::note_if_long(const Call& call) {
+[[gnu::noinline]] void Communicator::note_if_long(const Call& call) {
   size_t count = std::max(call.in.count, call.out.count);
   for (const ConstBuffer& piece : call.pieces_in) count += piece.count;
   if (count >= IdleBuffers::kLongCall && call.device.is_host() && !point_to_point(call.kind)) idle_.note_use();
@@ -78,7 +78,9 @@ void Communicator::run(Call& call) {
     Call bytes = in_bytes(call);
     return run(bytes);
   }
-  note_if_long(call);
+  // Short calls are spared all but this test. A list has no count yet.
+  if (const size_t count = call.in.count + call.out.count; count == 0 || count >= IdleBuffers::kLongCall)
+    note_if_long(call);
   std::shared_ptr<Work> work;
   const auto run_inline = [&] {
     const bool repeats = on_host_.repeats(call);

@@ -9,20 +9,34 @@ namespace {
 
 constexpr float kLargestFloat16Sum = 60000;  // The rest of the range is for the rounding at each hop.
 constexpr size_t kMaxima = 2048;             // Running maxima stay in the first-level cache.
+constexpr size_t kMostRows = 256;            // A GPU reduces so many arrays in one kernel.
+
+// Takes `x` as rows that are as long as `maxima`, which starts as zeros or is the first of them.
+void take_column_maxima(Buffer maxima, ConstBuffer x) {
+  const size_t width = maxima.count;
+  Inputs rows;
+  while (!x.device.is_host() && (rows.size() + 1) * width <= x.count) rows.push_back(x.at(rows.size() * width));
+  if (!rows.empty()) reduce_inputs(maxima, rows, {ReduceOp::max});
+  for (size_t begin = rows.size() * width; begin < x.count; begin += width) {
+    const size_t count = std::min(width, x.count - begin);
+    kernels::add_into(maxima[{0, count}], x[{begin, count}], ReduceOp::max);
+  }
+}
 
 // As signed integers, the bits of positive numbers are the largest, and as unsigned ones those of negative numbers.
 float largest_magnitude(ConstBuffer x, Scratch& scratch) {
-  const size_t width = x.device.is_host() ? kMaxima : std::max(kMaxima, std::bit_floor(x.count) / 8);
+  const size_t width = x.device.is_host() ? kMaxima : std::max(kMaxima, std::bit_ceil(x.count) / kMostRows);
   const Buffer memory = borrow(scratch, 2 * width, DType::u16);
   const Buffer maxima[] = {{memory.data, width, DType::i16, x.device}, memory[{width, width}]};
   fill_with_zeros(memory);
-  for (size_t begin = 0; begin < x.count; begin += width)
-    for (const size_t count = std::min(width, x.count - begin); const Buffer& each : maxima)
-      kernels::add_into(each[{0, count}], {x.at(begin), count, each.dtype, x.device}, ReduceOp::max);
+  const size_t step = x.device.is_host() ? kMaxima : x.count;  // The host reads each row while it is in the cache.
+  for (size_t begin = 0; begin < x.count; begin += step)
+    for (const Buffer& each : maxima)
+      take_column_maxima(each, {x.at(begin), std::min(step, x.count - begin), each.dtype, x.device});
   uint16_t most = 0;
   for (const Buffer& each : maxima) {
-    for (size_t half = width / 2; half >= kMaxima; half /= 2)
-      kernels::add_into(each[{0, half}], each[{half, half}], ReduceOp::max);
+    for (size_t left = width; left > kMaxima; left /= kMostRows)
+      take_column_maxima(each[{0, std::max(kMaxima, left / kMostRows)}], each[{0, left}]);
     uint16_t on_host[kMaxima] = {};
     if (!x.device.is_host()) await_stream(current_stream());
     copy_into({reinterpret_cast<std::byte*>(on_host), kMaxima, each.dtype}, each[{0, kMaxima}]);
