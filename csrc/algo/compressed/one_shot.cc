@@ -20,6 +20,8 @@ namespace {
 constexpr size_t kMostBytes = 16 << 20;
 // A segment stays in the second-level cache. So many are in flight that two bits an element fill a long link.
 constexpr size_t kOneShotSegment = 64 << 10, kOneShotWindow = 128;
+// These fill a short link, and their float32 values still fit the last cache.
+constexpr size_t kNearWindow = 16;
 
 void write_payload(ConstBuffer in, Buffer residual, int rank, const Compression& how, Bytes payload) {
   const codec::Part part{{0, in.count}, payload};
@@ -67,25 +69,33 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
   codec::Report& report = how.feedback.report;
   Stopwatch clock;
   const int peer = 1 - net.rank();
-  const size_t segments = (in.count + kOneShotSegment - 1) / kOneShotSegment,
-               slots = std::min(segments, kOneShotWindow);
+  // The encoder leaves this rank's own term in the result. Halves cannot hold it exactly, so it has a slot instead. On
+  // a long link those would be too many, and the payload is decoded again.
+  const bool has_own_slots = is_half(out.dtype) && net.round_trip() < kLongWay;
+  const size_t segments = (in.count + kOneShotSegment - 1) / kOneShotSegment;
+  const size_t batch = std::min(how.payloads.batch_for(segments), kOneShotWindow / 2);
+  const size_t slots =
+      std::min(segments, has_own_slots ? std::max(kNearWindow / batch, size_t(2)) * batch : kOneShotWindow);
   const size_t most = kernels::round_up(how.codec.most_bytes(std::min(in.count, kOneShotSegment)), 64);
-  const Bytes memory = scratch.get(2 * slots * most);
+  const size_t own_count = has_own_slots ? std::min(in.count, slots * kOneShotSegment) : 0;
+  const Bytes memory = scratch.get(2 * slots * most + own_count * sizeof(float));
+  const Buffer own_slots{memory.data() + 2 * slots * most, own_count, DType::f32};
   const auto range = [&](size_t segment) { return segment_of({0, in.count}, segment, kOneShotSegment); };
   const auto payload = [&](size_t segment, int rank) {
     return memory.subspan((segment % slots * 2 + size_t(rank)) * most, how.codec.most_bytes(range(segment).count));
   };
+  const auto own = [&](Range some) {
+    return has_own_slots ? own_slots[{some.begin % own_count, some.count}] : is_half(out.dtype) ? Buffer{} : out[some];
+  };
   Window window(net, slots);
-  const size_t batch = std::min(how.payloads.batch_for(segments), kOneShotWindow / 2);
-  // The encoder leaves this rank's own term in the result, unless that cannot hold it exactly.
-  const Buffer own = is_half(out.dtype) ? Buffer{} : out;
   const auto add = [&](codec::Payloads& payloads, size_t segment) {
-    const Buffer sum = out[range(segment)];
+    const Buffer sum = own(range(segment)), result = out[range(segment)];
     const ConstBytes both[] = {payload(segment, 0), payload(segment, 1)};
-    if (!own.data) return payloads.sum(how.codec, {sum, how.divisor}, both);
+    if (!sum.data) return payloads.sum(how.codec, {result, how.divisor}, both);
     const codec::Part theirs{{0, sum.count}, payload(segment, peer), peer};
     payloads.add(how.codec, sum, {&theirs, 1});
     complete(sum, how.divisor);
+    kernels::convert_into(result, sum);
   };
   const auto add_oldest = [&] {
     const size_t first = window.finished(), count = std::min(batch, segments - first);
@@ -98,8 +108,11 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
   for (size_t first = 0; first < segments; first += batch) {
     parts.resize(std::min(batch, segments - first));
     if (first + parts.size() > window.finished() + slots) add_oldest();
-    for (size_t i = 0; i < parts.size(); ++i) parts[i] = {range(first + i), payload(first + i, net.rank())};
-    how.payloads.encode(how.codec, in, how.residual, moment_of(how, uint32_t(net.rank())), parts, 1, own);
+    const Range all{range(first).begin, range(first + parts.size() - 1).end() - range(first).begin};
+    for (size_t i = 0; i < parts.size(); ++i)
+      parts[i] = {{i * kOneShotSegment, range(first + i).count}, payload(first + i, net.rank())};
+    how.payloads.encode(how.codec, in[all], residual_in(how.residual, all),
+                        moment_of(how, uint32_t(net.rank()), all.begin), parts, 1, own(all));
     report.encode += clock.lap(trace::Phase::encode);
     for (size_t i = 0; i < parts.size(); ++i) window.exchange(peer, parts[i].payload, peer, payload(first + i, peer));
     report.wire += clock.lap();

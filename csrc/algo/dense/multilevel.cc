@@ -33,7 +33,9 @@ static_assert((kManyBlocks + 2) * kLongestBlock <= SharedMemory::kHostBufferByte
 // `hops` is the length of the longest route from a single root, or 0.
 size_t block_bytes_for(const Topology& topology, size_t bytes, size_t hops) {
   if (hops > 1) return std::clamp(bytes / (32 * (hops - 1)), kLeastMessage, kLongestBlock);
-  const size_t least = (topology.has_sites() ? kLeastMessage : kUsualMessage) * topology.hosts.size();
+  // Each host gets a message of a block, and each rank of a host sums a part of it between two barriers.
+  const size_t parts = std::max(topology.hosts.size(), largest_of(topology.hosts));
+  const size_t least = topology.has_sites() ? kLeastMessage * topology.hosts.size() : kUsualMessage * parts;
   return std::min(std::max(bytes / (topology.has_sites() ? 16 : 8), least), kLongestBlock);
 }
 

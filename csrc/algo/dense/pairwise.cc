@@ -5,7 +5,7 @@
 // Cost of P ranks, S bytes, chunk c_i of rank i, W = min(16, P-1), k and m segments of the largest chunk:
 //   reduce_scatter    ceil(k(P-1)/W) rounds          S - c_r bytes sent by rank r
 //   allgather         ceil(m(P-1)/W) rounds          (P-1) c_r
-//   allreduce         twice those of reduce_scatter  S + (P-2) c_r
+//   allreduce         at most 2k(P-1) rounds         S + (P-2) c_r
 //   alltoall          ceil((P-1)/W) rounds           all that is for others
 //   gather, scatter   ceil((P-1)/W) rounds at most   gather: c_r, but for the root; scatter: S - c_r by the root
 //   k = ceil(largest chunk / s), s = 2 MiB / (P-1) but in [4 KiB, 256 KiB]; m = ceil(largest chunk / 256 KiB). Uneven

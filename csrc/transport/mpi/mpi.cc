@@ -30,7 +30,8 @@ constexpr Tuning kTunings[] = {
     // Eager pieces keep a slow link full.
     {{kEagerPiece, 16}, kBuffered, kLongPiece, 4 << 20, 5},
     // Five eager pieces cost as much as a long one with its handshake. What delivers a message may need this core.
-    {{2 << 20, 2}, 5 * kEagerPiece, 2 << 20, 4 << 20, 5},
+    // One piece travels while the other is copied, and longer ones would leave the caches in between.
+    {{kLongPiece, 2}, 5 * kEagerPiece, kLongPiece, 2 * kLongPiece, 5},
     // A handshake costs less than a copy. One piece arrives while the other is copied, and both stay in the cache.
     {{256 << 10, 2}, 32 << 10, 256 << 10, 512 << 10, 200},
 };

@@ -13,7 +13,7 @@ namespace {
 
 constexpr size_t kLongestHeader = 64;
 // From here on a transfer does not stay in the caches, and is written past them.
-constexpr size_t kUncached = 8 << 20;
+constexpr size_t kUncached = 16 << 20;
 // Pieces in place need no buffer, but a late receiver's MPI keeps the start of each.
 constexpr size_t kWindowInPlace = 8 << 20;
 constexpr double kFetching = 0.5;  // seconds, in which the sender's link thread calls MPI many times
