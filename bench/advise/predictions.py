@@ -20,7 +20,7 @@ from typing import Any
 from harness import BENCH, machine
 from harness.command import parser_with_json
 from harness.document import write
-from harness.hosts import Hosts, output_of, pycoll_run, require_hosts
+from harness.hosts import Hosts, disable_lossless, output_of, pycoll_run, require_hosts
 from harness.launch import ONE_THREAD, PYCOLL
 from harness.targets import Targets
 
@@ -86,6 +86,7 @@ def main() -> None:
     parser.add_argument("--rate", default="20mbit", help="link rate")
     args = parser.parse_args()
     require_hosts()
+    disable_lossless()
     calibration = calibrated(args.rate)
     print(f"calibrated on 2 hosts: {calibration['link']}", flush=True)
     results = [each for hosts in args.hosts for each in compared(calibration, hosts, args.rate)]

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.command import parser_of
-from harness.hosts import LAUNCHER, Hosts, mpirun, pycoll_run, require_hosts
+from harness.hosts import LAUNCHER, Hosts, disable_lossless, mpirun, pycoll_run, require_hosts
 from harness.launch import ONE_THREAD, PYCOLL, rank_command
 from harness.targets import Targets
 
@@ -108,6 +108,7 @@ def watch(targets: Targets) -> None:
 def main() -> None:
     parser_of(__doc__).parse_args()
     require_hosts()
+    disable_lossless()
     targets = Targets()
     for measure in (advise, check, doctor, interfaces, watch):
         measure(targets)

@@ -27,7 +27,7 @@ from typing import Any
 
 from harness.command import fail, parser_with_json, say, sizes
 from harness.document import resume, save
-from harness.hosts import bits, require_hosts, run_forks
+from harness.hosts import bits, disable_lossless, require_hosts, run_forks
 from harness.targets import Targets
 
 from collectives import algorithms_rank
@@ -74,6 +74,7 @@ def parse() -> argparse.Namespace:
 
 def measure(count: int, lengths: list[int], args: argparse.Namespace) -> list[Row]:
     require_hosts()
+    disable_lossless()
     limit = sum(120 + 2 * args.seconds + 200 * 8 * nbytes / min(bits(args.rate), 1e9) for nbytes in lengths)
     ranks = run_forks(range(count), lambda _: algorithms_rank.run(lengths, args.seconds), limit, args.rate, args.delay)
     return ranks[0]

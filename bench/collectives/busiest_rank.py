@@ -27,7 +27,7 @@ from harness.buffers import allocate
 from harness.calls import Checked
 from harness.command import parser_with_json, sizes
 from harness.document import save, settings_of
-from harness.hosts import Namespaces, output_of, require_hosts
+from harness.hosts import Hosts, output_of, require_hosts
 from harness.launch import ONE_THREAD, python_command
 from harness.libraries import Mpi4py, Pycoll
 from harness.targets import Targets
@@ -73,7 +73,7 @@ def main() -> None:
         return run_rank(args)
     require_hosts()
     environment, program = machine.summary(), python_command("-m", "collectives.busiest_rank", *sys.argv[1:])
-    with Namespaces(args.hosts, "none") as hosts:
+    with Hosts(args.hosts, "none") as hosts:
         done = hosts.run(hosts.ranks(Path(sys.prefix), args.each, program), 600, ONE_THREAD)
     found = json.loads(output_of("mpirun", [done]).splitlines()[-1])
     for each in found["results"]:

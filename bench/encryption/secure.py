@@ -28,7 +28,7 @@ from harness import machine
 from harness.calls import Blocks
 from harness.command import parser_with_json
 from harness.document import save
-from harness.hosts import Hosts, require_hosts, run_forks
+from harness.hosts import Hosts, disable_lossless, require_hosts, run_forks
 from harness.targets import Targets
 from tabulate import tabulate
 
@@ -109,6 +109,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
     args, targets = parser.parse_args(), Targets()
     require_hosts()
+    disable_lossless()
     if not args.folder:  # OpenSSL reads its configuration when it is loaded.
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "openssl.cnf").write_text(CONFIGURATION)

@@ -148,8 +148,9 @@ class Timer:
 class Checked:
     """A library's call with root 0, on two whole buffers of float32. It is for loops that do their own timing."""
 
-    def __init__(self, library: Library, name: str, x: Buffer, out: Buffer) -> None:
-        self._library, self._values, self._turn = library, Values("numpy-float32", library.ranks), 0
+    def __init__(self, library: Library, name: str, x: Buffer, out: Buffer, values: Values | None = None) -> None:
+        self._library, self._values = library, values or Values("numpy-float32", library.ranks)
+        self._turn = 0
         self.x, self.out, self._pieces = operands(name, x, out, library.rank, library.ranks)
         self.call = library.bind(name, self.x.array, self.out.array)
 

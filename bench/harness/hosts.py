@@ -15,7 +15,7 @@ from typing import IO, Any
 
 from forks import Forks as Forks
 from hosts import LAUNCHER as LAUNCHER
-from hosts import Hosts as Namespaces
+from hosts import Hosts as Hosts
 from hosts import Result as Result
 from hosts import missing as missing
 
@@ -27,19 +27,9 @@ UNITS = {"gbit": 1e9, "mbit": 1e6, "kbit": 1e3}
 PORT = 29500  # It is always free, because each host has its own network stack.
 
 
-class Hosts(Namespaces):
-    """Lossless compression is off unless the environment sets it: synthetic data would flatter pycoll."""
-
-    def __enter__(self) -> Hosts:
-        super().__enter__()
-        self._was_set = "PYCOLL_LOSSLESS" in os.environ
-        os.environ.setdefault("PYCOLL_LOSSLESS", "off")
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        if not self._was_set:
-            os.environ.pop("PYCOLL_LOSSLESS", None)
-        super().__exit__(*error)
+def disable_lossless() -> None:
+    """For a benchmark that sends constants, which would shrink to nothing and flatter pycoll."""
+    os.environ.setdefault("PYCOLL_LOSSLESS", "off")
 
 
 def require_hosts() -> None:

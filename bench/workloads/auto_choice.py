@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import random
 import re
 import subprocess
@@ -144,7 +143,6 @@ def in_turns(comm: pycoll.Communicator, runs: dict[str, Run], step: float, durat
 
 
 def measure(condition: Condition, duration: float, rank: int) -> dict[str, Any]:
-    os.environ.pop("PYCOLL_LOSSLESS")  # The harness has switched this default off.
     comm = pycoll.init()
     training.start_process_group("pycoll")
     logging.getLogger("pycoll").addHandler(lines := BufferingHandler(1000))

@@ -19,7 +19,7 @@ import torch
 from harness import ROOT, machine
 from harness.command import parser_with_json, say
 from harness.document import save, settings_of
-from harness.hosts import LAUNCHER, Namespaces, output_of, require_hosts
+from harness.hosts import LAUNCHER, Hosts, output_of, require_hosts
 from harness.launch import PYCOLL
 from harness.targets import Targets
 
@@ -32,7 +32,7 @@ def run(way: str, rate: str, *options: str) -> tuple[int, list[str]]:
     """The bytes of a step, and what pycoll has said of the option."""
     python = ROOT / ".venvs/apps/bin/python" if way == "deepspeed" else sys.executable
     variables = "OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=eth0", f"PATH={ROOT}/.venv/bin:{os.environ['PATH']}"
-    with Namespaces(2, rate) as hosts:
+    with Hosts(2, rate) as hosts:
         slots = ",".join(f"{name}:{2 if way == 'hsdp' else 1}" for name in hosts.names)
         line = [*PYCOLL, "run", "-q", "--ssh", LAUNCHER, "--hosts", slots, *(f"--env={each}" for each in variables)]
         done = hosts.run(hosts.on(0, [*line, *options, str(python), scripts_rank.__file__, way]), 600)

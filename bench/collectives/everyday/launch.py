@@ -16,7 +16,7 @@ from typing import Any
 
 from harness import machine
 from harness.calls import Cell
-from harness.hosts import Namespaces
+from harness.hosts import Hosts
 from harness.launch import AS_ROOT, ONE_THREAD, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, free_address, python_command
 from harness.processes import ProcessTree
 
@@ -99,7 +99,7 @@ def run(mpi: Mpi, setting: Setting, peers: Sequence[str], cells: Sequence[Cell],
             os.sched_setaffinity(busy.pid, cores())
         program = python_command("-m", "mpi4py", "-m", "collectives.everyday.rank", name)
         if setting.hosts > 1:
-            hosts = processes.enter_context(Namespaces(setting.hosts, setting.rate))
+            hosts = processes.enter_context(Hosts(setting.hosts, setting.rate))
             command = hosts.ranks(mpi.folder, setting.ranks // setting.hosts, program)
         else:
             options = OPEN_MPI_OPTIONS if mpi.name == "openmpi" else ()
