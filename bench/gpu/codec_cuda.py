@@ -117,13 +117,14 @@ class Bench:
 
 def codecs() -> dict[str, Any]:
     """By the names of the rows."""
-    from pycoll import Cast, Chain, Fp8, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
+    from pycoll import Cast, Chain, Elias, Fp8, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
 
     return {
         "bf16": Cast(),
         "int8": Int8(BLOCK),
         "int4": Int4(BLOCK),
         "int2": Int2(BLOCK),
+        "elias:2": Elias(2),
         "e4m3": Fp8("e4m3", BLOCK),
         "e5m2": Fp8("e5m2", BLOCK),
         "sign": Sign(BLOCK),

@@ -18,6 +18,8 @@ class ChunkCodecs {
   virtual std::unique_ptr<kernels::TopkChunkCodec> top_k(const TopK& codec, Scratch& scratch) = 0;
   // `terms` has an f32 array as long as `out` for each rank, and is overwritten.
   virtual void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) = 0;
+  // Multiplies f32 or halves by a factor in the device's memory. It costs nothing if that is 1, and 0 clears NaN too.
+  virtual void rescale(Buffer x, const float* factor) = 0;
 };
 
 // Raises DeviceError where none was set.

@@ -34,6 +34,8 @@ class CudaChunkCodecs final : public ChunkCodecs {
   void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) override {
     kernels::cuda::sum_in_order(out, terms, order, divisor, current_stream());
   }
+
+  void rescale(Buffer x, const float* factor) override { kernels::cuda::rescale(x, factor, current_stream()); }
 };
 
 }  // namespace

@@ -46,9 +46,8 @@ class ChunkCodec {
     uint64_t step, index;
     uint32_t stream;
     FeedbackRule rule{};
-    // Only fused codecs read these.
-    float weight = 1;         // multiplies the new residual
-    DeviceMeeting barrier{};  // ends the kernel, unless it has no ranks
+    float weight = 1;         // A fused codec multiplies the new residual by it.
+    DeviceMeeting barrier{};  // It ends the kernel of a codec that uses inboxes, unless it has no ranks.
   };
   struct Sum {
     Buffer out;
@@ -59,8 +58,10 @@ class ChunkCodec {
   };
 
   virtual ~ChunkCodec() = default;
-  // A fused codec accepts arrays of halves, and payloads in inboxes. The others need f32 and local memory.
+  // A fused codec accepts arrays of halves. The others need f32.
   virtual bool is_fused() const { return false; }
+  // Whether its payloads may lie in inboxes, and not only in local memory.
+  virtual bool uses_inboxes() const { return false; }
   virtual size_t payload_bytes(const Chunk& chunk) const = 0;
 
   // No chunk is empty.

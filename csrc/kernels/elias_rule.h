@@ -6,6 +6,7 @@
 // In an anonymous namespace, as element.h says why.
 #pragma once
 #include "kernels/element.h"
+#include "kernels/elias.h"
 
 namespace pycoll::kernels {
 namespace {
@@ -60,45 +61,62 @@ PYCOLL_ELEMENT uint32_t bitmap_bits(uint32_t length, uint32_t groups) {
   return grouped < length ? grouped : length;
 }
 
+// a * b / divisor, rounded down, for `a` and `divisor` below 2^17. A GPU has no instruction that divides 64 bits.
+PYCOLL_ELEMENT uint64_t scaled_by(uint32_t b, uint32_t a, uint32_t divisor) {
+  const uint32_t rest = b % divisor, upper = rest * (a >> 8), lower = (upper % divisor << 8) + rest * (a & 255);
+  return uint64_t(b / divisor) * a + (upper / divisor << 8) + lower / divisor;
+}
+
 // Looks for a unit whose code fits a record and leaves at most 1/64 of it empty. The bits of a float are nearly its
 // logarithm, in which the length of the code is nearly linear, so the secant method takes about four trials.
 class UnitSearch {
  public:
   // largest: the largest size, at least kLeastSize and finite. budget: the bits that the code may take.
   PYCOLL_ELEMENT UnitSearch(float largest, uint32_t length, uint32_t budget)
-      : length_(length),
-        budget_(budget),
-        fits_(as<uint32_t>(largest) + 2 * kOctave),
-        too_fine_(as<uint32_t>(largest) - (kMostLevels - 1) * kOctave - 1),
-        trial_(as<uint32_t>(largest) - (budget < 4 * length ? budget * kOctave / length : 4 * kOctave)) {}
+      : length_(int32_t(length)),
+        budget_(int32_t(budget)),
+        fits_(as<int32_t>(largest) + 2 * kOctave),
+        too_fine_(as<int32_t>(largest) - int32_t(kMostLevels - 1) * kOctave - 1),
+        trial_(as<int32_t>(largest) - (budget < 4 * length ? first_step() : 4 * kOctave)) {}
 
   // The next unit to try, or the result once note() has returned true.
-  PYCOLL_ELEMENT float unit() const { return as<float>(uint32_t(trial_)); }
+  PYCOLL_ELEMENT float unit() const { return as<float>(trial_); }
 
   // Takes the bits of the code with unit().
-  PYCOLL_ELEMENT bool note(uint32_t bits) {
-    const int64_t slack = budget_ / 64, excess = bits - (budget_ - slack / 2);
+  PYCOLL_ELEMENT bool note(uint32_t code_bits) {
+    const int32_t bits = int32_t(code_bits), slack = budget_ / 64, excess = bits - (budget_ - slack / 2);
     (bits <= budget_ ? fits_ : too_fine_) = trial_;
     has_overflowed_ |= bits > budget_;
     if ((bits <= budget_ && bits + slack >= budget_) || fits_ - too_fine_ <= 1) return trial_ = fits_, true;
-    const int64_t middle = (fits_ + too_fine_) / 2;
+    const int32_t middle = too_fine_ + (fits_ - too_fine_) / 2;
     int64_t next = middle;
-    if (trials_ == 0)
-      next = trial_ + excess * kOctave / length_;
-    else if (trials_ < kSecantTrials && bits != last_bits_)
-      next = trial_ + excess * (trial_ - last_) / (last_bits_ - bits);
+    // The first slope is a guess: an octave saves a bit of each element.
+    if (trials_ == 0 || (trials_ < kSecantTrials && bits != last_bits_))
+      next = trial_ + step_for(excess, trials_ ? trial_ - last_ : kOctave, trials_ ? last_bits_ - bits : length_);
     if (next <= too_fine_) next = has_overflowed_ ? middle : too_fine_ + 1;
     last_ = trial_, last_bits_ = bits, ++trials_;
-    trial_ = next < fits_ ? next : middle;
+    trial_ = next < fits_ ? int32_t(next) : middle;
     return false;
   }
 
  private:
-  static constexpr int64_t kOctave = 1 << 23;
+  static constexpr int32_t kOctave = 1 << 23;
   static constexpr int kSecantTrials = 8;  // Bisection follows, which bounds the trials to 36.
 
-  const int64_t length_, budget_;
-  int64_t fits_, too_fine_, trial_, last_ = 0, last_bits_ = 0;
+  // An octave for each bit that an element may take. A whole block needs no division.
+  PYCOLL_ELEMENT int32_t first_step() const {
+    constexpr int32_t kWhole = EliasLayout::kBlock;
+    return length_ == kWhole ? kOctave / kWhole * budget_ : int32_t(step_for(budget_, kOctave, length_));
+  }
+  // excess * distance / saved, rounded toward zero. A block's code has fewer than 2^17 bits.
+  PYCOLL_ELEMENT static int64_t step_for(int32_t excess, int32_t distance, int32_t saved) {
+    const auto size_of = [](int32_t x) { return uint32_t(x < 0 ? -x : x); };
+    const auto size = int64_t(scaled_by(size_of(distance), size_of(excess), size_of(saved)));
+    return (excess ^ distance ^ saved) < 0 ? -size : size;
+  }
+
+  const int32_t length_, budget_;
+  int32_t fits_, too_fine_, trial_, last_ = 0, last_bits_ = 0;
   int trials_ = 0;
   bool has_overflowed_ = false;
 };

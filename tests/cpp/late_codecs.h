@@ -78,6 +78,7 @@ class LateCodecs final : public codec::DeviceCodecs, public codec::ChunkCodecs {
     return codec.properties().selects_globally ? nullptr : std::make_unique<LateChunks>(device_, codec);
   }
   std::unique_ptr<kernels::TopkChunkCodec> top_k(const codec::TopK&, Scratch&) override { return nullptr; }
+  void rescale(Buffer, const float*) override { throw DeviceError("no collective rescales"); }
   void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) override {
     device_.enqueue(current_stream(), [=] {
       const auto term = [&](size_t rank) { return host(terms[{rank * out.count, out.count}]); };

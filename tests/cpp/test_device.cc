@@ -56,7 +56,7 @@ TEST("fibers: shuffles, ballots, sums and scans are of the warp and of the block
       good &= on.max(t % kWarp == 9 ? ~0u : t) == ~0u && on.sum(~0u) == 0u - kWarp;
       good &= on.larger(-3, 2) == 3 && on.larger(0, -INFINITY) == INFINITY && std::isnan(on.larger(INFINITY, -NAN));
       good &= on.sum(t) == kWarp * base + kWarp * (kWarp - 1) / 2;
-      good &= scan_warp(on, t + 1) == (lane(on) + 1) * (base + 1) + lane(on) * (lane(on) + 1) / 2;
+      good &= on.scan(t + 1) == (lane(on) + 1) * (base + 1) + lane(on) * (lane(on) + 1) / 2;
       good &= scan_block(on, t) == t * (t + 1) / 2;
       good &= scan_block(on, 1) == t + 1;
       right[on.block() * kThreads + t] = good;

@@ -1,11 +1,13 @@
 // The codec Elias: its records as docs/wire.md describes them, on every instruction set, what decoders refuse, and its
 // allreduce.
 #include <bit>
+#include <random>
 
 #include "codec/elias.h"
 #include "compressed.h"
 #include "device.h"
 #include "kernels/checksum.h"
+#include "kernels/elias_rule.h"
 #include "levels.h"
 
 using namespace pycoll;
@@ -203,5 +205,14 @@ TEST("elias: two ranks encode once, in segments that do not change the result") 
       CHECK(same_bits(result.out[rank], mean) && same_bits(result.residual[rank], lost[rank]), count);
       CHECK(result.reports[rank].wire_bytes < count / 4 + count / 1000 + 200, result.reports[rank].wire_bytes);
     }
+  }
+}
+
+TEST("elias: the search divides as 64 bits do") {
+  std::mt19937 random(1);
+  const auto below = [&](uint32_t bits) { return uint32_t(random()) >> (32 - bits) >> random() % bits; };
+  for (int i = 0; i < 1'000'000; ++i) {
+    const uint32_t b = below(31), a = i % 2 ? below(17) : (1 << 17) - 1, divisor = std::max(below(17), 1u);
+    CHECK(kernels::elias::scaled_by(b, a, divisor) == uint64_t(a) * b / divisor, a, " ", b, " ", divisor);
   }
 }

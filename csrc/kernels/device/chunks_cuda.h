@@ -20,5 +20,6 @@ std::unique_ptr<ChunkCodec> random_chunk_codec(uint64_t seed, Stream stream);
 
 // As in codec/chunk_codecs.h.
 void sum_in_order(Buffer out, Buffer terms, const SumOrder& order, int divisor, Stream stream);
+void rescale(Buffer x, const float* factor, Stream stream);
 
 }  // namespace pycoll::kernels::cuda

@@ -88,7 +88,7 @@ PYCOLL_DEVICE Counts place_rows(C& on, uint64_t* status, uint32_t tile, const Ma
     own[1] += bits_of(marks.ties[r]) << (bits * r);
   }
   PYCOLL_UNROLL
-  for (uint32_t kind = 0; kind < 2; ++kind) upto[kind] = scan_warp(on, own[kind]);
+  for (uint32_t kind = 0; kind < 2; ++kind) upto[kind] = on.scan(own[kind]);
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) {
     if (lane(on) == kWarp - 1)
@@ -96,7 +96,7 @@ PYCOLL_DEVICE Counts place_rows(C& on, uint64_t* status, uint32_t tile, const Ma
   }
   on.sync();
   if (warp(on) == 0) {
-    const uint32_t count = rows.of[lane(on)], sum = scan_warp(on, count), all = on.shuffle(sum, kWarp - 1);
+    const uint32_t count = rows.of[lane(on)], sum = on.scan(count), all = on.shuffle(sum, kWarp - 1);
     const Counts total{all & 0xffffu, all >> 16};
     const Counts earlier = look_back(on, status, tile, total);
     rows.of[lane(on)] = sum - count;

@@ -40,6 +40,8 @@ concept Context = requires(C& on, uint32_t* word, uint64_t* wide, uint32_t value
   { on.ballot(flag) } -> std::same_as<uint32_t>;
   { on.max(value) } -> std::same_as<uint32_t>;
   { on.sum(value) } -> std::same_as<uint32_t>;
+  // The sum over the lanes up to and including this one.
+  { on.scan(value) } -> std::same_as<uint32_t>;
   // The larger magnitude, or some NaN if either is one.
   { on.larger(float{}, float{}) } -> std::same_as<float>;
   // Indivisible, in no order with other memory; in shared or global memory. Returns what was there.
@@ -100,16 +102,6 @@ PYCOLL_DEVICE float larger_by_bits(float a, float b) {
   return a;
 }
 
-// The sum over the lanes up to and including this one.
-template <class C>
-PYCOLL_DEVICE uint32_t scan_warp(C& on, uint32_t value) {
-  for (uint32_t distance = 1; distance < kWarp; distance *= 2) {
-    const uint32_t below = on.shuffle(value, (lane(on) - distance) % kWarp);
-    if (lane(on) >= distance) value += below;
-  }
-  return value;
-}
-
 // Shared memory of scan_block.
 struct WarpTotals {
   uint32_t of[kWarps];
@@ -119,7 +111,7 @@ struct WarpTotals {
 template <class C>
 PYCOLL_DEVICE uint32_t scan_block(C& on, uint32_t value) {
   WarpTotals& totals = on.template shared<WarpTotals>();
-  value = scan_warp(on, value);
+  value = on.scan(value);
   if (lane(on) == kWarp - 1) totals.of[warp(on)] = value;
   on.sync();
   for (uint32_t w = 0; w < warp(on); ++w) value += totals.of[w];

@@ -19,6 +19,16 @@ class CudaThread {
     return __shfl_sync(~0u, value, int(lane));
   }
   __device__ uint32_t ballot(bool flag) { return __ballot_sync(~0u, flag); }
+  // The shuffle itself tells whether there is a lane so far below, which saves nvcc's arithmetic on lanes.
+  __device__ uint32_t scan(uint32_t value) {
+    PYCOLL_UNROLL
+    for (uint32_t distance = 1; distance < kWarp; distance *= 2)
+      asm volatile(
+          "{ .reg .u32 below; .reg .pred has; shfl.sync.up.b32 below|has, %0, %1, 0, -1; @has add.u32 %0, %0, below; }"
+          : "+r"(value)
+          : "r"(distance));
+    return value;
+  }
 #if __CUDA_ARCH__ >= 800  // The tests' Context has both sides, too.
   __device__ uint32_t max(uint32_t value) { return __reduce_max_sync(~0u, value); }
   __device__ uint32_t sum(uint32_t value) { return __reduce_add_sync(~0u, value); }

@@ -89,7 +89,30 @@ struct PayloadReader {
   }
 };
 
-// The fused sum: a block reads one tile of every rank's payload, and keeps the sum in registers.
+// The fused sum: a block reads one tile of every rank's payload by decode(payload, x), and keeps the sum in registers.
+template <class C, class Decode>
+PYCOLL_DEVICE PYCOLL_IN_PLACE void sum_tile(C& on, const Chunks& from, const FloatSource& own, const FloatArray& out,
+                                            int divisor, const Decode& decode) {
+  const uint64_t first = first_element(on, on.block());
+  Packs<float> sum = {};
+  PYCOLL_NO_UNROLL
+  for (uint32_t rank = 0; rank < from.size; ++rank) {
+    Packs<float> x;
+    std::byte* const payload = from.of[rank].payload;
+    payload ? decode(payload, x) : own.load_for(on, kSpan, first, x);
+    PYCOLL_UNROLL
+    for (uint32_t i = 0; i < kRows * kPack; ++i) sum[i / kPack][i % kPack] += x[i / kPack][i % kPack];
+  }
+  PYCOLL_UNROLL
+  for (uint32_t i = 0; i < kRows * kPack; ++i) {
+    float& x = sum[i / kPack][i % kPack];
+    x = canonical(divisor == 1 ? x : x / float(divisor));
+  }
+  out.store(first, sum);
+  const Packs<float> zeros = {};
+  if (own.feeds()) own.lose(first, zeros);
+}
+
 struct SumChunks {
   PayloadReader reader;
   Chunks from;
@@ -100,23 +123,29 @@ struct SumChunks {
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
     const uint64_t first = first_element(on, on.block()), half = inbox_half(last_barrier(from));
-    Packs<float> sum = {};
-    PYCOLL_NO_UNROLL
-    for (uint32_t rank = 0; rank < from.size; ++rank) {
-      Packs<float> x;
-      std::byte* const payload = from.of[rank].payload;
-      payload ? reader.load(payload + half, out.count, first, x) : own.load_for(on, kSpan, first, x);
+    sum_tile(on, from, own, out, divisor, [&](std::byte* payload, Packs<float>& x) PYCOLL_IN_PLACE {
+      reader.load(payload + half, out.count, first, x);
+    });
+  }
+};
+
+// Multiplies an array by a factor that only the device knows. With a factor of 1 it touches no element, and 0 also
+// clears those that are not finite.
+struct Rescale {
+  FloatArray x;
+  const float* factor;
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    const float by = *factor;
+    for (uint64_t tile = on.block(); by != 1 && tile * kTile < x.count; tile += on.blocks()) {
+      Packs<float> values;
+      x.load(first_element(on, tile), values);
       PYCOLL_UNROLL
-      for (uint32_t i = 0; i < kRows * kPack; ++i) sum[i / kPack][i % kPack] += x[i / kPack][i % kPack];
+      for (uint32_t i = 0; i < kRows * kPack; ++i)
+        values[i / kPack][i % kPack] = kept_of(values[i / kPack][i % kPack], by);
+      x.store(first_element(on, tile), values);
     }
-    PYCOLL_UNROLL
-    for (uint32_t i = 0; i < kRows * kPack; ++i) {
-      float& x = sum[i / kPack][i % kPack];
-      x = canonical(divisor == 1 ? x : x / float(divisor));
-    }
-    out.store(first, sum);
-    const Packs<float> zeros = {};
-    if (own.feeds()) own.lose(first, zeros);
   }
 };
 

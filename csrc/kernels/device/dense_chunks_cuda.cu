@@ -23,6 +23,7 @@ class DenseChunkCodec final : public ChunkCodec {
   }
 
   bool is_fused() const override { return true; }
+  bool uses_inboxes() const override { return true; }
   size_t payload_bytes(const Chunk& chunk) const override {
     return has_blocks() ? quantized_bytes(how_.grid, how_.block, chunk.count)
                         : values_bytes(reader_.format, chunk.count);
@@ -69,6 +70,11 @@ class DenseChunkCodec final : public ChunkCodec {
 
 std::unique_ptr<ChunkCodec> dense_chunk_codec(ValueFormat format, Quantizer how, Stream stream) {
   return std::make_unique<DenseChunkCodec>(format, how, stream);
+}
+
+void rescale(Buffer x, const float* factor, Stream stream) {
+  device::Machine machine(stream);
+  machine.run(device::blocks_for(machine, x.count), device::Rescale{FloatArray::of(x), factor});
 }
 
 void sum_in_order(Buffer out, Buffer terms, const SumOrder& order, int divisor, Stream stream) {

@@ -15,34 +15,41 @@
 namespace pycoll::kernels::cuda {
 namespace {
 
+using device::FloatArray, device::FloatSource;
+
+FloatArray array_of(const float* x, const EliasLayout& layout) {
+  return {reinterpret_cast<std::byte*>(const_cast<float*>(x)), layout.count, ValueFormat::f32};
+}
+
 class EliasChunkCodec final : public ChunkCodec {
  public:
   EliasChunkCodec(uint32_t words, Stream stream) : words_(words), machine_(stream) {}
 
+  bool is_fused() const override { return true; }
   size_t payload_bytes(const Chunk& chunk) const override { return layout_of(chunk).bytes(); }
   void encode(const Encoding& what, const Chunks& to) override {
     device::Batch<device::EncodeElias> batch;
     for (const Chunk& chunk : to) {
       float* const residual = what.residual ? what.residual + chunk.begin : nullptr;
-      batch.add(layout_of(chunk).blocks(), {layout_of(chunk), floats(what.in) + chunk.begin, residual,
-                                            reinterpret_cast<uint32_t*>(chunk.payload), what.rule});
+      const FloatSource from{FloatArray::of(what.in[{chunk.begin, chunk.count}]), residual, what.weight, what.rule};
+      batch.add(layout_of(chunk).blocks(), {layout_of(chunk), from, reinterpret_cast<uint32_t*>(chunk.payload)});
     }
     batch.launch(machine_);
   }
   void decode(Buffer out, const Chunks& from) override {
     device::Batch<device::DecodeElias> batch;
     for (const Chunk& chunk : from)
-      batch.add(layout_of(chunk).blocks(), {layout_of(chunk), chunk.payload, floats(out) + chunk.begin, Store::into});
+      batch.add(layout_of(chunk).blocks(),
+                {layout_of(chunk), chunk.payload, FloatArray::of(out[{chunk.begin, chunk.count}]), Store::into});
     batch.launch(machine_);
   }
   void sum(const Sum& what, const Chunks& from) override {
     const EliasLayout layout = layout_of(from.of[0]);
-    machine_.run(layout.blocks(),
-                 device::SumElias{layout, from, floats(what.own), what.residual, floats(what.out), what.divisor});
+    const FloatSource own{FloatArray::of(what.own), what.residual, 1};
+    machine_.run(layout.blocks(), device::SumElias{layout, from, own, FloatArray::of(what.out), what.divisor});
   }
 
  private:
-  static float* floats(ConstBuffer x) { return reinterpret_cast<float*>(const_cast<std::byte*>(x.data)); }
   EliasLayout layout_of(const Chunk& chunk) const { return {words_, chunk.count}; }
 
   const uint32_t words_;
@@ -59,7 +66,8 @@ void encode_elias(const EliasLayout& layout, const DenseWire& to, const float* i
   PYCOLL_CHECK(reinterpret_cast<uintptr_t>(to.wire) % 4 == 0, "cuda: got a wire that is not aligned to 4 bytes");
   device::Machine machine(stream);
   machine.run(layout.blocks(),
-              device::EncodeElias{layout, in, residual, reinterpret_cast<uint32_t*>(to.wire + sizeof(Header))});
+              device::EncodeElias{
+                  layout, {array_of(in, layout), residual, 1}, reinterpret_cast<uint32_t*>(to.wire + sizeof(Header))});
   device::seal(machine, to.wire, layout.bytes(), device::Known{to.header});
 }
 
@@ -74,7 +82,7 @@ bool has_faulty_record(const EliasLayout& layout, const std::byte* payload, Stre
 }
 
 void decode_elias(Store store, const EliasLayout& layout, float* out, const std::byte* payload, Stream stream) {
-  device::Machine(stream).run(layout.blocks(), device::DecodeElias{layout, payload, out, store});
+  device::Machine(stream).run(layout.blocks(), device::DecodeElias{layout, payload, array_of(out, layout), store});
 }
 
 }  // namespace pycoll::kernels::cuda

@@ -40,6 +40,16 @@ PYCOLL_DEVICE uint32_t bits_of(uint32_t word) {
   return uint32_t(__popc(word));
 }
 
+// The place of the highest bit that is set. There must be one.
+PYCOLL_DEVICE uint32_t highest_bit(uint32_t word) {
+  return uint32_t(31 - __clz(int(word)));
+}
+
+// `word` shifted left by one, with the highest bit of `from` as its lowest.
+PYCOLL_DEVICE uint32_t shifted_in(uint32_t word, uint32_t from) {
+  return __funnelshift_l(from, word, 1);
+}
+
 // Has the device bring what lies here into its cache.
 PYCOLL_DEVICE void prefetch(const void* at) {
   asm volatile("prefetch.global.L2 [%0];" ::"l"(__cvta_generic_to_global(at)));
@@ -57,6 +67,14 @@ PYCOLL_DEVICE void store_pack(T* to, const T (&x)[4]) {
 
 PYCOLL_DEVICE uint32_t bits_of(uint32_t word) {
   return uint32_t(__builtin_popcount(word));
+}
+
+PYCOLL_DEVICE uint32_t highest_bit(uint32_t word) {
+  return uint32_t(31 - __builtin_clz(word));
+}
+
+PYCOLL_DEVICE uint32_t shifted_in(uint32_t word, uint32_t from) {
+  return word << 1 | from >> 31;
 }
 
 PYCOLL_DEVICE void prefetch(const void*) {}

@@ -88,7 +88,7 @@ PYCOLL_DEVICE uint32_t enumerate_chosen(C& on, const Packs<float>& x, const Chos
   const auto first = uint32_t(first_element(on, 0));
   uint32_t own = 0;  // Each row is counted in one byte, so that one scan serves all rows.
   for_held(on, x, [&](float value, uint32_t i) { own += uint32_t(chosen(value, i)) << (i - first) / kRow * 8; });
-  const uint32_t below = scan_warp(on, own) - own, rows = on.sum(own);
+  const uint32_t below = on.scan(own) - own, rows = on.sum(own);
   if (lane(on) == 0) totals.of[warp(on)] = (rows & 255) + (rows >> 8 & 255) + (rows >> 16 & 255) + (rows >> 24);
   on.sync();
   uint32_t before = 0, count = 0;

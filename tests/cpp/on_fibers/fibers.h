@@ -147,6 +147,11 @@ class Thread {
     for (const uint64_t other : gather("sum", value, site)) total += uint32_t(other);
     return total;
   }
+  uint32_t scan(uint32_t value, Site site = Site::current()) {
+    const auto& all = gather("scan", value, site);
+    for (uint32_t below = 0; below < thread() % kWarp; ++below) value += uint32_t(all[below]);
+    return value;
+  }
   float larger(float a, float b) const {
     if (capability_ < 80) return larger_by_bits(a, b);
     // PTX's max.NaN.f32 gives the canonical NaN, whichever came.
@@ -178,7 +183,7 @@ class Thread {
 
   template <class T>
   T& shared() {
-    static_assert(std::is_trivially_copyable_v<T> && alignof(T) <= alignof(uint64_t));
+    static_assert(std::is_trivially_copyable_v<T> && alignof(T) <= __STDCPP_DEFAULT_NEW_ALIGNMENT__);
     static const char tag = 0;
     auto& bytes = block_.shared[&tag];
     if (bytes.empty()) {
