@@ -6,6 +6,7 @@
 #include "bind/matrix_product.h"
 #include "bind/parse.h"
 #include "core/codec_threads.h"
+#include "core/cuda_context.h"
 #include "kernels/checksum.h"
 #include "kernels/delta.h"
 #include "kernels/simd.h"
@@ -81,6 +82,7 @@ py::list algorithm_rows() {
 void bind_kernels(py::module_& m) {
   m.def("simd", [] { return std::string(kernels::simd()); }, "The instruction set of the kernels in use.");
   m.def("select_simd", &kernels::select_simd, py::arg("name"), "Another one from now on, to compare them.");
+  py::class_<CudaContext>(m, "CudaContext").def(py::init()).def("enter", &CudaContext::enter);
   m.def("codec_threads", &codec_threads);
   m.def("set_codec_threads", &set_codec_threads, py::arg("threads"));
   m.def("checksum", &checksum<kernels::checksum64>, py::arg("bytes"),

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from .. import _core
 from ..control.sockets import bind_local
 from ..environment import launcher
 from ..errors import PeerFailed, Timeout
@@ -100,9 +101,11 @@ def meet(start: Callable[[], T], timeout: float) -> T:
     if launcher.is_single_threaded(launcher.load_mpi()):
         return start()  # MPI_Init has returned, and all later waits have their own deadlines.
     outcome: Future[T] = Future()
+    gpu = _core.CudaContext()
 
     def run() -> None:
         try:
+            gpu.enter()  # MPI is to start with the GPU that the program has selected.
             outcome.set_result(start())
         except BaseException as error:
             outcome.set_exception(error)

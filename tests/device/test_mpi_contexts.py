@@ -143,3 +143,32 @@ def test_threads_that_poll_mpi_have_a_context(tmp_path):
 
 def test_a_fast_fabric_with_high_latency_gets_whole_segments(tmp_path):
     run(tmp_path, AWARE + FABRIC, ON_THE_FABRIC, PYCOLL_LOSSLESS="on")
+
+
+NOTES_THE_GPU = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdlib.h>
+int device_at_start = -1;
+int MPI_Init_thread(void* argc, void* argv, int wanted, int* got) {
+  ((int (*)(int*))dlsym(dlopen(getenv("MOCK_LIBRARY"), RTLD_NOW), "cudaGetDevice"))(&device_at_start);
+  void* const mpi = dlopen("libmpi.so.40", RTLD_NOW | RTLD_NOLOAD);
+  return ((int (*)())dlsym(mpi, "PMPI_Init_thread"))(argc, argv, wanted, got);
+}
+"""
+
+SELECTS_A_GPU = """
+import ctypes, os, sys
+from cuda_stand_in import runtime
+import pycoll
+
+sys.modules["pycoll._cuda"] = None  # It needs no kernels.
+selected = int(os.environ["OMPI_COMM_WORLD_RANK"])
+runtime.call("cudaSetDevice", selected)
+pycoll.init(transport="mpi")
+assert ctypes.c_int.in_dll(ctypes.CDLL(None), "device_at_start").value == selected
+"""
+
+
+def test_mpi_starts_with_the_selected_gpu(tmp_path):
+    run(tmp_path, NOTES_THE_GPU, SELECTS_A_GPU)

@@ -10,6 +10,7 @@
 #include <system_error>
 #include <thread>
 
+#include "core/cuda_context.h"
 #include "core/interrupt.h"
 #include "transport/transport.h"
 
@@ -106,7 +107,8 @@ void initialize_mpi() {
   if (mpi_state().is_initialized) return;
   const auto initialized = std::make_shared<std::promise<int>>();
   std::future<int> code = initialized->get_future();
-  std::future<void> finalized = run_detached("MPI_Init_thread", [initialized, &state] {
+  std::future<void> finalized = run_detached("MPI_Init_thread", [initialized, &state, gpu = CudaContext()] {
+    gpu.enter();  // Some MPIs bind to the GPU that is selected when they start.
     int level = 0;
     const int outcome = MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &level);
     if (outcome == MPI_SUCCESS) MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);

@@ -25,12 +25,6 @@ int get_context_state(int device, unsigned* flags, int* active) {
   return 0;
 }
 
-// What cuCtxGetCurrent is in the driver. A context is its device's number plus 1.
-int get_context(uintptr_t* context) {
-  *context = bound ? uintptr_t(current) + 1 : 0;
-  return 0;
-}
-
 }  // namespace
 
 int current_device() {
@@ -57,6 +51,16 @@ using namespace stand_in;
 STAND_IN_API bool stand_in_has_context(int device) {
   return contexts >> device & 1;
 }
+// These two are the driver's. A context is its device's number plus 1.
+STAND_IN_API int cuCtxGetCurrent(uintptr_t* context) {
+  *context = bound ? uintptr_t(current) + 1 : 0;
+  return 0;
+}
+STAND_IN_API int cuCtxSetCurrent(uintptr_t context) {
+  bound = selected = context != 0;
+  if (context) current = int(context - 1);
+  return 0;
+}
 CUDA_API cudaGetDeviceCount(int* count) {
   *count = 0;
   return answer(__func__, [&] { *count = settings().devices; });
@@ -77,7 +81,7 @@ CUDA_API cudaGetDriverEntryPointByVersion(const char* symbol, void** function, u
   return answer(__func__, [&](const Call& call) {
     *function = virtual_memory_function(symbol);
     if (!std::strcmp(symbol, "cuDevicePrimaryCtxGetState")) *function = reinterpret_cast<void*>(get_context_state);
-    if (!std::strcmp(symbol, "cuCtxGetCurrent")) *function = reinterpret_cast<void*>(get_context);
+    if (!std::strcmp(symbol, "cuCtxGetCurrent")) *function = reinterpret_cast<void*>(cuCtxGetCurrent);
     if (!*function) report(text("the driver's ", symbol, " is not known to the stand-in"), {call});
   });
 }
