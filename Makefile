@@ -67,8 +67,21 @@ demo: demo-build ## ring, tree and codecs beside mpi4py; torch's calls beside Gl
 
 # nvcc takes most of a build's time, and the demo runs no kernel. So it builds them only beside a GPU, on request, or
 # where another target has built them or is about to.
-WANTS_KERNELS := $(wildcard /dev/nvidiactl /dev/dxg $(OPENMPI)/build)$(filter-out AUTO,$(PYCOLL_CUDA))$(filter-out demo demo-build,$(MAKECMDGOALS))
+GPU := $(wildcard /dev/nvidiactl /dev/dxg)
+WANTS_KERNELS := $(GPU)$(wildcard $(OPENMPI)/build)$(filter-out AUTO,$(PYCOLL_CUDA))$(filter-out demo demo-build,$(MAKECMDGOALS))
 demo-build: $(OPENMPI)/$(if $(WANTS_KERNELS),build,build-without-cuda)
+
+# Beside a GPU without a toolkit, nvcc comes from PyPI. It gets a folder of its own, since torch pins the same packages.
+NVCC_FOUND = $(CUDACXX)$(shell command -v nvcc)$(wildcard $(addsuffix /bin/nvcc,$(CUDA_HOME) $(CUDA_PATH) /usr/local/cuda))
+ifneq ($(filter pypi PYPI,$(PYCOLL_CUDA))$(and $(GPU),$(filter AUTO ON,$(PYCOLL_CUDA)),$(if $(NVCC_FOUND),,none)),)
+export CUDACXX := $(CURDIR)/.venv/nvcc/nvidia/cu13/bin/nvcc
+override PYCOLL_CUDA := $(if $(filter AUTO,$(PYCOLL_CUDA)),AUTO,ON)
+$(OPENMPI)/build: $(OPENMPI)/nvcc
+endif
+$(OPENMPI)/nvcc: | $(OPENMPI)/setup
+	@$(call step,nvcc,Installing nvcc from PyPI, \
+	  $(call INSTALL,.venv) --upgrade --target .venv/nvcc 'cuda-toolkit[nvcc$(comma)nvvm$(comma)crt$(comma)cudart$(comma)cccl]==13.0.*')
+	@touch $@
 
 # For every day. A commit is compared with the last one of BASE, or with itself where there is no such branch.
 BASE ?= main

@@ -5,16 +5,17 @@ string(TOUPPER "${PYCOLL_CUDA}" cuda_mode)
 if(NOT PYCOLL_CUDA)
   set(PYCOLL_NO_CUDA "PYCOLL_CUDA was OFF")
   return()
-elseif(NOT cuda_mode MATCHES "^(AUTO|ON|YES|Y|TRUE|1)$")
-  message(FATAL_ERROR "pycoll: PYCOLL_CUDA is '${PYCOLL_CUDA}', wanted AUTO, ON or OFF")
+elseif(NOT cuda_mode MATCHES "^(AUTO|PYPI|ON|YES|Y|TRUE|1)$")
+  message(FATAL_ERROR "pycoll: PYCOLL_CUDA is '${PYCOLL_CUDA}', wanted AUTO, PYPI, ON or OFF")
 endif()
 
 # Returns from this file.
 macro(pycoll_without_cuda reason)
   if(NOT cuda_mode STREQUAL "AUTO")
-    message(FATAL_ERROR "pycoll: PYCOLL_CUDA is ON, but ${reason}. Install a CUDA Toolkit of version 12 or newer that supports your "
-                        "C++ compiler (for example: conda install -c conda-forge cuda-nvcc), and put its nvcc into PATH or CUDACXX. "
-                        "To build without GPU support, pass -C cmake.define.PYCOLL_CUDA=OFF to pip.")
+    message(FATAL_ERROR "pycoll: PYCOLL_CUDA is ${PYCOLL_CUDA}, but ${reason}. Install a CUDA Toolkit of version 12 or newer that "
+                        "supports your C++ compiler (for example: conda install -c conda-forge cuda-nvcc), put its nvcc into PATH or "
+                        "CUDACXX, and set PYCOLL_CUDA=ON. With driver 580 or newer, `PYCOLL_CUDA=pypi pip install .` fetches one. "
+                        "To build without GPU support, set PYCOLL_CUDA=OFF.")
   endif()
   message(STATUS "pycoll: ${reason}; building without the CUDA kernels")
   set(PYCOLL_NO_CUDA "${reason}")
@@ -23,6 +24,15 @@ endmacro()
 
 if(CMAKE_CUDA_COMPILER)
   set(nvcc "${CMAKE_CUDA_COMPILER}")
+elseif(cuda_mode STREQUAL "PYPI")  # pyproject.toml has put it into the build's environment.
+  execute_process(COMMAND "${Python_EXECUTABLE}" -c "import nvidia; print(*nvidia.__path__, sep=';')"
+                  OUTPUT_VARIABLE nvidia OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
+  find_program(PYCOLL_NVCC nvcc PATHS ${nvidia} PATH_SUFFIXES cu13/bin NO_DEFAULT_PATH NO_CACHE)
+  if(NOT PYCOLL_NVCC)
+    pycoll_without_cuda("PyPI's nvcc is not installed, which pip does only for an isolated build with that variable in its environment")
+  endif()
+  set(nvcc "${PYCOLL_NVCC}")
+  set(ENV{CUDACXX} "${nvcc}")
 elseif(NOT "$ENV{CUDACXX}" STREQUAL "")
   get_filename_component(nvcc "$ENV{CUDACXX}" PROGRAM PROGRAM_ARGS nvcc_arguments)
   if(NOT nvcc)
@@ -41,6 +51,19 @@ if(NOT nvcc_banner MATCHES "release ([0-9.]+)")
   pycoll_without_cuda("${nvcc} is not a working nvcc")
 elseif(CMAKE_MATCH_1 VERSION_LESS 12.0)
   pycoll_without_cuda("${nvcc} is from CUDA ${CMAKE_MATCH_1}, which lacks C++20")
+endif()
+
+if(nvcc MATCHES "^(.*/nvidia/cu([0-9]+))/bin/nvcc$")
+  # PyPI's nvcc looks for its libraries in lib64, and has them in lib.
+  # CMake's tests find them by the variable, and the build by the folder.
+  string(JOIN ":" library_path "${CMAKE_MATCH_1}/lib" $ENV{LIBRARY_PATH})
+  set(ENV{LIBRARY_PATH} "${library_path}")
+  link_directories("${CMAKE_MATCH_1}/lib")
+  set(major ${CMAKE_MATCH_2})
+  execute_process(COMMAND nvidia-smi OUTPUT_VARIABLE driver ERROR_QUIET TIMEOUT 60)
+  if(driver MATCHES "CUDA Version: *([0-9.]+)" AND CMAKE_MATCH_1 VERSION_LESS major)
+    pycoll_without_cuda("the driver runs only CUDA ${CMAKE_MATCH_1}, and PyPI has no nvcc before ${major} (conda-forge has: cuda-nvcc cuda-version=${CMAKE_MATCH_1})")
+  endif()
 endif()
 
 # CMake must know an architecture before it knows the compiler. conda sets CUDAARCHS to some that the kernels do not support.

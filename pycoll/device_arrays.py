@@ -10,6 +10,8 @@ from typing import Any
 
 from .errors import InvalidArgument
 
+BUILD_KERNELS = "PYCOLL_CUDA=pypi pip install ."  # It needs no CUDA toolkit.
+
 
 def is_on_device(x: Any) -> bool:
     """True of a torch CUDA tensor, a CuPy array, or anything else with a __cuda_array_interface__."""

@@ -28,7 +28,7 @@ def everything() -> list[Check]:
     except ImportError as error:
         if _build_info.CUDA_COMPILER:
             return [warn("CUDA", f"the CUDA module does not load: {error}", reinstall())]
-        rebuild = reinstall("-C", "cmake.define.PYCOLL_CUDA=ON")
+        rebuild = f"PYCOLL_CUDA=pypi {reinstall('-v')}"
         return [warn("CUDA", f"{name}, but pycoll was built without CUDA", rebuild) if name else ok("CUDA", "no GPU")]
     except DeviceError as error:
         return [warn("CUDA", f"{name}, but {error}", "nvidia-smi") if name else ok("CUDA", "no GPU")]
