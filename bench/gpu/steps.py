@@ -73,6 +73,7 @@ STEPS = [
     Step("2 ranks", lambda place: place.ranks(2, "collectives"), 45),
     Step("4 ranks", lambda place: place.ranks(4, "collectives"), 45),
     Step("beside others", lambda place: place.ranks(2, "peers"), 60),
+    Step("hooks", lambda place: place.ranks(2, "hooks"), 60),
     Step("staging", lambda place: place.ranks(2, "staging"), 30),
     Step("memcheck", lambda place: place.module("sanitizer", "memcheck"), 60, shares=False),
     Step("racecheck", lambda place: place.module("sanitizer", "racecheck"), 60, shares=False),

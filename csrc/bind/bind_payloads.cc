@@ -3,6 +3,7 @@
 
 #include "bind/bind.h"
 #include "bind/borrow.h"
+#include "codec/chunk_codecs.h"
 #include "codec/floats.h"
 #include "codec/payloads.h"
 #include "core/error.h"
@@ -10,82 +11,127 @@
 namespace pycoll::bind {
 namespace {
 
+using Array = const py::object&;
+constexpr const char* kName = "compress_hook";
+
+// Payloads for one call. On a device they only enqueue, on the stream that the array's library is using.
+class OnCallersStream {
+ public:
+  // The default stream does for calls that enqueue nothing.
+  explicit OnCallersStream(Device device, DeviceRuntime::Stream stream = nullptr)
+      : device_(device),
+        stream_(device.is_host() ? nullptr : std::make_unique<DeviceStream>(device, stream)),
+        on_(stream_.get()) {}
+
+  codec::Payloads* operator->() { return &payloads_; }
+
+ private:
+  const OnDevice device_;
+  const std::unique_ptr<DeviceStream> stream_;
+  const OnStream on_;
+  codec::Payloads payloads_{stream_.get()};
+};
+
 class PyPayloads {
  public:
-  using Array = const py::object&;
   using Parts = std::vector<std::array<size_t, 3>>;  // of each, the first element, the count, and the payload's offset
 
   // All arrays must be where `like` is.
-  explicit PyPayloads(Array like) : device_(Borrowed(like, kName, Access::read).buffer().device) {
-    const OnDevice on(device_);
-    if (!device_.is_host()) stream_.emplace(device_);
-    payloads_.emplace(stream_ ? &*stream_ : nullptr);
-  }
-  ~PyPayloads() {
-    const OnDevice on(device_, std::nothrow);
-    payloads_.reset();
-    stream_.reset();
-  }
+  explicit PyPayloads(Array like) : device_(Borrowed(like, kName, Access::read).buffer().device) {}
 
-  size_t bytes(const codec::Codec& codec, size_t count) {
-    const OnStream on(stream_ ? &*stream_ : nullptr);
-    return payloads_->bytes(codec, count);
-  }
+  size_t bytes(const codec::Codec& codec, size_t count) const { return OnCallersStream(device_)->bytes(codec, count); }
+  bool takes_halves(const codec::Codec& codec) const { return OnCallersStream(device_)->takes_halves(codec); }
 
   // rule: the bound and the feed of a FeedbackRule.
   void encode(const codec::Codec& codec, Array x, Array residual, const Parts& parts, Array wire, uint64_t step,
-              uint32_t stream, uint64_t index, int weight, const std::array<float, 2>& rule) {
-    const Borrowed in = borrow(x, DType::f32), to = borrow(wire, DType::u8);
+              uint32_t stream, uint64_t index, int weight, const std::array<float, 2>& rule) const {
+    const Borrowed in = floats_for(codec, x), to = borrow(wire, DType::u8);
     const std::optional<Borrowed> kept = residual_of(residual, in);
-    const std::vector<codec::Part> found = parts_of(codec, parts, in, to);
     const codec::Moment moment{step, stream, index, {rule[0], rule[1]}};
-    run(in, [&] { payloads_->encode(codec, in.buffer(), kept ? kept->buffer() : Buffer{}, moment, found, weight); });
-  }
-
-  // x = (x + residual + payloads) / divisor, with x in the place of the offset None. The residual is cleared.
-  void sum(const codec::Codec& codec, Array x, Array residual, const std::vector<std::optional<size_t>>& offsets,
-           Array wire, int divisor) {
-    const Borrowed own = borrow(x, DType::f32), from = borrow(wire, DType::u8);
-    const std::optional<Borrowed> kept = residual_of(residual, own);
-    std::vector<ConstBytes> terms;
-    for (const auto& offset : offsets)
-      terms.push_back(offset ? parts_of(codec, {{0, own.buffer().count, *offset}}, own, from)[0].payload : Bytes());
-    run(own, [&] {
-      payloads_->sum(codec, {own.buffer(), divisor, own.buffer(), kept ? codec::floats(kept->buffer()) : nullptr},
-                     terms);
+    run(in, [&](OnCallersStream& payloads) {
+      payloads->encode(codec, in.buffer(), kept ? kept->buffer() : Buffer{}, moment,
+                       parts_of(payloads, codec, parts, in, to), weight);
     });
   }
 
-  void decode(const codec::Codec& codec, Array out, const Parts& parts, Array wire) {
-    const Borrowed to = borrow(out, DType::f32), from = borrow(wire, DType::u8);
-    const std::vector<codec::Part> found = parts_of(codec, parts, to, from);
-    run(to, [&] { payloads_->decode(codec, to.buffer(), found); });
+  // out = (x + residual + payloads) / divisor, with x in the place of the offset None. The residual is cleared.
+  void sum(const codec::Codec& codec, Array out, Array x, Array residual,
+           const std::vector<std::optional<size_t>>& offsets, Array wire, int divisor) const {
+    const Borrowed to = borrow(out, DType::f32), own = floats_for(codec, x), from = borrow(wire, DType::u8);
+    want_count(own, to);
+    const std::optional<Borrowed> kept = residual_of(residual, own);
+    run(to, [&](OnCallersStream& payloads) {
+      std::vector<ConstBytes> terms;
+      for (const auto& offset : offsets)
+        terms.push_back(offset ? parts_of(payloads, codec, {{0, to.buffer().count, *offset}}, to, from)[0].payload
+                               : Bytes());
+      payloads->sum(codec, {to.buffer(), divisor, own.buffer(), kept ? codec::floats(kept->buffer()) : nullptr}, terms);
+    });
+  }
+
+  void sum_arrays(Array out, const std::vector<py::object>& arrays, int divisor) const {
+    const Borrowed to = borrow(out, DType::f32);
+    PYCOLL_CHECK(!arrays.empty(), kName, ": got no array to sum, wanted at least one");
+    const DType dtype = Borrowed(arrays.front(), kName, Access::read).buffer().dtype;
+    std::vector<Borrowed> held;
+    std::vector<ConstBuffer> terms;
+    for (Array array : arrays) {
+      want_count(held.emplace_back(borrow(array, is_half(dtype) ? dtype : DType::f32)), to);
+      terms.push_back(held.back().buffer());
+    }
+    run(to, [&](OnCallersStream& payloads) { payloads->sum_arrays(to.buffer(), terms, divisor); });
+  }
+
+  void decode(const codec::Codec& codec, Array out, const Parts& parts, Array wire) const {
+    const Borrowed to = floats_for(codec, out), from = borrow(wire, DType::u8);
+    run(to, [&](OnCallersStream& payloads) {
+      payloads->decode(codec, to.buffer(), parts_of(payloads, codec, parts, to, from));
+    });
+  }
+
+  // As ChunkCodecs::rescale(), on a device.
+  void rescale(Array x, Array factor) const {
+    const Borrowed array(x, kName, Access::write), by = borrow(factor, DType::f32);
+    want(array, is_half(array.buffer().dtype) ? array.buffer().dtype : DType::f32);
+    PYCOLL_CHECK(by.buffer().count == 1 && !device_.is_host(), kName, ": got ", by.buffer().count, " factors in ",
+                 name_of(device_), ", wanted one on a GPU");
+    run(array, [&](OnCallersStream&) { codec::chunk_codecs().rescale(array.buffer(), codec::floats(by.buffer())); });
   }
 
  private:
-  static constexpr const char* kName = "compress_hook";
-
-  Borrowed borrow(Array x, DType dtype) const {
-    Borrowed array(x, kName, Access::write);
+  void want(const Borrowed& array, DType dtype) const {
     const Buffer& memory = array.buffer();
     PYCOLL_CHECK(memory.dtype == dtype && (memory.device == device_ || !memory.count), kName, ": got an array of ",
                  name_of(memory.dtype), ", wanted ", name_of(dtype), " on the gradients' device");
-    return array;
+  }
+  static void want_count(const Borrowed& array, const Borrowed& other) {
+    PYCOLL_CHECK(array.buffer().count == other.buffer().count, kName, ": got an array of ", array.buffer().count,
+                 " elements, wanted ", other.buffer().count);
   }
 
+  Borrowed borrow(Array x, DType dtype) const {
+    Borrowed array(x, kName, Access::write);
+    want(array, dtype);
+    return array;
+  }
+  Borrowed floats_for(const codec::Codec& codec, Array x) const {
+    Borrowed array(x, kName, Access::write);
+    const DType dtype = array.buffer().dtype;
+    want(array, is_half(dtype) && takes_halves(codec) ? dtype : DType::f32);
+    return array;
+  }
   std::optional<Borrowed> residual_of(Array residual, const Borrowed& x) const {
     if (residual.is_none()) return {};
     Borrowed kept = borrow(residual, DType::f32);
-    PYCOLL_CHECK(kept.buffer().count == x.buffer().count, kName, ": got a residual of ", kept.buffer().count,
-                 " elements for ", x.buffer().count);
+    want_count(kept, x);
     return kept;
   }
 
-  std::vector<codec::Part> parts_of(const codec::Codec& codec, const Parts& parts, const Borrowed& x,
-                                    const Borrowed& wire) {
+  static std::vector<codec::Part> parts_of(OnCallersStream& payloads, const codec::Codec& codec, const Parts& parts,
+                                           const Borrowed& x, const Borrowed& wire) {
     std::vector<codec::Part> found;
     for (const auto [begin, count, offset] : parts) {
-      const size_t length = bytes(codec, count);
+      const size_t length = payloads->bytes(codec, count);
       PYCOLL_CHECK(begin + count <= x.buffer().count && offset + length <= wire.buffer().count, kName,
                    ": got a part that lies outside its array or its payloads");
       found.push_back({{begin, count}, wire.buffer().span().subspan(offset, length)});
@@ -93,19 +139,14 @@ class PyPayloads {
     return found;
   }
 
-  // On a device it only enqueues, in the order of the array's stream.
-  void run(const Borrowed& array, const std::function<void()>& work) {
+  static void run(const Borrowed& array, const std::function<void(OnCallersStream&)>& work) {
     if (array.buffer().count == 0) return;
     const py::gil_scoped_release unlocked;
-    const OnStream on(stream_ ? &*stream_ : nullptr);
-    if (stream_) stream_->follow(*array.stream());
-    work();
-    if (stream_) stream_->lead(*array.stream());
+    OnCallersStream payloads(array.buffer().device, array.stream().value_or(nullptr));
+    work(payloads);
   }
 
   const Device device_;
-  std::optional<DeviceStream> stream_;
-  std::optional<codec::Payloads> payloads_;
 };
 
 }  // namespace
@@ -114,9 +155,12 @@ void bind_payloads(py::module_& m) {
   py::class_<PyPayloads>(m, "Payloads")
       .def(py::init<const py::object&>(), py::arg("like"))
       .def("bytes", &PyPayloads::bytes)
+      .def("takes_halves", &PyPayloads::takes_halves)
       .def("encode", &PyPayloads::encode)
       .def("sum", &PyPayloads::sum)
-      .def("decode", &PyPayloads::decode);
+      .def("sum_arrays", &PyPayloads::sum_arrays)
+      .def("decode", &PyPayloads::decode)
+      .def("rescale", &PyPayloads::rescale);
 }
 
 }  // namespace pycoll::bind

@@ -1,5 +1,6 @@
 #include "codec/payloads.h"
 
+#include "codec/cast.h"
 #include "codec/chunk_codecs.h"
 #include "codec/device_codec.h"
 #include "codec/entries.h"
@@ -60,6 +61,11 @@ size_t Payloads::bytes(const Codec& codec, size_t count) {
   const size_t length =
       kernels ? kernels->payload_bytes(chunk_of(codec, {0, count}, nullptr)) : codec.most_bytes(count);
   return kernels::round_up(length, 16);
+}
+
+bool Payloads::takes_halves(const Codec& codec) {
+  const auto kernels = fused(codec);
+  return !on_device_ || (kernels && kernels->is_fused());
 }
 
 size_t Payloads::carried(const Codec& codec, ConstBytes payload, size_t count) const {
@@ -185,6 +191,25 @@ void Payloads::sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std
   }
   if (what.divisor != 1) kernels::divide(sum, what.divisor);
   kernels::convert_into(what.out, sum);
+}
+
+// On a device, an array is the bare payload of a cast.
+void Payloads::sum_arrays(Buffer out, std::span<const ConstBuffer> terms, int divisor) {
+  if (on_device_) {
+    const DType dtype = terms.front().dtype;
+    const ValueFormat half = dtype == DType::f16 ? ValueFormat::f16 : ValueFormat::bf16;
+    std::vector<ConstBytes> payloads;
+    for (const ConstBuffer& term : terms) payloads.push_back(term.span());
+    // Many terms take several kernels, of which the first would overwrite a later one.
+    const Buffer first = terms.size() > Chunks::kMost ? floats_in(decoded_, out.count) : out;
+    sum(*make_cast(is_half(dtype) ? half : ValueFormat::f32), {first, divisor}, payloads);
+    return copy_into(out, first);
+  }
+  const Buffer total = floats_in(sum_, out.count);
+  fill_with_zeros(total);
+  for (const ConstBuffer& term : terms) kernels::add_widened(total, term);
+  if (divisor != 1) kernels::divide(total, divisor);
+  copy_into(out, total);
 }
 
 void Payloads::trim(size_t keep) {

@@ -4,7 +4,7 @@
 // kernels/chunk_codec.h, and only enqueues. For TopK and RandomK it keeps to wires, which are shorter than its lists of
 // entries; decoding one waits for its check.
 //
-// Arrays are f32. On the host they may also be halves, which are converted one part at a time.
+// Arrays are f32, or halves where takes_halves() says so. The host converts those one part at a time.
 #pragma once
 #include <functional>
 #include <span>
@@ -31,6 +31,7 @@ class Payloads {
 
   // The length of a payload of `count` elements. On a device it is a multiple of 16, and so must its address be.
   size_t bytes(const Codec& codec, size_t count);
+  bool takes_halves(const Codec& codec);
   // How many of its `count` elements a payload has values of. On a device this is an upper bound.
   size_t carried(const Codec& codec, ConstBytes payload, size_t count) const;
 
@@ -45,6 +46,9 @@ class Payloads {
   void add(const Codec& codec, Buffer sums, std::span<const Part> parts);
   // Adds one payload of each rank in rank order. An empty one stands for `what.own`.
   void sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std::span<const ConstBytes> payloads);
+
+  // out = the sum of arrays of one type, in their order, over `divisor`. `out` is f32, and may be one of them.
+  void sum_arrays(Buffer out, std::span<const ConstBuffer> terms, int divisor);
 
   // Where f32 values for `array` can be kept: in that itself, or else until the next use for another array of halves.
   Buffer wide(Buffer array);

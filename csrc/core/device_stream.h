@@ -59,11 +59,14 @@ class DeviceEvent {
   DeviceRuntime::Event event_;
 };
 
-// A stream of this process's own on one device.
+// A stream on one device. It is pycoll's own, unless it is borrowed from the caller.
 class DeviceStream {
  public:
   explicit DeviceStream(Device device) : device_(device), stream_(device_runtime().create_stream()) {}
-  ~DeviceStream() { device_runtime().destroy_stream(stream_); }
+  DeviceStream(Device device, DeviceRuntime::Stream borrowed) : device_(device), stream_(borrowed), is_own_(false) {}
+  ~DeviceStream() {
+    if (is_own_) device_runtime().destroy_stream(stream_);
+  }
   DeviceStream(const DeviceStream&) = delete;
   DeviceStream& operator=(const DeviceStream&) = delete;
 
@@ -89,6 +92,7 @@ class DeviceStream {
  private:
   const Device device_;
   DeviceRuntime::Stream stream_;
+  const bool is_own_ = true;
   DeviceEvent event_;
 };
 

@@ -76,7 +76,7 @@ Compression.__module__ = (
 )
 
 
-def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | None = None) -> None:
+def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | torch.Tensor | None = None) -> None:
     """Scales gradients so that their norm together is at most `norm`, as torch.nn.utils.clip_grad_norm_ does.
 
     scale: a GradScaler's, by which the gradients are multiplied and `norm` is not.

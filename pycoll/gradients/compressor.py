@@ -37,7 +37,8 @@ class Compressor:
         self.auto = how.codec if how and isinstance(how.codec, AutoCodec) else None
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
         self.holds_gradients = how is not None and (bool(how.momentum) or holds_back(how.codec))
-        self.scale: float | None = None  # A GradScaler has multiplied the gradients of the last pass by this.
+        #: A GradScaler has multiplied the gradients of the last pass by this. It is a tensor if the GPU follows it.
+        self.scale: float | torch.Tensor | None = None
         self._rolls_back = self.holds_gradients and can_roll_back
         self._is_in_pass = self._is_rolled_back = False
         self._undo: Callable[[], None] | None = None
@@ -77,19 +78,22 @@ class Compressor:
         self._is_in_pass, self._is_rolled_back, self.scale = True, False, None
         if self.is_idle:  # There is no residual, and reading the scale would wait for a GPU.
             return
-        if self._scaling.is_scaled:
-            has_stepped = self._scaling.has_stepped(self.store)  # One of several optimizers may have.
-            self.scale, is_first = self._scaling.begin_average()
-            if self._rolls_back:
-                if is_first or has_stepped:
-                    self.end_step()
-                self._undo = self._undo or (save() if save else None)
-                self.store.begin(self.scale)
-        if not self._rolls_back:
-            # A scaler lowers its scale when it skips a step, and nothing of that step is to be sent later.
-            if self.scale is not None and self.scale < (self.store.scale or 0):
-                self.store.zero_residuals()
-            self.store.rescale(self.scale)
+        if not self._scaling.is_scaled:
+            if not self._rolls_back:
+                self.store.rescale(None)
+            return
+        has_stepped = self._scaling.has_stepped(self.store)  # One of several optimizers may have.
+        is_first = self._scaling.begin_average()
+        if self._rolls_back:
+            if is_first or has_stepped:
+                self.end_step()
+            self._undo = self._undo or (save() if save else None)
+            self.scale = self._scaling.scale()
+            self.store.begin(self.scale)
+            return
+        on_gpu = None if self.holds_gradients else self._scaling.scale_on_gpu()
+        self.scale = on_gpu if on_gpu is not None and self.store.is_on(on_gpu.device) else self._scaling.scale()
+        self.store.follow(self.scale)
 
     def prepare(self, gradients: torch.Tensor) -> None:
         """Makes all elements NaN if a scaled one has overflowed, and the codec might not send that one."""

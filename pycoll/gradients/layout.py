@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -30,19 +30,30 @@ class FlatLayout:
     """Parameters at offsets of a flat array. Each has its own strides there, as its gradient has in a bucket."""
 
     def __init__(self, offsets: Mapping[torch.Tensor, int], count: int) -> None:
-        self._offsets, self._count = offsets, count
+        self._offsets, self.count = offsets, count
 
     @classmethod
     def without_gaps(cls, parameters: Sequence[torch.Tensor]) -> FlatLayout:
         *offsets, count = itertools.accumulate((parameter.numel() for parameter in parameters), initial=0)
         return cls(dict(zip(parameters, offsets, strict=True)), count)
 
+    @classmethod
+    def among(cls, parameters: Sequence[torch.Tensor], is_chosen: Callable[[torch.Tensor], bool]) -> FlatLayout:
+        """The chosen ones lie where they do among all, and the others leave gaps."""
+        whole = cls.without_gaps(parameters)
+        return cls({key: offset for key, offset in whole._offsets.items() if is_chosen(key)}, whole.count)
+
     @property
     def keys(self) -> Collection[torch.Tensor]:
         return self._offsets.keys()
 
+    def gaps(self) -> list[slice]:
+        """The elements that belong to no parameter."""
+        begins, ends = self._offsets.values(), (offset + key.numel() for key, offset in self._offsets.items())
+        return [slice(*gap) for gap in zip([0, *ends], [*begins, self.count], strict=True) if gap[0] < gap[1]]
+
     def zeros(self, dtype: torch.dtype) -> torch.Tensor:
-        return torch.zeros(self._count, dtype=dtype, device=next(iter(self.keys)).device)
+        return torch.zeros(self.count, dtype=dtype, device=next(iter(self.keys)).device)
 
     def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
         return view_of(array, self._offsets[key], key)

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from ..comm import Communicator
-from ..torch_internals.grad_scaler import in_backward_pass, iterations, scaler_of_pass, watch_scalers
+from ..torch_internals.grad_scaler import in_backward_pass, iterations, scale_on_gpu, scaler_of_pass, watch_scalers
 
 
 class LossScaling:
@@ -39,12 +39,20 @@ class LossScaling:
         groups = (group for optimizer in self._iteration[self._steps :] for group in optimizer.param_groups)
         return any(parameter in parameters for group in groups for parameter in group["params"])
 
-    def begin_average(self) -> tuple[float, bool]:
-        """Returns the scale, and whether this is the first average since the scaler's update()."""
+    def begin_average(self) -> bool:
+        """Returns whether this is the first average since the scaler's update()."""
         iteration = iterations.setdefault(self._scaler, [])
         is_first = iteration is not self._iteration
         self._iteration, self._steps = iteration, len(iteration)
-        return float(self._scaler.get_scale()), is_first
+        return is_first
+
+    def scale(self) -> float:
+        return float(self._scaler.get_scale())
+
+    def scale_on_gpu(self) -> torch.Tensor | None:
+        """A copy, for which the host does not wait. None if the scaler is for another device."""
+        scale = scale_on_gpu(self._scaler)
+        return None if scale is None else scale.clone()
 
 
 def share_overflow_(comm: Communicator, gradients: Sequence[torch.Tensor]) -> bool:

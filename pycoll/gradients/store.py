@@ -6,13 +6,14 @@ when parameters are arranged differently. Nothing here communicates.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
+from .. import _core
 from ..codec.feedback import Feedback
 from ..membership.backup import Kept
 from .compression import Compression
@@ -112,11 +113,20 @@ class FeedbackStore:
         """Drops all views and all state but `step`."""
         self.views: list[View] = []
         self.dense_velocities: Tensors = {}  # of uncompressed parameters, and so the same on all ranks
-        self.scale: float | None = None  # by which the state is multiplied at present
+        self._scale: float | torch.Tensor | None = None
         self._view_of: dict[Any, View] = {}
         self._unplaced: dict[Kind, Tensors] = {kind: {} for kind in self.dtypes}  # of parameters that are in no view
         self._factors: Tensors = {}  # loaded, or left by retired views
         self._snapshot: _Snapshot | None = None
+
+    @property
+    def scale(self) -> float | None:
+        """By which the state is multiplied at present. If a GPU follows it, reading it waits for that."""
+        return None if self._scale is None else float(self._scale)
+
+    @scale.setter
+    def scale(self, scale: float | None) -> None:
+        self._scale = scale
 
     def __contains__(self, key: object) -> bool:
         """True if the parameter has a residual."""
@@ -147,6 +157,15 @@ class FeedbackStore:
         for kind, array in view.arrays.items():
             self._unplaced[kind].update(_parts(view.layout, array))
         self._factors.update(_factors_by_key(view.layout, view.feedback.factors))
+
+    def evict(self, keys: Iterable[Any]) -> None:
+        """Retires the views that have one of these, and keeps their state in host memory until its next view.
+
+        A caller that drops those views first then never has two residuals on a GPU. It waits for the GPU.
+        """
+        for view in {id(view): view for key in keys if (view := self._view_of.get(key))}.values():
+            view.arrays = {kind: array.cpu() for kind, array in view.arrays.items()}
+            self.retire(view)
 
     def add_dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
         """Allocates the velocity of a parameter whose gradient is not compressed."""
@@ -257,6 +276,25 @@ class FeedbackStore:
         factor, self.scale = (scale or 1.0) / (self.scale or 1.0), scale
         for tensor in self._scaled() if factor != 1 else ():
             tensor *= factor
+
+    def follow(self, scale: float | torch.Tensor) -> None:
+        """As rescale(). A scaler lowers its scale when it skips a step, and nothing of that step is to be sent later.
+
+        scale: a tensor only if is_on() its GPU. That then decides, and touches the state only if the scale has changed.
+        """
+        if isinstance(scale, float):
+            if scale < (self.scale or 0):
+                self.zero_residuals()
+            self.rescale(scale)
+            return
+        before, self._scale, payloads = self._scale, scale, _core.Payloads(scale)
+        factor = scale if before is None else (scale / before).masked_fill_(scale < before, 0)
+        for tensor in self._scaled():
+            payloads.rescale(tensor, factor)
+
+    def is_on(self, device: torch.device) -> bool:
+        """Whether all state is there, and in one piece."""
+        return all(tensor.device == device and tensor.is_contiguous() for tensor in self._scaled())
 
     def _scaled(self) -> list[torch.Tensor]:
         return [*self.tensors(), *self.dense_velocities.values()]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -56,4 +56,27 @@ class Enqueued(Work):
 
     def __init__(self, buffer: torch.Tensor, side: SideStreams) -> None:
         super().__init__((), [buffer])
-        self._copied = side.marks()
+        self._side, self._copied = side, side.marks()
+
+    def bucket_future(self, note_end: Callable[[], None] | None) -> Any:
+        """It is set on the side stream. A callback would run on a further stream of torch's pool for each bucket."""
+        buffer = self._result[0]
+        future: torch.futures.Future[Any] = torch.futures.Future(devices=[buffer.device] * buffer.is_cuda)
+        with self._side.behind_current(buffer.device):
+            if note_end:
+                note_end()
+            future.set_result(buffer)
+        return future
+
+
+def bucket_future(work: Any, note_end: Callable[[], None] | None = None) -> Any:
+    """The future that DDP wants, of an operation on a bucket. note_end: is called when that has ended."""
+    if isinstance(work, Enqueued):
+        return work.bucket_future(note_end)
+
+    def result(future: Any) -> Any:
+        if note_end:
+            note_end()
+        return future.value()[0]
+
+    return work.get_future().then(result)

@@ -5,7 +5,7 @@
     model.register_comm_hook(state, pycoll.torch.compress_hook)
 
 The process group may be of any backend. Gradients travel over a communicator of pycoll's own, between the same ranks;
-but where another backend has the group's CUDA tensors, NCCL for example, it carries the payloads, which the GPU makes.
+but a GPU's gradients in a group of NCCL or the like travel by that, as payloads which the GPU makes.
 """
 
 # No postponed annotations: DDP compares those of the hook with its own types.
@@ -18,21 +18,25 @@ import torch.distributed as dist
 from ..arguments import check_name
 from ..codec import Codec
 from ..comm import Communicator
-from ..errors import InvalidArgument
-from ..gradients.argument import hook_compression, hook_compression_or_none
+from ..errors import DeviceError, InvalidArgument
+from ..gradients.argument import hook_compression_or_none
 from ..gradients.attached import ModelFeedback
 from ..gradients.auto_codec import read_choice
+from ..gradients.candidates import AVERAGING
 from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
 from ..gradients.rotation import check_sketches
 from ..gradients.saved import header, inherited, read_hook_states
 from ..gradients.warnings import warn_if_idle, warn_if_sparse
+from ..logger import log
 from ..rank_states.checkpoint import entries_of, full_state
 from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
-from .group_mean import has_gpu_backend
+from .bucket_work import bucket_future
+from .group_mean import start_as_ddp
 from .hook_averaging import HookAveraging
-from .hook_carriers import Carrier, CommunicatorCarrier, GroupCarrier
+from .hook_carriers import Carrier, CommunicatorCarrier, GroupCarrier, has_gpu_backend, takes_cpu_tensors
+from .kernel_check import why_no_kernels
 from .saved_buckets import SavedBuckets
 
 
@@ -40,6 +44,7 @@ class HookState(ModelFeedback):
     """The settings of compress_hook, and each parameter's residual. Created by :func:`state`."""
 
     _is_imposed = False  # The script does not know of the hook, which therefore follows Gloo's settings.
+    _device: torch.device | None = None  # It is that of the buckets, once one has come.
 
     def __init__(
         self,
@@ -63,6 +68,7 @@ class HookState(ModelFeedback):
         self._compressor = Compressor(how)
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if how else [])
         self._averaging: HookAveraging | None = None
+        self._lacks_kernels = self._was_captured = False
         self._has_names, self._is_checked = bool(self._named), how is None
         if how:
             self._attach(parameter for _, parameter in self._named)
@@ -83,22 +89,61 @@ class HookState(ModelFeedback):
     def _connect(self, group: Any) -> Carrier:
         codec, on_failure = self._codec, self._on_failure
         check_name("state", "on_failure", on_failure, ("raise", "continue"), rank=dist.get_rank(group))
-        if not has_gpu_backend(group):
+
+        def parse() -> Compression | None:
+            return self._early or hook_compression_or_none(codec)
+
+        if not self._travels_by(group):
             return CommunicatorCarrier(
-                group,
-                lambda: self._early or hook_compression_or_none(codec),
-                self._timeout,
-                on_failure,
-                self._on_members,
-                replaces_gloo=self._is_imposed,
+                group, parse, self._timeout, on_failure, self._on_members, replaces_gloo=self._is_imposed
             )
-        if on_failure == "continue":
-            raise InvalidArgument("state: on_failure is 'continue', but the group's own backend has GPU tensors")
-        return GroupCarrier(group, lambda: self._early or hook_compression(codec), [p for _, p in self._named])
+        carrier = GroupCarrier(group, parse, on_failure, [p for _, p in self._named])
+        if self._device or self._named or not takes_cpu_tensors(group):
+            carrier.check_settings()
+        return carrier
+
+    def _travels_by(self, group: Any) -> bool:
+        """Whether the group carries the payloads. Before the first bucket it is a guess."""
+        device = self._device or (self._named[0][1].device if self._named and takes_cpu_tensors(group) else None)
+        return has_gpu_backend(group) and (device is None or device.type == "cuda")
+
+    def _begin(self, device: torch.device) -> HookAveraging:
+        """At the first bucket, whose device decides how gradients travel. Collective."""
+        self._device, group, compressor = device, self._group or dist.group.WORLD, self._compressor
+        if self._made and self._travels_by(group) != isinstance(self._made, GroupCarrier):
+            self._early, self._made = compressor.how, None
+        carrier = self._carrier
+        if isinstance(carrier, GroupCarrier):
+            carrier.check_settings()
+        if compressor.how and (why := why_no_kernels(device, [carrier.link(device)])):
+            if not compressor.auto or self._on_failure == "continue":
+                raise DeviceError(f"compress_hook: rank {carrier.rank} got codec={compressor.how.codec!r}, but {why}")
+            compressor.auto.announce(carrier.rank, AVERAGING[0], why)
+            self._lacks_kernels = True
+        return HookAveraging(compressor, carrier, self._layout)
+
+    def _is_captured(self, buffer: torch.Tensor) -> bool:
+        """A graph would replay one step's choices and random numbers. Raises unless "auto" may leave it dense."""
+        how, auto = self._compressor.how, self._compressor.auto
+        if not (how and buffer.is_cuda and torch.cuda.is_current_stream_capturing()):
+            return False
+        if not auto:
+            raise InvalidArgument(
+                f"compress_hook: rank {dist.get_rank()} got a backward pass that a CUDA graph captures, wanted an "
+                f"ordinary one, since {how.codec!r} needs the host in every step; capture only parts of the model"
+            )
+        if not self._was_captured and dist.get_rank(self._group) == 0:
+            log.warning('%s: codec="auto" leaves gradients uncompressed inside a CUDA graph', auto.who)
+        self._was_captured = True
+        return True
 
     def _start(self, bucket: Any) -> Any:
-        if self._averaging is None:
-            self._averaging = HookAveraging(self._compressor, self._carrier, self._layout)
+        buffer = bucket.buffer()
+        is_captured = self._is_captured(buffer)
+        if self._averaging is None and not is_captured:
+            self._averaging = self._begin(buffer.device)
+        if self._averaging is None or is_captured or self._lacks_kernels:
+            return bucket_future(start_as_ddp(buffer, self._group or dist.group.WORLD))
         future = self._averaging.start(bucket)
         if not self._is_checked and (parameters := self._averaging.parameters_of_pass()):
             self._is_checked = True
@@ -187,7 +232,7 @@ def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState
             parameters stay dense. Momentum and clipping need all buckets at once, and are rejected. None leaves all
             gradients dense. "auto" measures the step and the link, and chooses among none, int8, int4 and Elias. None,
             PowerSGD and SharedScale are unavailable if the process group itself transports the payloads (NCCL with CUDA
-            tensors, for example).
+            tensors, for example). On GPUs every rank needs pycoll's kernels; without them, "auto" chooses none.
         named_parameters: the model's, for state_dict() and load_state_dict(): residuals are kept by parameter, and
             saved by name. Optional.
         process_group: DDP's group, of any backend; the default group if none is given.

@@ -9,11 +9,13 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from ..errors import DeviceError
 from ..gradients.argument import without_residual
 from ..gradients.compression import Compression
 from ..torch_internals.codec_option import Option
 from .fsdp import FSDPState, groups_of, process_groups_of
 from .group_link import GroupLink, spans_hosts, timeout_of
+from .kernel_check import why_no_kernels
 
 
 class _ImposedState(FSDPState):
@@ -38,6 +40,10 @@ def compress(model: torch.nn.Module, option: Option) -> None:
     if not (shards or replicas):
         return say("stays as it is, since its ranks are on one host")
     who = f"FSDP2 under {option.variable}"
+    if why := why_no_kernels(groups[0].device, _links(meshes, groups[0].device)):
+        if option.codec != "auto":
+            raise DeviceError(f"{who}: rank {dist.get_rank()} got {option.codec}, but {why}")
+        return say(f"stays as it is, since {why}")
     how: Compression | None = without_residual(who, option.codec) if shards else None
     timeout = timeout_of(next(group for mesh in meshes for group in mesh if group is not None))
     _ImposedState(model, how, None, timeout, option.codec if replicas else None, who=who)
@@ -55,9 +61,14 @@ def _crossings(meshes: list[tuple[Any, ...]], device: torch.device) -> list[int]
     """Whether any rank's shards, and any rank's replicas, are on several hosts."""
     found = np.array([[group is not None and spans_hosts(group, device) for group in mesh] for mesh in meshes])
     crossings: Any = found.any(0).astype(np.int64)
-    for group in (group for mesh in meshes for group in mesh if group is not None and group.size() > 1):
-        crossings = GroupLink(group, (), device).allreduce(crossings, "max")
+    for link in _links(meshes, device):
+        crossings = link.allreduce(crossings, "max")
     return list(crossings)
+
+
+def _links(meshes: list[tuple[Any, ...]], device: torch.device) -> list[GroupLink]:
+    """What passes over these in turn reaches all ranks of the model."""
+    return [GroupLink(group, (), device) for mesh in meshes for group in mesh if group is not None and group.size() > 1]
 
 
 def _has_own_reduce_scatter(group: Any) -> bool:

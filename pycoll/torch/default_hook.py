@@ -15,10 +15,12 @@ from ..environment.settings import CODEC
 from ..gradients.link_probe import latency_of
 from ..rank_states.equal_tensors import EqualTensors, Send
 from ..torch_internals.codec_option import Option
+from .bucket_work import bucket_future
 from .compression_hook import HookState
 from .group import ProcessGroup
 from .group_link import GroupLink, spans_hosts, timeout_of
-from .hook_carriers import CommunicatorCarrier, start_as_ddp
+from .group_mean import start_as_ddp
+from .hook_carriers import CommunicatorCarrier
 
 _SMALL_MIB, _LARGE_MIB = 4, 25  # DDP's 25 would start most of a small model's communication after the backward pass.
 _FAR = 0.008  # From this latency on, further buckets cost more than their overlap saves.
@@ -31,6 +33,10 @@ _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDi
 class _ImposedState(HookState):
     _is_imposed = True
 
+    def __init__(self, codec: str, group: Any, device: torch.device) -> None:
+        self._device = device
+        super().__init__(codec, process_group=group, timeout=timeout_of(group))
+
 
 class DefaultHook:
     """It starts with the first bucket, since that is collective, and a single rank may run a forward pass."""
@@ -38,25 +44,27 @@ class DefaultHook:
     def __init__(self, group: Any, option: Option) -> None:
         self._group, self._option = group, option
         self._state: HookState | None = None
-        self._passes, self._sent = 0, np.zeros(2)
+        self._passes, self._sent, self._is_new = 0, np.zeros(2), True
 
     def __call__(self, bucket: Any) -> Any:
         if self._state is None:
             if self._option.variable == CODEC and not spans_hosts(self._group, bucket.buffer().device):
                 self._say("stays as it is, since all ranks are on one host")
-                return start_as_ddp(bucket.buffer(), self._group).get_future().then(lambda done: done.value()[0])
-            self._state = self._make_state()
+                return bucket_future(start_as_ddp(bucket.buffer(), self._group))
+            self._state = self._make_state(bucket.buffer().device)
         if self._passes < _COUNTED[-1] and bucket.index() == 0:
             self._count_bytes(self._state)
-        return self._state._start(bucket)
+        future = self._state._start(bucket)
+        if self._is_new and not self._state._compressor.auto:  # The first bucket has shown that it can.
+            self._say("compresses its gradients")
+        self._is_new = False
+        return future
 
-    def _make_state(self) -> HookState:
+    def _make_state(self, device: torch.device) -> HookState:
         variable, codec = self._option
-        state = _ImposedState(codec, process_group=self._group, timeout=timeout_of(self._group))
+        state = _ImposedState(codec, self._group, device)
         if auto := state._compressor.auto:
             auto.who = f"DistributedDataParallel under {variable}"
-        else:
-            self._say("compresses its gradients")
         if variable == CODEC and isinstance(state._carrier, CommunicatorCarrier):
             state._carrier.dense_group = self._group
         return state
@@ -83,11 +91,9 @@ class DefaultHook:
 
 def bucket_mib(group: Any, codec: str, trained: Sequence[torch.Tensor], *, may_measure: bool) -> int | None:
     """None leaves DDP's own buckets, with which a model that gets no codec has its usual bits. Collective."""
-    if codec != "auto":
-        return _SMALL_MIB
     if not all(parameter.is_cpu for parameter in trained):
-        return _SMALL_MIB if isinstance(group, ProcessGroup) and group.name() == "pycoll" else None
-    if not may_measure:
+        return None  # A GPU's backward pass is too quick for the Python of many buckets.
+    if codec != "auto" or not may_measure:
         return _SMALL_MIB
     if not spans_hosts(group, cpu := torch.device("cpu")):
         return None

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate
 
+_ALIGNMENT = 256  # Long chunks begin at multiples of so many elements, since kernels then load whole vectors.
+
 
 class Chunks:
     """Each rank owns one chunk. Each host has one *agent* for every chunk, which gets the host's sum of it.
@@ -25,8 +27,10 @@ class Chunks:
             rank: Fraction(2 * place + 1, 2 * len(ranks)) for ranks in self.hosts for place, rank in enumerate(ranks)
         }
         order = sorted(self._places, key=lambda rank: (self._places[rank], rank))
-        base, more = divmod(count, len(order))
-        counts = [base + (position < more) for position in range(len(order))]
+        unit = _ALIGNMENT if count >= 64 * _ALIGNMENT * len(order) else 1
+        base, more = divmod(count // unit, len(order))
+        counts = [unit * (base + (position < more)) for position in range(len(order))]
+        counts[-1] += count % unit
         self.counts = dict(zip(order, counts, strict=True))
         self.begins = dict(zip(order, accumulate(counts, initial=0), strict=False))
 

@@ -5,220 +5,237 @@ Payloads are made, and read, where the gradients are: on a GPU nothing but paylo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 
 from .. import _core
-from ..bootstrap import group as bootstrap
 from ..codec import Codec, decode, encode, most_bytes
-from ..errors import InvalidArgument, MismatchError
-from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
+from ..gradients.layout import FlatLayout
 from ..gradients.store import View
-from .backend import RoutedGroup
-from .group import ProcessGroup
 from .group_chunks import Chunks
+from .group_exchange import Steps, all_gather, all_to_all, exchange, finish, run_in_pairs
 
-
-def has_gpu_backend(group: Any) -> bool:
-    """True if a backend other than pycoll, NCCL for example, carries the group's CUDA tensors."""
-    if isinstance(group, ProcessGroup):
-        return isinstance(group, RoutedGroup) and "cuda" in group.others
-    return torch.cuda.is_available() and any(device.type == "cuda" for device in group._device_types)
-
-
-def agree_by_group(group: Any, compression: Callable[[], Compression]) -> tuple[Compression, list[str]]:
-    """What compression() gives, and each rank's host. All raise if one does, or if they differ. Collective."""
-    how, error = None, ""
-    try:
-        how = compression()
-        if not how.codec.encodes_alone:
-            raise InvalidArgument(
-                f"state: codec is {how.codec!r}, but a process group of another backend needs a codec that "
-                "encodes an array by itself"
-            )
-    except InvalidArgument as refusal:
-        error = str(refusal)
-    every: list[Any] = [None] * dist.get_world_size(group)
-    dist.all_gather_object(every, (str(how), error, bootstrap.node_key()), group)
-    for rank, (theirs, refused, _) in enumerate(every):
-        if refused:
-            raise InvalidArgument(refused)
-        if theirs != every[0][0]:
-            raise MismatchError(f"state: codec is {every[0][0]} on rank 0 and {theirs} on rank {rank}")
-    assert how is not None
-    return how, [host for *_, host in every]
-
-
-def average(gradients: Sequence[torch.Tensor], group: Any) -> None:
-    """Overwrites the gradients with their means, uncompressed and in one all-reduce. Collective."""
-    _unpack(gradients, _dense_means(gradients, group))
-
-
-def _dense_means(gradients: Sequence[torch.Tensor], group: Any) -> list[torch.Tensor]:
-    if not gradients:
-        return []
-    flat = torch.cat([gradient.reshape(-1) for gradient in gradients])
-    _finish(dist.all_reduce(flat, group=group, async_op=True))
-    return _split(flat.div_(dist.get_world_size(group)), gradients)
-
-
-def _split(flat: torch.Tensor, gradients: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    parts = flat.split([gradient.numel() for gradient in gradients])
-    return [part.view(gradient.shape) for part, gradient in zip(parts, gradients, strict=True)]
-
-
-def _unpack(gradients: Sequence[torch.Tensor], means: list[torch.Tensor]) -> None:
-    if gradients:
-        torch._foreach_copy_(list(gradients), means)
-
-
-def _finish(work: Any) -> None:
-    """NCCL runs an asynchronous call on the stream of its other calls, and makes only the current stream wait."""
-    work.wait()
-
-
-_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # by torch's release
+# A slice has at most so many elements. Shorter ones would take less memory, but each costs the link's latency twice.
+_SLICE = 4 << 20
 _NO_RANK = (1 << 32) - 1  # stream of random numbers for sums, which are no rank's
+
+
+def start_as_ddp(buffer: torch.Tensor, group: Any) -> Any:
+    """Starts to average with the bits that the script has without a hook."""
+    return dist.all_reduce(buffer.mul_(1 / group.size()), group=group, async_op=True)
+
+
+@contextmanager
+def as_one(gradients: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Their memory if they lie side by side, as in a bucket. Otherwise it is a copy, which goes back at the end."""
+    first, counts = gradients[0], [gradient.numel() for gradient in gradients]
+    *offsets, count = accumulate(counts, initial=0)
+    storage, begin = first.untyped_storage().data_ptr(), int(first.storage_offset())
+    places = [(each.untyped_storage().data_ptr(), each.storage_offset() - begin) for each in gradients]
+    if places == [(storage, offset) for offset in offsets]:
+        yield first.as_strided((count,), (1,))
+        return
+    flats = [gradient.view(-1) for gradient in gradients]
+    whole = torch.cat(flats)
+    yield whole
+    torch._foreach_copy_(flats, list(whole.split(counts)))
 
 
 class GroupMean:
     """Averages the same gradients again and again, as CompressedMean does, and keeps what encoding leaves out of them.
 
-    Two shots for codecs of all elements: each rank owns a chunk, adds up what the others send it, and sends the sum to
-    all. Hosts of several ranks add their gradients first, so each byte crosses a link once in each shot. All of it is
-    the one group's all-to-all, since further groups would take memory, and would shift the names of the script's own.
-    Sparse payloads go to all ranks at once: sums of them would be longer.
+    It works in their bucket. The gaps of the view's layout have gradients that stay exact: these are taken out, and the
+    codec finds zeros in their place. Sparse payloads go to all ranks at once, since sums of them would be longer.
 
     group: None is the default one. hosts: of each rank. By default each has its own.
     """
 
-    def __init__(self, compressor: Compressor, view: View, group: Any = None, hosts: Sequence[object] = ()) -> None:
-        how = compressor.how
+    def __init__(self, compressor: Compressor, view: View, group: Any = None, hosts: Sequence[Hashable] = ()) -> None:
+        how, layout = compressor.how, cast("FlatLayout", view.layout)
         assert how
-        self._how, self._compressor, self.view, self._group = how, compressor, view, group
-        self._rank, self._ranks = dist.get_rank(group), dist.get_world_size(group)
-        self._has_levels = 1 < len(set(hosts)) < self._ranks and not how.intra_node
-        count = sum(parameter.numel() for parameter in view.layout.keys)
-        chunks = self._chunks = Chunks(hosts if self._has_levels else range(self._ranks), count)
+        self._how, self._compressor, self.view, self._group = how, compressor, view, group or dist.group.WORLD
+        self._ranks, self._gaps = self._group.size(), layout.gaps()
+        hosts = hosts if 1 < len(set(hosts)) < self._ranks and not how.intra_node else range(self._ranks)
+        # Slices are about equally long, and all but the last consist of whole blocks of any codec.
+        length = -(-layout.count // -(-layout.count // _SLICE))
+        length += -length % (4096 * self._ranks)
+        self._slices = [slice(begin, min(begin + length, layout.count)) for begin in range(0, layout.count, length)]
+        counts = {each.stop - each.start for each in self._slices}
+        self._shots = {count: _TwoShots(self._group, hosts, count) for count in counts}
+
+    @torch.no_grad()
+    def average(self, gradients: Sequence[torch.Tensor], step: int) -> None:
+        """Overwrites the gradients, which fill the layout, with their means. Collective; on the current stream."""
+        with as_one(gradients) as whole:
+            if not self._gaps:
+                self._average_encoded(whole, step)
+                return
+            gaps = [whole[gap] for gap in self._gaps]
+            exact = torch.cat(gaps)
+            work = start_as_ddp(exact, self._group)
+            torch._foreach_zero_(gaps)
+            self._average_encoded(whole, step)
+            work.wait()
+            torch._foreach_copy_(gaps, list(exact.split([len(gap) for gap in gaps])))
+            if (residual := self.view.residual) is not None:  # Some codecs have no code for zero.
+                torch._foreach_zero_([residual[gap] for gap in self._gaps])
+
+    def _average_encoded(self, whole: torch.Tensor, step: int) -> None:
+        codec = self._how.codec.at(step)
+        if not codec.is_sparse:
+            run_in_pairs(self._average_slice(codec.core, whole, each, step) for each in self._slices)
+            return
+        with _in_float32(whole) as x, _in_float32(self.view.residual) as residual:
+            self._spread(codec, x, residual, step)
+            if residual is not None:  # What is not finite is seen once, and not again in every later step.
+                residual.nan_to_num_(0, 0, 0)
+
+    def _average_slice(self, core: Any, whole: torch.Tensor, part: slice, step: int) -> Steps:
+        payloads, kept = _core.Payloads(whole), None if self.view.residual is None else self.view.residual[part]
+        shots, rule = self._shots[part.stop - part.start], self._compressor.rule_at(step)
+        with _in_float32(whole[part], unless=payloads.takes_halves(core)) as x, _in_float32(kept) as residual:
+            yield from shots.average(payloads, core, x, residual, (step, part.start), rule)
+
+    def _spread(self, codec: Codec, x: torch.Tensor, residual: torch.Tensor | None, step: int) -> None:
+        """Overwrites `x` with the mean of everybody's payloads."""
+        most = most_bytes(codec, len(x))
+        own = _bytes(most + -most % 16, x)
+        # Random choices are of no rank, so that all choose the same elements.
+        length = len(encode(x, codec, residual=residual, step=step, wire=own))
+        every = torch.empty(self._ranks, dtype=torch.int64, device=x.device)
+        finish(all_gather(every, every.new_tensor([length]), self._group))
+        lengths = every.tolist()
+        longest = max(lengths) + -max(lengths) % 16  # Kernels want payloads to begin at multiples of that.
+        wires = _bytes(longest * self._ranks, x)
+        finish(all_gather(wires, own[:longest], self._group))
+        x.zero_()
+        for wire, length in zip(wires.split(longest), lengths, strict=True):
+            decode(wire[:length], x, add=True)
+        x.div_(self._ranks)
+
+
+class _TwoShots:
+    """Each rank owns a chunk of an array, adds up what the others send it, and sends the sum to all.
+
+    Hosts of several ranks add their gradients first, so each byte crosses a link once in each shot. All of it uses the
+    one group, since further groups would take memory, and would shift the names of the script's own.
+    """
+
+    def __init__(self, group: Any, hosts: Sequence[Hashable], count: int) -> None:
+        self._group, self._rank, self._ranks = group, group.rank(), group.size()
+        self._has_levels = len(set(hosts)) < self._ranks
+        chunks = self._chunks = Chunks(hosts, count)
         self._owners = chunks.of_agents(chunks.neighbours[self._rank])
         self._spans = {rank: chunks.span(owners) for rank, owners in self._owners.items()}
         self._agents = sorted(chunks.agent(self._rank, host) for host in chunks.hosts)
-        self._payloads: _core.Payloads | None = None
 
-    @torch.no_grad()
-    def average(self, gradients: list[torch.Tensor], step: int, dense: Sequence[torch.Tensor] = ()) -> None:
-        """Overwrites the gradients with their means, and `dense` with exact ones. Collective; on the current stream."""
-        exact = _dense_means(dense, self._group)
-        flat = torch.cat([gradient.reshape(-1) for gradient in gradients])
-        residual = None if self.view.residual is None else self.view.residual.to(torch.float32)
-        codec = self._how.codec.at(step)
-        if codec.is_sparse:
-            flat = self._spread(codec, flat.float(), residual, step)
-            if residual is not None:  # What is not finite is seen once, and not again in every later step.
-                residual.masked_fill_(~torch.isfinite(residual), 0)
-        else:
-            flat = self._two_shots(codec.core, flat, residual, step)
-        if residual is not None and self.view.residual is not None and residual is not self.view.residual:
-            self.view.residual.copy_(residual)
-        _unpack([*gradients, *dense], _split(flat, gradients) + exact)
-
-    def _spread(self, codec: Codec, flat: torch.Tensor, residual: torch.Tensor | None, step: int) -> torch.Tensor:
-        """The mean of everybody's payloads."""
-        # Random choices are of no rank, so that all choose the same elements.
-        wire = encode(
-            flat, codec, residual=residual, step=step, wire=self._bytes(most_bytes(codec, flat.numel()), flat)
-        )
-        every = torch.empty(self._ranks, dtype=torch.int64, device=flat.device)
-        _all_gather(every, every.new_tensor([wire.numel()]), self._group)
-        lengths = every.tolist()
-        total = torch.zeros_like(flat)
-        for payload, length in zip(self._gather(wire, max(lengths)), lengths, strict=True):
-            decode(payload[:length], total, add=True)
-        return total.div_(self._ranks)
-
-    def _two_shots(self, core: Any, flat: torch.Tensor, residual: torch.Tensor | None, step: int) -> torch.Tensor:
-        rank, chunks, span = self._rank, self._chunks, self._spans[self._rank]
-        payloads = self._payloads = self._payloads or _core.Payloads(flat)
-        rule = self._compressor.rule_at(step)
+    def average(
+        self,
+        payloads: _core.Payloads,
+        core: Any,
+        x: torch.Tensor,
+        residual: torch.Tensor | None,
+        moment: tuple[int, int],
+        rule: tuple[float, float],
+    ) -> Steps:
+        """moment: the step, and the index of the first element in its bucket."""
+        rank, chunks, span, (step, index) = self._rank, self._chunks, self._spans[self._rank], moment
         lengths = {count: payloads.bytes(core, count) for count in set(chunks.counts.values())}
         sizes = {owner: lengths[count] for owner, count in chunks.counts.items()}
-
-        def parts(owners: list[int], first: int = 0) -> list[tuple[int, int, int]]:
-            offsets = accumulate((sizes[owner] for owner in owners), initial=0)
-            return [(chunks.begins[o] - first, chunks.counts[o], at) for o, at in zip(owners, offsets, strict=False)]
-
-        sums, kept = self._sums_of_host(flat), None if residual is None else residual[span]
-        sent = {owner: sizes[owner] for owner in self._owners[rank] if owner != rank}
-        wire = self._bytes(sum(sent.values()), flat)
-        payloads.encode(core, sums, kept, parts(list(sent), span.start), wire, step, rank, span.start, 1, rule)
-        senders = [agent for agent in self._agents if agent != rank]
-        wire = self._all_to_all(wire, sent, dict.fromkeys(senders, sizes[rank]))
-
-        begin, count = chunks.begins[rank], chunks.counts[rank]
-        own, kept = sums.narrow(0, begin - span.start, count), None if residual is None else residual[begin:][:count]
-        offsets = {sender: i * sizes[rank] for i, sender in enumerate(senders)}
-        added = None if rule.bound else kept  # Under a bound, the encoder judges it against the sum.
-        payloads.sum(core, own, added, [offsets.get(agent) for agent in self._agents], wire, self._ranks)
-        longest = max(lengths.values())
-        wire = self._bytes(sizes[rank] if self._has_levels else longest, flat)
-        payloads.encode(core, own, kept, [(0, count, 0)], wire, step, _NO_RANK, begin, self._ranks, rule)
-
+        # A host's sum is divided at once, or float16 payloads would overflow where DDP does not. Only a residual with a
+        # bound, which every lossy codec has, can then stay in units of a rank's gradient.
+        early, late = (self._ranks, 1) if self._has_levels and rule[0] else (1, self._ranks)
+        terms = x[span]
         if self._has_levels:
-            wire, found = self._share(wire, sizes), parts([o for owners in self._owners.values() for o in owners])
-        else:
-            wire = self._gathered(wire)
-            found = [(chunks.begins[owner], chunks.counts[owner], owner * longest) for owner in range(self._ranks)]
-        mean = flat if flat.dtype == torch.float32 else torch.empty_like(flat, dtype=torch.float32)
-        payloads.decode(core, mean, found, wire)
-        return mean
+            terms = _wide_like(terms)
+            yield from self._sum_in_host(payloads, terms, x, early)
 
-    def _sums_of_host(self, flat: torch.Tensor) -> torch.Tensor:
-        """Of the chunks whose agent this rank is, in float32."""
-        if not self._has_levels:
-            return flat.float()
-        counts = {rank: span.stop - span.start for rank, span in self._spans.items()}
-        terms = self._all_to_all(flat, counts, dict.fromkeys(counts, counts[self._rank]))
-        return terms.view(len(counts), counts[self._rank]).sum(0, dtype=torch.float32)
+        sent = {owner: sizes[owner] for owner in self._owners[rank] if owner != rank}
+        parts = self._parts(_offsets(sent), span.start)
+        outgoing, kept = _bytes(sum(sent.values()), x), None if residual is None else residual[span]
+        payloads.encode(core, terms, kept, parts, outgoing, step, rank, index + span.start, early, rule)
+        received = {agent: sizes[rank] for agent in self._agents if agent != rank}
+        incoming = _bytes(sum(received.values()), x)
+        yield from self._send_to_owners(incoming, received, outgoing, sent)
 
-    def _share(self, wire: torch.Tensor, sizes: dict[int, int]) -> torch.Tensor:
-        """Every owner's payload goes to its agents, and from these to their neighbours."""
-        wire = self._to_all(wire, self._agents, {owner: sizes[owner] for owner in self._owners[self._rank]})
-        lengths = {rank: sum(sizes[owner] for owner in owners) for rank, owners in self._owners.items()}
-        return self._to_all(wire, lengths, lengths)
+        begin, count, offsets = chunks.begins[rank], chunks.counts[rank], _offsets(received)
+        own, kept = terms[begin - span.start :][:count], None if residual is None else residual[begin:][:count]
+        mean, added = (
+            _wide_like(own),
+            None if rule[0] else kept,
+        )  # Under a bound, the encoder judges it against the sum.
+        payloads.sum(core, mean, own, added, [offsets.get(agent) for agent in self._agents], incoming, late)
+        del outgoing, incoming, terms, own
 
-    def _to_all(self, wire: torch.Tensor, ranks: Iterable[int], received: dict[int, int]) -> torch.Tensor:
-        sent = dict.fromkeys(ranks, len(wire))
-        return self._all_to_all(wire.repeat(len(sent)), sent, received)
+        # The payloads of each agent lie side by side. An all-gather needs them equally long.
+        room = {
+            o: sizes[o] if self._has_levels else max(sizes.values()) for each in self._owners.values() for o in each
+        }
+        wires = _bytes(sum(room.values()), x)
+        result = _split(wires, room)[rank] if self._has_levels else _bytes(room[rank], x)
+        payloads.encode(core, mean, kept, [(0, count, 0)], result, step, _NO_RANK, index + begin, self._ranks, rule)
+        del mean
+        yield from self._share(wires, room) if self._has_levels else all_gather(wires, result, self._group)
+        payloads.decode(core, x, self._parts(_offsets(room), 0), wires)
 
-    def _all_to_all(self, x: torch.Tensor, sent: dict[int, int], received: dict[int, int]) -> torch.Tensor:
-        """The dicts give the numbers of elements for some ranks; the others get and send none."""
-        out = x.new_empty(sum(received.values()))
+    def _parts(self, offsets: dict[int, int], first: int) -> list[tuple[int, int, int]]:
+        return [(self._chunks.begins[o] - first, self._chunks.counts[o], at) for o, at in offsets.items()]
+
+    def _sum_in_host(self, payloads: _core.Payloads, out: torch.Tensor, x: torch.Tensor, divisor: int) -> Steps:
+        """Of the chunks whose agent this rank is."""
+        spans = {rank: x[span] for rank, span in self._spans.items()}
+        own = spans.pop(self._rank)
+        terms = {rank: torch.empty_like(own) for rank in spans}
+        yield from exchange(terms, spans, self._group)
+        payloads.sum_arrays(out, [terms.get(rank, own) for rank in self._spans], divisor)
+
+    def _send_to_owners(
+        self, out: torch.Tensor, received: dict[int, int], x: torch.Tensor, sent: dict[int, int]
+    ) -> Steps:
+        if self._has_levels:
+            return exchange(_split(out, received), _split(x, sent), self._group)
         incoming, outgoing = ([each.get(rank, 0) for rank in range(self._ranks)] for each in (received, sent))
-        _finish(dist.all_to_all_single(out, x, incoming, outgoing, self._group, async_op=True))
-        return out
+        return all_to_all(out, incoming, x, outgoing, self._group)
 
-    def _gathered(self, wire: torch.Tensor) -> torch.Tensor:
-        every = self._bytes(len(wire) * self._ranks, wire)
-        _finish(_all_gather(every, wire, self._group, async_op=True))
-        return every
+    def _share(self, wires: torch.Tensor, sizes: dict[int, int]) -> Steps:
+        """Every owner's payload goes to its agents, and from these to their neighbours."""
+        of_owners = _split(wires, sizes)
+        yield from self._swap(of_owners, self._owners[self._rank], self._agents)
+        of_agents = _split(wires, {rank: sum(map(sizes.__getitem__, owners)) for rank, owners in self._owners.items()})
+        yield from self._swap(of_agents, of_agents, of_agents)
 
-    def _gather(self, wire: torch.Tensor, most: int) -> tuple[torch.Tensor, ...]:
-        """Everybody's payload, of which the longest has `most` bytes."""
-        most = _aligned(most)
-        longest = self._bytes(most, wire)
-        longest[: wire.numel()] = wire
-        return self._gathered(longest).split(most)
-
-    @staticmethod
-    def _bytes(count: int, like: torch.Tensor) -> torch.Tensor:
-        return torch.empty(count, dtype=torch.uint8, device=like.device)
+    def _swap(self, parts: dict[int, torch.Tensor], sources: Iterable[int], targets: Iterable[int]) -> Steps:
+        """Receives the parts of some ranks, and sends this rank's to some."""
+        received = {rank: parts[rank] for rank in sources if rank != self._rank}
+        return exchange(received, {rank: parts[self._rank] for rank in targets if rank != self._rank}, self._group)
 
 
-def _aligned(bytes: int) -> int:
-    """Payloads lie one behind the other, and begin where kernels want them to."""
-    return -(-bytes // 16) * 16
+@contextmanager
+def _in_float32(x: torch.Tensor | None, *, unless: bool = False) -> Iterator[Any]:
+    wide = x if x is None or unless else x.float()
+    yield wide
+    if x is not None and wide is not None and wide is not x:
+        x.copy_(wide)
+
+
+def _wide_like(x: torch.Tensor) -> torch.Tensor:
+    """Room for float32 sums that replace `x`, which is `x` itself if possible."""
+    return x if x.dtype == torch.float32 else torch.empty_like(x, dtype=torch.float32)
+
+
+def _bytes(count: int, like: torch.Tensor) -> torch.Tensor:
+    return torch.empty(count, dtype=torch.uint8, device=like.device)
+
+
+def _offsets(sizes: dict[int, int]) -> dict[int, int]:
+    return dict(zip(sizes, accumulate(sizes.values(), initial=0), strict=False))
+
+
+def _split(x: torch.Tensor, sizes: dict[int, int]) -> dict[int, torch.Tensor]:
+    return {rank: x[at : at + sizes[rank]] for rank, at in _offsets(sizes).items()}

@@ -12,9 +12,9 @@ import torch
 
 from ..comm import Communicator
 from ..gradients.compressor import Compressor
-from ..gradients.layout import RowMajorLayout
 from ..gradients.link_probe import Workload
 from ..gradients.loss_scaling import all_finite
+from .bucket_work import bucket_future
 from .hook_carriers import Carrier, Gradients
 from .saved_buckets import BucketPlaces, SavedBuckets
 from .work import Work
@@ -26,7 +26,7 @@ class HookAveraging:
     def __init__(self, compressor: Compressor, carrier: Carrier, layout: SavedBuckets) -> None:
         self._compressor, self._carrier, self._layout = compressor, carrier, layout
         self._places = BucketPlaces()
-        self._means: dict[int, Any] = {}  # by the number of DDP's bucket
+        self._means: dict[int, tuple[list[int], Any]] = {}  # by the number of DDP's bucket, with its parameters' ids
         self._index, self._is_last = math.inf, False  # of the last bucket that came
         # These are of the present pass.
         self._buckets: dict[int, list[torch.Tensor]] = {}
@@ -48,13 +48,7 @@ class HookAveraging:
             self._unchecked.append((work, buffer))
         if is_last:
             self._end_pass()
-
-        def result(future: Any) -> Any:
-            if note_end:
-                note_end()
-            return future.value()[0]
-
-        return work.get_future().then(result)
+        return bucket_future(work, note_end)
 
     def parameters_of_pass(self) -> list[torch.Tensor]:
         """Empty unless the last bucket has ended its pass."""
@@ -118,19 +112,16 @@ class HookAveraging:
         return work
 
     def _start_part(self, number: int, parameters: list[torch.Tensor]) -> list[Any]:
-        lossy = {p: self._unsent.pop(p) for p in parameters if self._compressor.takes(p)}
-        dense = [self._unsent.pop(p) for p in parameters if p not in lossy]
-        mean = self._mean(number, list(lossy)) if lossy else None
-        return self._carrier.start(mean, lossy, dense, self._compressor.store.step)
+        gradients = {parameter: self._unsent.pop(parameter) for parameter in parameters}
+        mean = self._mean(number, parameters) if any(map(self._compressor.takes, parameters)) else None
+        return self._carrier.start(mean, gradients, self._compressor.store.step)
 
     def _mean(self, number: int, parameters: list[torch.Tensor]) -> Any:
         """What averages these parameters' gradients. It is replaced after a load, or when DDP rebuilds its buckets."""
-        store, known = self._compressor.store, self._means.get(number)
-        if known and known.view in store.views:
-            if list(map(id, known.view.layout.keys)) == list(map(id, parameters)):
-                return known
-            store.retire(known.view)
-        view = store.view(RowMajorLayout.without_gaps(parameters))
-        self._means = {i: mean for i, mean in self._means.items() if mean.view in store.views}
-        self._means[number] = self._carrier.make_mean(self._compressor, view, number)
-        return self._means[number]
+        store, ids = self._compressor.store, list(map(id, parameters))
+        if number in self._means and self._means[number][0] == ids and self._means[number][1].view in store.views:
+            return self._means[number][1]
+        store.evict(parameters)
+        self._means = {i: known for i, known in self._means.items() if known[1].view in store.views}
+        self._means[number] = ids, self._carrier.make_mean(self._compressor, parameters, number)
+        return self._means[number][1]

@@ -11,25 +11,36 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from ..bootstrap import group as bootstrap
 from ..comm import Communicator, ContinuingCommunicator
+from ..errors import InvalidArgument, MismatchError
 from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
+from ..gradients.layout import RowMajorLayout
 from ..gradients.overlap import BucketOverlap
 from ..gradients.rotated_mean import mean_for
-from ..gradients.store import View
 from ..messages.agreement import agreement
+from .backend import RoutedGroup
 from .bucket_work import BucketWork, Enqueued, SideStreams
-from .group import make_group
+from .group import ProcessGroup, make_group
 from .group_link import GroupLink
-from .group_mean import GroupMean, agree_by_group, average
+from .group_mean import GroupMean, as_one, start_as_ddp
 from .work import Done, Work
 
 Gradients = dict[torch.Tensor, torch.Tensor]  # They are flat, and known by their parameters.
 
 
-def start_as_ddp(buffer: torch.Tensor, group: Any) -> Any:
-    """Starts to average with the bits that the script has without a hook."""
-    return dist.all_reduce(buffer.mul_(1 / group.size()), group=group, async_op=True)
+def has_gpu_backend(group: Any) -> bool:
+    """True if a backend such as NCCL carries the group's CUDA tensors. Gloo would copy them to the host, and block."""
+    if isinstance(group, ProcessGroup) and not (isinstance(group, RoutedGroup) and "cuda" in group.others):
+        return False
+    if not (isinstance(group, ProcessGroup) or torch.device("cuda") in group._device_types):
+        return False
+    return bool(group._get_backend(torch.device("cuda")).name() != "gloo")
+
+
+def takes_cpu_tensors(group: Any) -> bool:
+    return isinstance(group, ProcessGroup) or torch.device("cpu") in group._device_types
 
 
 class CommunicatorCarrier:
@@ -64,11 +75,15 @@ class CommunicatorCarrier:
         """Lets a GPU encode one bucket while another travels. Collective."""
         self._overlap.open(self.communicator, buffer)
 
-    def make_mean(self, compressor: Compressor, view: View, number: int) -> Any:
+    def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
+        """For the parameters of a bucket, of which the compressor takes some."""
+        view = compressor.store.view(RowMajorLayout.without_gaps(list(filter(compressor.takes, parameters))))
         return mean_for(compressor, view, self._overlap, number)
 
-    def start(self, mean: Any, lossy: Gradients, dense: list[torch.Tensor], step: int) -> list[Any]:
+    def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
         """Starts to average in place, and returns what is still under way. mean: None without lossy gradients."""
+        lossy = {parameter: gradients[parameter] for parameter in (mean.view.layout.keys if mean else ())}
+        dense = [gradient for parameter, gradient in gradients.items() if parameter not in lossy]
         works = [self.communicator.allreduce(dense, op="avg", wait=False)] if dense else []
         if not lossy:
             return works
@@ -111,11 +126,32 @@ class GroupCarrier:
 
     communicator = None
 
-    def __init__(self, group: Any, parse: Callable[[], Compression], parameters: Sequence[torch.Tensor]) -> None:
+    def __init__(
+        self, group: Any, parse: Callable[[], Compression | None], on_failure: str, parameters: Sequence[torch.Tensor]
+    ) -> None:
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
         self._group, self._parameters, self._side = group, parameters[:1], SideStreams()
+        self.how, error = None, ""
+        try:
+            self.how = parse()
+        except InvalidArgument as invalid:
+            error = str(invalid)
+        self._refusal = _refusal_of(self.how, on_failure)
+        every: list[Any] = [None] * self.size
         with self._on_own_device():
-            self.how, self._hosts = agree_by_group(group, parse)
+            dist.all_gather_object(every, (error, self._refusal, str(self.how), bootstrap.node_key()), group)
+        errors, refusals, codecs, self._hosts = zip(*every, strict=True)
+        # Settings that this carrier refuses on all ranks may still be meant for a model on the CPU.
+        if error := next(filter(None, errors + refusals * (len(set(refusals)) > 1)), ""):
+            raise InvalidArgument(error)
+        for rank, theirs in enumerate(codecs):
+            if theirs != codecs[0]:
+                raise MismatchError(f"state: codec is {codecs[0]} on rank 0 and {theirs} on rank {rank}")
+
+    def check_settings(self) -> None:
+        """To be called once it is certain that this carrier is the one."""
+        if self._refusal:
+            raise InvalidArgument(self._refusal)
 
     def _on_own_device(self) -> AbstractContextManager[Any]:
         """NCCL sends objects from the current GPU, which is GPU 0 unless the script has selected one."""
@@ -124,12 +160,18 @@ class GroupCarrier:
     def overlap_buckets(self, buffer: torch.Tensor) -> None:
         """The side stream does so already."""
 
-    def make_mean(self, compressor: Compressor, view: View, number: int) -> Any:
+    def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
+        view = compressor.store.view(RowMajorLayout.among(parameters, compressor.takes))
         return GroupMean(compressor, view, self._group, self._hosts)
 
-    def start(self, mean: Any, lossy: Gradients, dense: list[torch.Tensor], step: int) -> list[Any]:
-        with self._side.behind_current([*lossy.values(), *dense][0].device):
-            mean.average(list(lossy.values()), step, dense) if lossy else average(dense, self._group)
+    def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
+        parts = list(gradients.values())
+        with self._side.behind_current(parts[0].device):
+            if mean:
+                mean.average(parts, step)
+            else:
+                with as_one(parts) as whole:
+                    start_as_ddp(whole, self._group).wait()
         return []
 
     def start_dense(self, buffer: torch.Tensor) -> Any:
@@ -154,6 +196,17 @@ class GroupCarrier:
 
     def stats(self) -> dict[str, Any]:
         return {}
+
+
+def _refusal_of(how: Compression | None, on_failure: str) -> str:
+    if on_failure == "continue":
+        return "state: on_failure is 'continue', but the group's own backend has GPU tensors"
+    if how is None or not how.codec.encodes_alone:
+        return (
+            f"state: codec is {how and how.codec!r}, but a process group of another backend needs a codec that "
+            "encodes an array by itself"
+        )
+    return ""
 
 
 Carrier = CommunicatorCarrier | GroupCarrier

@@ -124,7 +124,7 @@ def _rebuilt(model: Any, order: list[torch.Tensor]) -> list[list[torch.Tensor]]:
     order = [p for p in parameters if p not in used] + [p for p in order if p in own]
     config = getattr(model, "_bucket_config", None)  # by torch's release
     if config is not None:
-        limits = list(config.per_bucket_bytes_caps) or [config.first_bucket_bytes_cap, model.bucket_bytes_cap]
+        limits = list(config.per_bucket_bytes_caps) or [config.first_bucket_bytes_cap, config.bucket_bytes_cap]
     elif getattr(model, "bucket_bytes_cap_default", True):
         limits = [dist._DEFAULT_FIRST_BUCKET_BYTES, model.bucket_bytes_cap]
     else:

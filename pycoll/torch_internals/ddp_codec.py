@@ -15,6 +15,7 @@ from .codec_option import Option, UseWatch
 from .dynamo import not_compiled
 
 _OWN_HOOK = "it has a hook of its own; remove that one to use the option"
+_DEFAULT_BUCKET_BYTES = 25 << 20
 
 Hook = Callable[[Any], Any]  # It takes a bucket, and returns a future.
 
@@ -57,13 +58,16 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     @functools.wraps(construct)
     def construct_with_buckets(self: Any, *given: Any, **named: Any) -> None:
         arguments = signature.bind_partial(self, *given, **named).arguments
+        size = None
         if _leaves_buckets_open(arguments):
             trained = [parameter for parameter in arguments["module"].parameters() if parameter.requires_grad]
             group = arguments.get("process_group") or dist.group.WORLD
             is_known = isinstance(group, dist.ProcessGroup) and arguments.get("device_mesh") is None
             may_measure = is_known and arguments.get("init_sync", True)  # Only then is construction collective.
-            named["bucket_cap_mb"] = load().bucket_mib(group, option.codec, trained, may_measure=may_measure)
+            size = named["bucket_cap_mb"] = load().bucket_mib(group, option.codec, trained, may_measure=may_measure)
         construct(self, *given, **named)
+        if size:  # The reducer has its size by now, and torch.compile would cut its graphs by this attribute.
+            self.bucket_bytes_cap = _DEFAULT_BUCKET_BYTES
 
     @functools.wraps(pre_forward)
     def hook_and_forward(self: Any, /, *inputs: Any, **named: Any) -> Any:

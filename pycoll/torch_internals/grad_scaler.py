@@ -47,6 +47,12 @@ def scaler_of_pass() -> Any:
     return found.scaler if found else None
 
 
+def scale_on_gpu(scaler: Any) -> torch.Tensor | None:
+    """The scale, if it is on a GPU, where get_scale() would wait for it. update() overwrites this tensor."""
+    scale = getattr(scaler, "_scale", None)
+    return scale if isinstance(scale, torch.Tensor) and scale.is_cuda else None
+
+
 def _scaler_class() -> Any:
     return getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # It moved in torch 2.3.
 

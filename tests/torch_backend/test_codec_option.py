@@ -128,6 +128,25 @@ def test_compress_fsdp_resumes_the_choices_of_auto():
     run((0, 0, 1, 1), body, "the script has replaced its collectives", PYCOLL_CODEC="int8")
 
 
+def test_small_buckets_do_not_cut_a_compiled_model():
+    def body(rank):
+        graphs, buckets = [], []
+        net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(12)))
+        for options in {"bucket_cap_mb": 25}, {}:
+            torch._dynamo.reset()
+            graphs.append(0)
+
+            def count(graph, _):
+                graphs[-1] += 1
+                return graph.forward
+
+            train(model := DistributedDataParallel(torch.compile(copy.deepcopy(net), backend=count), **options), 2)
+            buckets.append(len(model.reducer._get_zeros_like_grad_buckets()))
+        assert graphs[0] == graphs[1] and buckets[0] < buckets[1], (graphs, buckets)
+
+    run((0, 0), body, "compresses its gradients", PYCOLL_DDP_CODEC="int8")
+
+
 def test_on_one_host_nothing_is_rounded():
     def body(rank):
         exact = nn.Linear(WIDTH, WIDTH)

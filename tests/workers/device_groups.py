@@ -77,7 +77,8 @@ def ddp_compressed_by_another_backend():
     group = dist.new_group(backend="cpu:pycoll,cuda:another")
 
     def hook(**settings):
-        state = pycoll.torch.state(codec=Int8(), **settings)
+        # Vectors that stay exact would leave gaps among the other backend's blocks.
+        state = pycoll.torch.state(codec=Compression(Int8(), dense_vectors=False, dense_below=0), **settings)
         assert (state.communicator is None) == bool(settings)
         return state, pycoll.torch.compress_hook
 
