@@ -1,4 +1,4 @@
-// Launches the bodies of device/elias_body.h, which the tests run on the CPU: for one wire, or for the chunks of all
+// Launches the bodies of Elias, which the tests run on the CPU: for one wire, or for the chunks of all
 // ranks at once. Compiled with -fmad=false, and with CUDA's defaults -ftz=false and -prec-div=true.
 //
 // Not yet run on a GPU: compiled only. Its speed is unmeasured.
@@ -9,8 +9,9 @@
 #include "kernels/device/checksum_body.h"
 #include "kernels/device/chunks_cuda.h"
 #include "kernels/device/cuda_context.h"
-#include "kernels/device/elias_body.h"
 #include "kernels/device/elias_cuda.h"
+#include "kernels/device/elias_decode_body.h"
+#include "kernels/device/elias_encode_body.h"
 
 namespace pycoll::kernels::cuda {
 namespace {
