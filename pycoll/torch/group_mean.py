@@ -19,7 +19,7 @@ from ..gradients.compressor import Compressor
 from ..gradients.layout import FlatLayout
 from ..gradients.store import View
 from .group_chunks import Chunks
-from .group_exchange import Steps, all_gather, all_to_all, exchange, finish, run_in_pairs
+from .group_transfers import Steps, all_gather, all_to_all, exchange, finish, run_in_pairs
 
 # A slice has at most so many elements. Shorter ones would take less memory, but each costs the link's latency twice.
 _SLICE = 4 << 20
