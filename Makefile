@@ -73,8 +73,9 @@ demo-build: $(OPENMPI)/$(if $(WANTS_KERNELS),build,build-without-cuda)
 
 # Beside a GPU without a toolkit, nvcc comes from PyPI. It gets a folder of its own, since torch pins the same packages.
 NVCC_FOUND = $(CUDACXX)$(shell command -v nvcc)$(wildcard $(addsuffix /bin/nvcc,$(CUDA_HOME) $(CUDA_PATH) /usr/local/cuda))
-ifneq ($(filter pypi PYPI,$(PYCOLL_CUDA))$(and $(GPU),$(filter AUTO ON,$(PYCOLL_CUDA)),$(if $(NVCC_FOUND),,none)),)
-export CUDACXX := $(CURDIR)/.venv/nvcc/nvidia/cu13/bin/nvcc
+PYPI_NVCC := $(CURDIR)/.venv/nvcc/nvidia/cu13/bin/nvcc
+ifneq ($(filter pypi PYPI $(PYPI_NVCC),$(PYCOLL_CUDA) $(CUDACXX))$(and $(GPU),$(filter AUTO ON,$(PYCOLL_CUDA)),$(if $(NVCC_FOUND),,none)),)
+export CUDACXX := $(PYPI_NVCC)
 override PYCOLL_CUDA := $(if $(filter AUTO,$(PYCOLL_CUDA)),AUTO,ON)
 $(OPENMPI)/build: $(OPENMPI)/nvcc
 endif
