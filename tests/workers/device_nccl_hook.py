@@ -59,6 +59,7 @@ class Tensors(nn.Module):
 
     def __init__(self, layers, dtype=torch.float32):
         super().__init__()
+        other_backend()  # It selects the GPU.
         self.scaler = torch.amp.GradScaler("cuda", enabled=False)
         shapes = [(1003, WIDTH), (64, WIDTH)]
         for rows, columns in [(1, 3), (1, 1), (1, 4), (4, 1)] * layers:
@@ -269,7 +270,9 @@ def the_gpu_follows_the_loss_scale():
 
     for scales, overflows in ([8.0, 8.0, 32.0, 64.0], None), ([8.0, 8.0, 8.0, 4.0, 8.0], 2):
         came, wanted = (last_gradients(each, overflows) for each in (scales, [None] * len(scales)))
-        assert all(map(torch.equal, came, wanted)) and came[1].any(), scales
+        assert all(map(torch.equal, came, wanted)), scales
+        dist.all_reduce(kept := came[1].abs().sum())  # A rank has a residual only of what it encodes.
+        assert kept > 0
 
 
 @case
