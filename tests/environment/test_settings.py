@@ -20,7 +20,7 @@ def found(folder, endings, pattern):
 
 def test_what_is_read_is_declared():
     in_core = found("csrc", (".cc", ".h"), r'"(PYCOLL_[A-Z_]+)"')
-    in_python = found("pycoll", (".py", ".sh"), r"(?<!cmake\.define\.)\b(PYCOLL_[A-Z_]*[A-Z])\b")
+    in_python = found("pycoll", (".py", ".sh"), r"\b(PYCOLL_[A-Z_]*[A-Z])\b(?!=pypi)")  # That is advice for a build.
     assert in_core | in_python <= {*NAMES, *FROM_COMMAND}
     # What nobody reads elsewhere is read in settings.py itself, or where the job's key is made.
     readers = "".join((ROOT / "pycoll/environment" / name).read_text() for name in ("settings.py", "job_key.py"))
