@@ -1,4 +1,4 @@
-"""The row of the hook over NCCL in the table of support/front_ends.py. device_nccl_hook.py says what stands in for it.
+"""The row of the hook over NCCL in the table of support/front_ends.py. nccl_model.py says what stands in for it.
 
 PART, from 0 to 3, takes a quarter of the loops with every codec and type. Without it they take turns.
 """
@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import torch.distributed as dist
 from support.cases import RANK, SIZE, Cases
 from support.front_ends import DTYPES, LOOPS, TOLERANCES, Hook, check_cell
-from workers.device_nccl_hook import other_backend
+from workers.nccl_model import other_backend
 
 CASES = Cases()
 
