@@ -3,7 +3,7 @@
     sudo make bench-readme
 
 The checkout must have no uncommitted changes, so that the commit in the result files is the code that ran. The files
-go to bench/results/readme. The training run needs Debian's dataset-fashion-mnist.
+go to bench/results/readme. An interrupted run resumes from out/readme, unless the commit has changed.
 """
 
 from __future__ import annotations
@@ -13,71 +13,78 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Any
 
+from collectives.everyday.plan import PEERS
 from collectives.everyday.results import comparisons_of, faults_of
 from harness import BENCH, ROOT, machine
 from harness.command import fail, parser_of
 from harness.hosts import require_hosts
-from training.dense_loss import GLOO, seconds_to_dense_loss
+from training.finetune.results import ALONE, DENSE, Results, name_of, rate_name
 from workloads.results import cells_by_setting
 
 RESULTS, PLOT = BENCH / "results" / "readme", ROOT / "docs" / "images" / "slow-link.png"
 RUNS = {
-    "calls": "ordinary.py --settings shm2,mpi,2x4-mpi --arrays numpy-float32 --peers openmpi --runs 3",
+    "finetune": "slow_link.py --model distilbert/distilgpt2 --plot {folder}/plot.png",
+    "calls": "ordinary.py --arrays numpy-float32 --runs 3",
     "fsdp": "apps.py --settings 2x4 --workloads fsdp_step",
     "ddp": "apps.py --settings hosts --workloads ddp_step",
-    "slow-link": "slow_link.py --plot {folder}/plot.png",
 }
-TABLE = re.compile(r"^\| what \| beside \| .*\n(\|.*\n)+\n.*\n", re.MULTILINE)
+CALLS = {
+    "shm2": ("All calls in shared memory", "2 ranks"),
+    "2x4-mpi": ("All calls over MPI", "2 hosts of 4 ranks, 200 Mbit/s"),
+    "10gbit": ("All calls over MPI", "2 hosts, 10 Gbit/s"),
+}
+TABLE = re.compile(r"^\| what \| where \| .*\n(\|.*\n)+\n.*\n", re.MULTILINE)
 
 
 def measure(folder: Path) -> None:
     for name, line in RUNS.items():
         script, *options = line.format(folder=folder).split()
         file = folder / f"{name}.json"
+        # The fine-tuning resumes its own file, and draws the plot last.
+        last = folder / "plot.png" if name == "finetune" else file
+        if not last.exists():
+            subprocess.run([sys.executable, BENCH / script, *options, "--json", file], timeout=4 * 3600)
         # A benchmark's status also counts its speed targets, so only its file tells whether the results are right.
-        subprocess.run([sys.executable, BENCH / script, *options, "--json", file], timeout=3600)
-        document = json.loads(file.read_text()) if file.exists() else {"failures": ["it wrote no results"]}
+        document = json.loads(file.read_text()) if last.exists() else {"failures": ["it did not finish"]}
         if faults := (faults_of(document) if name == "calls" and file.exists() else document.get("failures")):
-            fail(f"{script} failed: {faults[0]}")
+            fail(f"{script} failed: {faults[0]}; to repeat it, delete {file}")
 
 
 def table() -> str:
     """The README's table and the line below it, from the stored results."""
     found = {name: json.loads((RESULTS / f"{name}.json").read_text()) for name in RUNS}
-    calls = {each.setting: each.scores()[0] for each in comparisons_of(found["calls"]["results"])}
-    steps = {name: next(iter(cells_by_setting(found[name]["results"]).values()))[0] for name in ("fsdp", "ddp")}
-    curves = found["slow-link"]["curves"]
-
-    def of_calls(setting: str) -> str:
-        return f"**{calls[setting].mean:.2f}×**; worst call {calls[setting].worst.value:.2f}×"
-
-    def seconds(method: str) -> float:
-        return seconds_to_dense_loss(curves, method)
-
-    dense, ours = seconds(GLOO), seconds('codec="auto"')
-    training = f"**{dense / ours:.1f}×**: {ours:.1f} s against {dense:.1f} s, or {seconds('Gloo, fp16 hook'):.1f} s"
-    fsdp, ddp = (f"**{cell.ratio('gloo', 'pycoll'):.2f}×**" for cell in steps.values())
-    rows = [
-        ("slow-link", 'Training to a loss with `codec="auto"`', "2 hosts, 100 Mbit/s", f"{training} with fp16"),
-        ("fsdp", "An FSDP2 step with little compute", "2 hosts of 4 ranks, 100 Mbit/s", fsdp),
-        ("ddp", "An uncompressed DDP step", "2 hosts, 1 Gbit/s", ddp),
-        ("calls", "All calls in shared memory", "2 ranks", of_calls("shm2")),
-        ("calls", "All calls over MPI", "2 hosts of 4 ranks, 200 Mbit/s", of_calls("2x4-mpi")),
-        ("calls", "All calls over MPI", "2 ranks, loopback", of_calls("mpi")),
-    ]
-    lines = ["| what | beside | where | pycoll's speed |", "| --- | --- | --- | --- |"]
-    for name, what, where, result in rows:
-        peer = "mpi4py" if name == "calls" else "Gloo"
-        lines.append(f"| [{what}](bench/results/readme/{name}.json) | {peer} | {where} | {result} |")
+    rows = [("finetune", *row) for row in training_rows(Results(found["finetune"]["runs"]))]
+    for name, what, where in (
+        ("fsdp", "An FSDP2 step with little compute", "2 hosts of 4 ranks, 100 Mbit/s"),
+        ("ddp", "An uncompressed DDP step", "2 hosts, 1 Gbit/s"),
+    ):
+        cell = next(iter(cells_by_setting(found[name]["results"]).values()))[0]
+        rows.append((name, what, where, "Gloo", f"**{cell.ratio('gloo', 'pycoll'):.2f}×**"))
+    comparisons = comparisons_of(found["calls"]["results"])
+    for setting, (what, where) in CALLS.items():
+        scores = {each.peer: each.scores()[0] for each in comparisons if each.setting == setting}
+        peer, score = min(scores.items(), key=lambda pair: pair[1].mean)
+        rows.append(("calls", what, where, PEERS[peer], f"**{score.mean:.2f}×**; worst call {score.worst.value:.2f}×"))
+    lines = ["| what | where | closest peer | pycoll's speed |", "| --- | --- | --- | --- |"]
+    lines += [f"| [{what}](bench/results/readme/{name}.json) | {' | '.join(cells)} |" for name, what, *cells in rows]
     return "\n".join([*lines, "", conditions(found), ""])
 
 
+def training_rows(results: Results) -> list[tuple[str, str, str, str]]:
+    rows = []
+    for rate in results.rates:
+        peer = results.closest_peer(rate)
+        closest, dense, alone = (f"{results.speedup(each, rate):.2f}×" for each in (peer, DENSE, ALONE))
+        speed = f"**{closest}**; {dense} beside plain Gloo, {alone} beside one machine"
+        rows.append(("Fine-tuning distilgpt2 with `--codec auto`", f"2 hosts, {rate_name(rate)}", name_of(peer), speed))
+    return rows
+
+
 def conditions(found: dict[str, Any]) -> str:
-    place, torch = found["calls"]["environment"], found["slow-link"]["environment"]["torch"]
+    place, torch = found["calls"]["environment"], found["finetune"]["environment"]["torch"]
     mpi = re.findall(r"\d+\.\d+\.\d+", found["calls"]["versions"]["openmpi"])
     return (
         f"Measured at commit {place['commit'][:7]} on {place['cores']} cores of an {place['machine']}, with torch "
@@ -92,11 +99,10 @@ def main() -> None:
         require_hosts()
         if (place := machine.describe())["changed"] or not place["commit"]:
             fail("wanted a git checkout without uncommitted changes; commit or stash them first")
-        with tempfile.TemporaryDirectory() as folder:
-            measure(Path(folder))
-            shutil.move(Path(folder, "plot.png"), PLOT)
-            shutil.copytree(folder, RESULTS, dirs_exist_ok=True)
-            RESULTS.chmod(0o755)
+        measure(folder := ROOT / "out" / "readme" / str(place["commit"]))
+        shutil.copy(folder / "plot.png", PLOT)
+        for name in RUNS:
+            shutil.copy(folder / f"{name}.json", RESULTS)
     readme = ROOT / "README.md"
     readme.write_text(TABLE.sub(lambda _: table(), readme.read_text()))
     print(table())

@@ -1,7 +1,16 @@
 # The benchmarks that go beyond `make bench`. bench/README.md explains them.
 
-bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks)
+bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks jargon)
 	.venv/bin/python bench/readme.py
+
+BENCH_FINETUNE ?=
+bench-finetune: $(addprefix $(OPENMPI)/,build demo frameworks jargon)
+	.venv/bin/python bench/slow_link.py --model distilbert/distilgpt2 --json out/finetune.json --plot out/finetune.png $(BENCH_FINETUNE)
+
+# Installing the package would also start a dictionary server.
+$(OPENMPI)/jargon: | $(OPENMPI)/setup
+	tools/fetch_packages.sh .venv/jargon dict-jargon
+	touch $@
 
 BENCH_APPS ?=
 bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks

@@ -1,17 +1,24 @@
 """Loss against seconds on a slow link: codec="auto" and PYCOLL_DDP_CODEC, beside fixed codecs and Gloo. Needs root.
 
+    sudo make bench-finetune    # --model distilbert/distilgpt2
     sudo .venv/bin/python bench/slow_link.py --plot out/slow-link.png
 
-Two emulated hosts train the small diffusion model of docs/performance/training.md, which needs Debian's
+With --model, an ordinary DDP script fine-tunes all of a pretrained language model on two emulated hosts, with
+PYCOLL_CODEC=auto, over plain Gloo, with torch's fp16 and PowerSGD hooks, and on one host alone. An existing --json
+file is resumed. The exit code is 1 if a distributed peer reaches the dense loss first.
+
+Without it, the hosts train the small diffusion model of docs/performance/training.md, which needs Debian's
 dataset-fashion-mnist. Evaluations are not timed. Compressed runs get a longer schedule, so that they can reach the
 loss at which dense training ends. The exit code is 1 if one of Gloo's hooks does so before PYCOLL_DDP_CODEC.
 
+{"schema": "pycoll-finetune/1", "environment", "settings", "runs": see training/finetune/results.py}
 {"schema": "pycoll-slow-link/1", "environment", "settings", "curves": {method: [[seconds, held-out loss]]}}
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import time
 import warnings
@@ -22,7 +29,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from harness import machine, training
+from harness import ROOT, machine, training
 from harness.command import parser_with_json
 from harness.document import save, settings_of
 from harness.hosts import require_hosts
@@ -30,22 +37,44 @@ from harness.targets import Targets
 
 import _pycoll_torch
 import pycoll
-from training.dense_loss import GLOO, seconds_to_dense_loss
 
+from .finetune import report
+from .finetune.runs import Measurement
 from .suite.tasks import TASKS, Task, loss_of
 
-OPTION = "DDP with --ddp-codec auto"
+GLOO, OPTION = "DDP on Gloo", "DDP with --ddp-codec auto"
 FP16, POWER_SGD = "Gloo, fp16 hook", "Gloo, PowerSGD hook of rank 4"
 HOOKS = {FP16: "fp16", POWER_SGD: "powersgd"}
 LONGER = 1.25
 CODECS = {f'codec="{codec}"': codec for codec in ("int4", "topk:0.01", "auto", "elias:2", "elias:1")}
 METHODS = (GLOO, FP16, POWER_SGD, OPTION, *list(CODECS)[:3])
 Curve = list[tuple[float, float]]
+JARGON_FILE = ROOT / ".venv" / "jargon" / "usr" / "share" / "dictd" / "jargon.dict.dz"
+FINETUNE_STEPS = 40
 
 
 def main() -> None:
     args = parse()
     require_hosts()
+    args.steps = args.steps or (FINETUNE_STEPS if args.model else TASKS["denoise"].steps)
+    (finetune if args.model else train_from_scratch)(args)
+
+
+def finetune(args: argparse.Namespace) -> None:
+    measurement = Measurement(args)
+    measurement.run_all()
+    print(measurement.results.table())
+    if args.plot:
+        report.plot(measurement.results, args.plot)
+    report.judge(measurement.results)
+
+
+def seconds_to_dense_loss(curves: dict[str, Curve], method: str) -> float:
+    """Infinite if the method never comes within 0.1 % of Gloo's last loss."""
+    return next((at for at, loss in curves[method] if loss <= 1.001 * curves[GLOO][-1][1]), math.inf)
+
+
+def train_from_scratch(args: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     task = replace(TASKS["denoise"], steps=args.steps)
     task.data()
@@ -59,7 +88,8 @@ def main() -> None:
         (seconds, loss), reached[method] = curves[method][-1], seconds_to_dense_loss(curves, method)
         print(f"{method:32}{seconds:7.1f} s   loss {loss:.4f}   dense loss after {reached[method]:.1f} s", flush=True)
     environment = machine.summary() | {"torch": torch.__version__}
-    save(args.json, "pycoll-slow-link/1", environment, settings=settings_of(args, "json", "plot"), curves=curves)
+    settings = settings_of(args, "plot", "model", "text", "rates", "seeds", "powersgd_ranks")
+    save(args.json, "pycoll-slow-link/1", environment, settings=settings, curves=curves)
     if args.plot:
         plot(curves, args.rate, args.plot)
     if args.codecs:
@@ -122,11 +152,19 @@ def plot(curves: dict[str, Curve], rate: str, path: Path) -> None:
 def parse() -> argparse.Namespace:
     parser = parser_with_json(__doc__)
     add = parser.add_argument
-    add("--rate", default="100mbit", help="the rate of each host's link")
+    add("--rate", default="100mbit", help="the rate of each host's link, without --model")
     add(
         "--codecs", nargs="+", choices=CODECS.values(), help="compare only these; dense training gets an unlimited link"
     )
-    add("--steps", type=int, default=TASKS["denoise"].steps, help="steps of each run")
+    add(
+        "--steps", type=int, help=f"steps of dense training; {TASKS['denoise'].steps}, or {FINETUNE_STEPS} with --model"
+    )
     add("--timeout", type=float, default=900, help="timeout of one run, in seconds")
     add("--plot", type=Path, metavar="FILE", help="draw the curves to this file")
+    add = parser.add_argument_group("fine-tuning").add_argument
+    add("--model", help="a causal language model: its name on the Hugging Face Hub, or its folder")
+    add("--text", type=Path, default=JARGON_FILE, help="a text file, which may be compressed with gzip")
+    add("--rates", nargs="+", default=["100mbit", "1gbit"], help="rates of each host's link")
+    add("--seeds", nargs="+", type=int, default=[0, 1])
+    add("--powersgd-ranks", nargs="+", type=int, default=[4, 16, 64], help="the first seed tries each")
     return parser.parse_args()

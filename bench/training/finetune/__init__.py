@@ -1,0 +1,1 @@
+"""The time that an ordinary DDP script takes to fine-tune a pretrained model to the dense loss."""
