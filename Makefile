@@ -34,10 +34,13 @@ MAKEFLAGS += --no-print-directory
 # pip keeps one processor busy at most, so it runs beside the compiler: $(call side_by_side,STAMPS OF PIP,OTHER TARGETS).
 # A pipe keeps both within reach of Ctrl-C.
 side_by_side = $(MAKE) -s $(1) >&2 | $(MAKE) -s $(2)
-# $(call step,NAME,TITLE,COMMAND) shows a long command's progress. Its output goes to build/NAME.log, and is shown if it fails.
+# $(call step,NAME,TITLE,COMMAND) shows a long command's progress, as ninja, ctest or pytest counts it.
+# Its output goes to build/NAME.log, and is shown if it fails.
 step = mkdir -p build; echo "$(2) ..."; { $(3); } 2>&1 | tee build/$(1).log | { SECONDS=0 next=20 count=; \
   while read -rt 5 line || (($$? > 128)); do \
-    if [[ $$line =~ ^\[([1-9][0-9]*)/([0-9]+)\] ]]; then count="$${BASH_REMATCH[1]} of $${BASH_REMATCH[2]} done, "; fi; \
+    if [[ $$line =~ ^\[([1-9][0-9]*)/([0-9]+)\] ]]; then count="$${BASH_REMATCH[1]} of $${BASH_REMATCH[2]} done, "; \
+    elif [[ $$line =~ ^\ *([0-9]+)/([0-9]+)\ Test ]]; then count="$${BASH_REMATCH[1]} of $${BASH_REMATCH[2]} done, "; \
+    elif [[ $$line =~ \[\ *([0-9]+)%\]$$ ]]; then count="$${BASH_REMATCH[1]} % done, "; fi; \
     if ((SECONDS >= next)); then echo "  $(2): $$count$$SECONDS s"; next=$$((SECONDS + 20)); fi; \
   done; } || { cat build/$(1).log; exit 1; }
 
@@ -106,49 +109,55 @@ TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test $(OPTIONAL_PACKAGES)) $(MPICH
 PY_TEST_NEEDS := $(TEST_PACKAGES) stand-in
 # MORE_PACKAGES names further stamps that pip is to make meanwhile.
 test-build: $(OPENMPI)/setup
-	+$(call side_by_side,$(TEST_PACKAGES) $(MORE_PACKAGES),cpp-test ONLY_BUILD=1)
-	$(MAKE) stand-in
+	@+$(call side_by_side,$(TEST_PACKAGES) $(MORE_PACKAGES),cpp-test ONLY_BUILD=1)
+	@$(MAKE) -s stand-in
 
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
 UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
   federated or gossip or server or mapreduce or device or cuda or nccl)"
 
 # The tests under MPICH mostly wait, so one process runs them beside the others. A pipe keeps both within reach of Ctrl-C.
-define python_tests
-	trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
-	.venv-mpich/bin/pytest tests -m "$(if $(1),$(1) and )mpi" $(UNDER_MPICH) $(2) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
-	  | $(call PYTEST,.venv) -m "$(1)" $(2) $(PYTEST_ARGS)
+python_tests = trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
+  .venv-mpich/bin/pytest tests -m "$(if $(1),$(1) and )mpi" $(UNDER_MPICH) $(2) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
+  | $(call PYTEST,.venv) -m "$(1)" $(2) $(PYTEST_ARGS)
+# $(call run_tests,OPTIONS OF CTEST,MARKERS,OPTIONS OF PYTEST) runs the C++ and then the Python tests, and sums them up.
+define run_tests
+	@$(call step,$@-cpp,Running the C++ tests,$(call run_ctest,cpp,,-j $(JOBS) $(1)))
+	@$(call step,$@-python,Running the Python tests,$(call python_tests,$(2),$(3)))
+	@echo
+	@sed -n 's/^[0-9]*% tests passed/C++: &/p' build/$@-cpp.log
+	@awk 'BEGIN {mpi = "Open MPI"} /^Under MPICH:/ {mpi = "MPICH"} \
+	  /^=+ .* in [0-9.]+s/ {gsub(/^=+ | =+$$|[0-9]+ deselected, |, [0-9]+ deselected/, ""); print "Python under " mpi ": " $$0}' build/$@-python.log
+	@echo "build/$@-python.log has the slowest tests, and why any were skipped."
 endef
 MARKERS := not slow and not extended
 # These take almost half of the C++ tests' time.
 EXTENDED_CPP := ^test_(many_ranks|far_tcp|redial|sparse_link|device_compressed|selection)$$
 test extended-test slow-test: export PYCOLL_TEST_QUICK ?= 1
 test: test-build ## C++ and Python tests: the core in depth, under both Open MPI and MPICH, and each other system briefly
-	$(call run_ctest,cpp,,-j $(JOBS) $(if $(MARKERS),-E '$(EXTENDED_CPP)'))
-	$(call python_tests,$(MARKERS))
+	$(call run_tests,$(if $(MARKERS),-E '$(EXTENDED_CPP)'),$(MARKERS))
 
 extended-test: test-build ## the part of slow-test that CI runs: the rest of the core, and in depth what has changed since BASE
-	$(call run_ctest,cpp,,-j $(JOBS) -R '$(EXTENDED_CPP)')
-	$(call python_tests,extended and not campaign,--base=$(BASE))
+	$(call run_tests,-R '$(EXTENDED_CPP)',extended and not campaign,--base=$(BASE))
 
 slow-test: test-build ## all that test leaves out, except campaigns: other systems, sweeps, tutorials, frameworks, whole trainings
-	$(call run_ctest,cpp,,-j $(JOBS) -R '$(EXTENDED_CPP)')
-	$(call python_tests,(slow or extended) and not campaign)
+	$(call run_tests,-R '$(EXTENDED_CPP)',(slow or extended) and not campaign)
 
 # The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
 $(OPENMPI)/proxy: | $(OPENMPI)/setup
-	if command -v tinyproxy || { timeout 120 tools/fetch_packages.sh .venv/tinyproxy tinyproxy-bin && install .venv/tinyproxy/usr/bin/tinyproxy .venv/bin; }; then touch $@; \
+	if command -v tinyproxy >/dev/null || { timeout 120 tools/fetch_packages.sh .venv/tinyproxy tinyproxy-bin && install .venv/tinyproxy/usr/bin/tinyproxy .venv/bin; }; then touch $@; \
 	  else echo "no tinyproxy: its tests are skipped"; fi
 
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
 stand-in: $(OPENMPI)/build ## what the tests of CUDA run on where there is no GPU
-	test ! -e build/openmpi/libpycoll_cuda_kernels.a || $(CMAKE) --build build/openmpi -j $(JOBS) --target cuda_module
+	@test ! -e build/openmpi/libpycoll_cuda_kernels.a || { \
+	  $(call step,mock,Compiling for the CUDA mock,$(CMAKE) --build build/openmpi -j $(JOBS) --target cuda_module); }
 
 # In a folder of its own, since pycoll and other tests behave differently where CuPy can be imported.
 cupy: $(OPENMPI)/cupy ## the real CuPy, for tests on the CUDA mock
 $(OPENMPI)/cupy: requirements/cupy.txt | $(OPENMPI)/setup
 	rm -rf .venv/cupy
-	if $(call INSTALL,.venv) --no-deps --only-binary :all: --target .venv/cupy -r $<; then touch $@; \
+	if ($(call step,cupy,Installing $<,$(call INSTALL,.venv) --no-deps --only-binary :all: --target .venv/cupy -r $<)); then touch $@; \
 	  else echo "$<: not installed, its tests are skipped"; fi
 
 py-test: $(PY_TEST_NEEDS)
@@ -165,7 +174,7 @@ endef
 run_ctest = cd build/$(1) && $(2) $(CTEST) --output-on-failure --no-tests=error $(3)
 define cpp_tests
 	$(configure)
-	$(CMAKE) --build build/$(1) -j $(JOBS) $(5:%=--target %)
+	@$(call step,$(1)-build,Compiling the C++ tests$(if $(2), with -fsanitize=$(2)),$(CMAKE) --build build/$(1) -j $(JOBS) $(5:%=--target %))
 	$(if $(ONLY_BUILD),,$(call run_ctest,$(1),$(3),$(4)))
 endef
 
@@ -272,12 +281,13 @@ $(addprefix $(OPENMPI)/,demo test lint site wheels): $(OPENMPI)/%: requirements/
 
 # What two examples run in; where it cannot be had, they are skipped.
 $(OPENMPI)/frameworks: requirements/frameworks.txt | $(OPENMPI)/setup
-	if $(call INSTALL,.venv) -r $<; then touch $@; else echo "$<: not installed, its examples are not tested"; fi
+	if ($(call step,frameworks,Installing $<,$(call INSTALL,.venv) -r $<)); then touch $@; \
+	  else echo "$<: not installed, its examples are not tested"; fi
 
 # What reads timelines and metrics; the same. HTA would bring all of JupyterLab, and speedscope is a page from npm.
 $(OPENMPI)/viewers: requirements/viewers.txt | $(OPENMPI)/setup
-	if $(call INSTALL,.venv) -r $< && $(call INSTALL,.venv) --no-deps HolisticTraceAnalysis==0.5.0; then touch $@; \
-	  else echo "$<: not installed, timelines are not tried in other tools"; fi
+	if ($(call step,viewers,Installing $<,$(call INSTALL,.venv) -r $< && $(call INSTALL,.venv) --no-deps HolisticTraceAnalysis==0.5.0)); \
+	  then touch $@; else echo "$<: not installed, timelines are not tried in other tools"; fi
 	timeout 60 npm install --silent --ignore-scripts --prefix .venv speedscope@1 || echo "no speedscope: its test is skipped"
 
 # Editable: the checkout's own pycoll/ is found first by anything started in it, and must be whole there.
@@ -341,8 +351,8 @@ model-check: ## how ranks agree on who goes on, by Spin
 faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, drawn by a seed; FAULTS="--help" says what it takes
 
 # ---- The recipes of these targets are in make/benchmarks.mk.
-bench-readme: ## every figure and the plot of the README, on a clean commit; root, an hour and a half
-bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, beside Gloo, its hooks and one machine; root, an hour
+bench-readme: ## every figure and the plot of the README, on a clean commit; root, two hours
+bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, beside Gloo, its hooks and one machine; root, an hour and a half
 bench-apps: ## whole workloads beside Gloo and two bounds; 22 minutes; out/apps.json and .png
 bench-peers: ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
 bench-codec: ## codecs beside memory bandwidth and torch; allreduce with each of them

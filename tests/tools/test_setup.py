@@ -1,4 +1,4 @@
-"""The Makefile's set-up names what is missing, recovers from a failed attempt, and reuses an installed torch."""
+"""The Makefile names what is missing, recovers from a failed set-up, reuses an installed torch, and sums tests up."""
 
 import os
 import shutil
@@ -35,6 +35,34 @@ def test_an_environment_without_pip_is_completed(tmp_path):
     venv.create(tmp_path / ".venv", symlinks=True)
     done = make_setup(tmp_path)
     assert done.returncode == 0 and "pip install" not in done.stdout and (tmp_path / ".venv/bin/pip").exists(), done
+
+
+@pytest.mark.parametrize("failing", ["", "ctest", ".venv/bin/pytest", ".venv-mpich/bin/pytest"])
+def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, tmp_path):
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    (tmp_path / "build" / "cpp").mkdir(parents=True)
+    for program, summary in {
+        "ctest": "100% tests passed, 0 tests failed out of 5",
+        ".venv/bin/pytest": "==== 7 passed, 1 skipped in 2.00s ====",
+        ".venv-mpich/bin/pytest": "==== 3 passed, 9 deselected in 1.00s ====",
+    }.items():
+        (mock := tmp_path / program).parent.mkdir(parents=True, exist_ok=True)
+        mock.write_text(f"#!/bin/sh\necho 'details of {program}'; echo '{summary}'; exit {int(program == failing)}\n")
+        mock.chmod(0o755)
+    env = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+    done = run_command(["make", "-o", "test-build", "test", f"CTEST={tmp_path / 'ctest'}"], cwd=tmp_path, env=env)
+    if failing:
+        assert done.returncode and f"details of {failing}" in done.stdout, done
+        return
+    assert done.returncode == 0, done
+    assert done.stdout.splitlines()[:-1] == [
+        "Running the C++ tests ...",
+        "Running the Python tests ...",
+        "",
+        "C++: 100% tests passed, 0 tests failed out of 5",
+        "Python under Open MPI: 7 passed, 1 skipped in 2.00s",
+        "Python under MPICH: 3 passed in 1.00s",
+    ]
 
 
 @pytest.mark.parametrize(("version", "is_reused"), [("2.9.1+cpu", True), ("2.7.0", False)])
