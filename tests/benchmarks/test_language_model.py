@@ -22,6 +22,7 @@ from training.language.report import Report, seconds_to  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll.cli.advise import evidence  # noqa: E402
+from pycoll.gradients.candidates import EXTRA_STEPS  # noqa: E402
 
 STORED = ROOT / "bench/results/2026-12-26-language-model.json"
 
@@ -83,7 +84,7 @@ def test_the_recipe_of_advise_is_the_default():
 def test_what_advise_says_of_adamw_is_what_was_measured():
     report = Report(json.loads(STORED.read_text())["runs"])
     for result in evidence.LANGUAGE_MODEL.results:
-        if result.settings == evidence.RECIPE:
+        if result.settings == evidence.RECIPE or result.name in EXTRA_STEPS:
             continue  # Its figures are from the training suite.
         words = [f"{name}={value}" for name, value in result.settings.items()]
         name = result.name if result.method == evidence.EVERY_STEP else " ".join([result.method.lower(), *words])

@@ -18,6 +18,7 @@ from pycoll.cli.advise import evidence
 from pycoll.gradients.candidates import EXTRA_STEPS
 
 STORED = BENCH / "results/2026-12-29-training-suite.json"
+QUANTIZERS = BENCH / "results/2027-01-01-training-suite-quantizers.json"
 
 
 @pytest.mark.slow
@@ -40,11 +41,26 @@ def test_non_iid_tasks_have_twice_the_tolerance(task, missed, capsys):
 
 @pytest.mark.quick
 def test_auto_counts_the_further_steps_that_were_measured():
-    report = Report(json.loads((BENCH / "results/2027-01-01-training-suite-quantizers.json").read_text())["runs"])
+    report = Report(json.loads(QUANTIZERS.read_text())["runs"])
     for codec, extra in list(EXTRA_STEPS.items())[1:]:
         assert (
             round(sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)) / 100 == extra
         )
+
+
+@pytest.mark.parametrize("codec", list(EXTRA_STEPS)[1:])
+def test_what_advise_says_of_quantizers_is_what_was_measured(codec):
+    runs, method = json.loads(QUANTIZERS.read_text())["runs"], f"dense codec={codec}"
+    report, language, classifier = (
+        Report(runs),
+        evidence.LANGUAGE_MODEL.result(codec),
+        evidence.CLASSIFIER.result(codec),
+    )
+    assert language.ratio == round(report.ratio("gpt", method), 1)
+    assert language.price == round(report.loss("gpt", method), 1)
+    assert classifier.ratio == round(report.ratio("cnn", method), 1)
+    dense = next(run["accuracy"] for run in runs if (run["task"], run["method"]) == ("cnn", "dense"))
+    assert classifier.price == round(-100 * report.accuracy("cnn", method) / dense, 1)
 
 
 def test_what_advise_says_of_sparseloco_is_what_was_measured():

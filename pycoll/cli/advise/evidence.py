@@ -65,8 +65,10 @@ LANGUAGE_MODEL = Benchmark(
     1,
     "docs/performance/training.md",
     (
-        Result(EVERY_STEP, {"codec": "int8"}, 3.9, 0.4),
-        Result(EVERY_STEP, {"codec": "int4"}, 7.2, 0.7),
+        Result(EVERY_STEP, {"codec": "int8"}, 3.8, 0.0),
+        Result(EVERY_STEP, {"codec": "int4"}, 7.1, 0.4),
+        Result(EVERY_STEP, {"codec": "elias:3"}, 9.8, 0.7),
+        Result(EVERY_STEP, {"codec": "elias:2"}, 14.0, 1.3),
         Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 50.4),
         Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 8.1),
         Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 11.2),
@@ -74,23 +76,24 @@ LANGUAGE_MODEL = Benchmark(
     ),
 )
 
-DIGITS = Benchmark(
+CLASSIFIER = Benchmark(
     "SGD",
-    "a small network on handwritten digits",
+    "a small CNN on Fashion-MNIST",
     "test accuracy",
     -1,
-    "docs/performance/compression.md",
+    "docs/performance/training.md",
     (
-        Result(EVERY_STEP, {"codec": "int8"}, 3.9, 0.0),
-        Result(EVERY_STEP, {"codec": "int4"}, 7.4, -0.2),
-        Result(EVERY_STEP, {"codec": "powersgd:4"}, 53.7, -0.2),
+        Result(EVERY_STEP, {"codec": "int8"}, 3.4, 0.1),
+        Result(EVERY_STEP, {"codec": "int4"}, 5.7, -0.1),
+        Result(EVERY_STEP, {"codec": "elias:3"}, 7.4, 0.0),
+        Result(EVERY_STEP, {"codec": "elias:2"}, 9.8, 0.1),
     ),
 )
 
 
 def benchmark_for(optimizer: str) -> Benchmark:
     """Any other optimizer than SGD may mind compression as much as AdamW does."""
-    return DIGITS if optimizer.strip().lower() == "sgd" else LANGUAGE_MODEL
+    return CLASSIFIER if optimizer.strip().lower() == "sgd" else LANGUAGE_MODEL
 
 
 def local_methods() -> list[Result]:
