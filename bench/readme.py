@@ -1,4 +1,4 @@
-"""Measures every figure of the README, and writes its table and its plot. Needs root and an idle machine.
+"""Measures every figure of the README, and writes its tables and its plot. Needs root and an idle machine.
 
     sudo make bench-readme
 
@@ -22,12 +22,14 @@ from harness import BENCH, ROOT, machine
 from harness.command import fail, parser_of
 from harness.hosts import require_hosts
 from training.finetune.results import ALONE, DENSE, Results, name_of, rate_name
+from training.suite.report import Report
+from training.suite.tasks import ORDINARY_TASKS
 from workloads.results import cells_by_setting
 
 RESULTS, PLOT = BENCH / "results" / "readme", ROOT / "docs" / "images" / "slow-link.png"
 RUNS = {
     "finetune": "slow_link.py --model distilbert/distilgpt2 --plot {folder}/plot.png",
-    "calls": "ordinary.py --arrays numpy-float32 --runs 3",
+    "calls": "ordinary.py --settings shm2,mpi,10gbit,2x4-mpi --arrays numpy-float32 --runs 3",
     "fsdp": "apps.py --settings 2x4 --workloads fsdp_step",
     "ddp": "apps.py --settings hosts --workloads ddp_step",
 }
@@ -36,6 +38,9 @@ CALLS = {
     "2x4-mpi": ("All calls over MPI", "2 hosts of 4 ranks, 200 Mbit/s"),
     "10gbit": ("All calls over MPI", "2 hosts, 10 Gbit/s"),
 }
+SUITE = BENCH / "results" / "2027-01-01-training-suite-quantizers.json"
+TRAINING_PAGE = ROOT / "docs" / "performance" / "training.md"
+TRAINING_TABLE = re.compile(r"^\| link \| method \| .*(\n\|.*)+", re.MULTILINE)
 TABLE = re.compile(r"^\| what \| where \| .*\n(\|.*\n)+\n.*\n", re.MULTILINE)
 
 
@@ -53,10 +58,14 @@ def measure(folder: Path) -> None:
             fail(f"{script} failed: {faults[0]}; to repeat it, delete {file}")
 
 
+def finetuning() -> Results:
+    return Results(json.loads((RESULTS / "finetune.json").read_text())["runs"])
+
+
 def table() -> str:
     """The README's table and the line below it, from the stored results."""
     found = {name: json.loads((RESULTS / f"{name}.json").read_text()) for name in RUNS}
-    rows = [("finetune", *row) for row in training_rows(Results(found["finetune"]["runs"]))]
+    rows = [("finetune", *row) for row in training_rows(finetuning())]
     for name, what, where in (
         ("fsdp", "An FSDP2 step with little compute", "2 hosts of 4 ranks, 100 Mbit/s"),
         ("ddp", "An uncompressed DDP step", "2 hosts, 1 Gbit/s"),
@@ -68,9 +77,9 @@ def table() -> str:
         scores = {each.peer: each.scores()[0] for each in comparisons if each.setting == setting}
         peer, score = min(scores.items(), key=lambda pair: pair[1].mean)
         rows.append(("calls", what, where, PEERS[peer], f"**{score.mean:.2f}×**; worst call {score.worst.value:.2f}×"))
-    lines = ["| what | where | closest peer | pycoll's speed |", "| --- | --- | --- | --- |"]
+    lines = ["| what | where | closest peer | pycoll |", "| --- | --- | --- | --- |"]
     lines += [f"| [{what}](bench/results/readme/{name}.json) | {' | '.join(cells)} |" for name, what, *cells in rows]
-    return "\n".join([*lines, "", conditions(found), ""])
+    return "\n".join([*lines, loss_row(), "", conditions(found), ""])
 
 
 def training_rows(results: Results) -> list[tuple[str, str, str, str]]:
@@ -83,12 +92,22 @@ def training_rows(results: Results) -> list[tuple[str, str, str, str]]:
     return rows
 
 
+def loss_row() -> str:
+    """From the training suite, which takes too long to run with the rest."""
+    report = Report(json.loads(SUITE.read_text())["runs"])
+    losses = {task: report.loss(task, "dense codec=elias:2") for task in ORDINARY_TASKS}
+    worst = max(losses, key=losses.__getitem__)
+    span = f"**{round(min(losses.values()), 1) + 0:.1f} to {losses[worst]:.1f} % higher**; worst task: {worst}"
+    what = f"[Held-out loss at two bits, on {len(losses)} small tasks]({SUITE.relative_to(ROOT)})"
+    return f"| {what} | 2 or 4 hosts | dense training | {span} |"
+
+
 def conditions(found: dict[str, Any]) -> str:
     place, torch = found["calls"]["environment"], found["finetune"]["environment"]["torch"]
     mpi = re.findall(r"\d+\.\d+\.\d+", found["calls"]["versions"]["openmpi"])
     return (
-        f"Measured at commit {place['commit'][:7]} on {place['cores']} cores of an {place['machine']}, with torch "
-        f"{torch.partition('+')[0]}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
+        f"Speeds were measured at commit {place['commit'][:7]} on {place['cores']} cores of an {place['machine']}, "
+        f"with torch {torch.partition('+')[0]}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
     )
 
 
@@ -105,6 +124,7 @@ def main() -> None:
             shutil.copy(folder / f"{name}.json", RESULTS)
     readme = ROOT / "README.md"
     readme.write_text(TABLE.sub(lambda _: table(), readme.read_text()))
+    TRAINING_PAGE.write_text(TRAINING_TABLE.sub(lambda _: finetuning().table(), TRAINING_PAGE.read_text()))
     print(table())
 
 

@@ -21,3 +21,7 @@ def test_the_readme_has_the_stored_results_of_one_clean_commit():
     assert readme.TABLE.search((ROOT / "README.md").read_text())[0] == readme.table()
     places = [json.loads(file.read_text())["environment"] for file in readme.RESULTS.glob("*.json")]
     assert len({place["commit"][:7] for place in places}) == 1 and not any(place.get("changed") for place in places)
+
+
+def test_the_training_page_has_the_stored_results_of_the_fine_tuning():
+    assert readme.TRAINING_TABLE.search(readme.TRAINING_PAGE.read_text())[0] == readme.finetuning().table()

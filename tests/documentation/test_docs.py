@@ -146,6 +146,19 @@ def test_several_machines(tmp_path):
         follow(blocks_of(MACHINES), tmp_path, env, lambda code: hosts.on(0, shell(code.replace("node", hosts.group))))
 
 
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+@pytest.mark.slow
+@pytest.mark.extended
+def test_the_readmes_program_is_compressed_on_a_slow_link(tmp_path):
+    (program,) = (block for block in blocks_of(ROOT / "README.md") if block.file)
+    (tmp_path / program.file).write_text(program.code)
+    with Hosts(2, "20mbit") as hosts:  # On this link, a codec pays even if the machine is busy.
+        line = ["pycoll", "run", "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), program.file]
+        done = run_command(hosts.on(0, line), 200, cwd=tmp_path, env=ENV)
+    assert re.search(r'trains with codec="(elias|int).*, since a step takes about \d+ ms with it', done.stderr), done
+    assert float(re.search(r"2 ranks, loss (\S+)", done.stdout)[1]) < 3.2, done  # Predicting zero gives 32.
+
+
 @pytest.mark.slow
 def test_in_a_notebook(tmp_path):
     if not importlib.util.find_spec("nbclient"):

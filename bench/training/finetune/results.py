@@ -1,4 +1,4 @@
-"""The runs of a result file as times to the dense loss. The README's table uses this too, and needs no torch.
+"""The runs of a result file as times to the dense loss.
 
 A run has a `method`, `rate` and `seed`, the `seconds` of each step, its `losses` as pairs of step and held-out loss,
 the median `bytes` of a step, and what pycoll `logged`. A run without losses only measures a peer's pace.
@@ -27,6 +27,12 @@ def rate_name(rate: str) -> str:
     return f"{rate[:-4]} {rate[-4].upper()}bit/s"
 
 
+def pace_of(run: Run) -> float:
+    """The seconds of a step. A short run may still be warming up, so its fastest step counts."""
+    steady = run["seconds"][FIRST_STEPS:]
+    return statistics.median(steady) if run["losses"] else min(steady)
+
+
 @dataclass(frozen=True)
 class Course:
     """A method's training under one seed. `clock` is the run that timed it, which may have fewer steps."""
@@ -37,7 +43,7 @@ class Course:
 
     @property
     def pace(self) -> float:
-        return statistics.median(self.clock["seconds"][FIRST_STEPS:])
+        return pace_of(self.clock)
 
     def seconds_at(self, step: float) -> float:
         timed = self.clock["seconds"][: int(step)]
@@ -77,11 +83,19 @@ class Results:
         return next(run["losses"][-1][1] for run in self.find(method=DENSE, seed=seed) if run["losses"])
 
     def course(self, method: str, rate: str, seed: int) -> Course:
-        """Only pycoll's losses depend on the link, and only one machine's time does not."""
+        """pycoll has its own run, whose codec depends on the link.
+
+        A peer's losses do not, so it gets the clock of its fastest run. A busy machine then never favours pycoll.
+        """
         curves = [run for run in self.find(method=method, seed=seed) if run["losses"]]
-        if own := [run for run in curves if method == ALONE or run["rate"] == rate]:
-            return Course(own[0]["losses"], own[0], self.dense_loss(seed))
-        return Course(curves[0]["losses"], self.find(method=method, rate=rate)[0], self.dense_loss(seed))
+        if method == AUTO:
+            curve = clock = next(run for run in curves if run["rate"] == rate)
+        else:
+            curve, clock = (
+                curves[0],
+                min(self.find(method=method, rate="none" if method == ALONE else rate), key=pace_of),
+            )
+        return Course(curve["losses"], clock, self.dense_loss(seed))
 
     def seconds(self, method: str, rate: str) -> list[float]:
         return [self.course(method, rate, seed).seconds for seed in self.seeds]

@@ -1,6 +1,6 @@
 """Fine-tunes all of a language model with DDP over Gloo. It knows nothing of pycoll.
 
-Rank 0 prints JSON: the seconds of each step, pairs of step and held-out loss, and the bytes that a late step sent.
+Rank 0 prints JSON: the seconds of each step, pairs of step and held-out loss, and the median bytes of a step.
 """
 
 from __future__ import annotations

@@ -1,0 +1,76 @@
+"""bench/slow_link.py --model: how runs become times, and a whole measurement of a tiny model."""
+
+import json
+import math
+import sys
+
+import pytest
+from harness import BENCH
+from harness.hosts import missing
+from support.launch import run_command
+from training.finetune.results import Results
+
+
+def run(method, rate, seconds, losses=(), seed=0):
+    return {"method": method, "rate": rate, "seed": seed, "seconds": seconds, "losses": list(losses), "bytes": 0}
+
+
+RESULTS = Results(
+    [
+        run("gloo", "1gbit", [2] * 8, [(4, 3.0), (8, 2.0)]),
+        run("gloo", "100mbit", [30, 20, 10, 15, 94]),
+        run("fp16", "1gbit", [1.9] * 8, [(4, 3.0), (8, 2.0)]),
+        run("fp16", "100mbit", [6] * 5),
+        run("powersgd:4", "1gbit", [1] * 12, [(4, 3.0), (8, 2.5), (12, 2.1)]),
+        run("powersgd:16", "1gbit", [1.1] * 12, [(4, 3.0), (8, 2.4), (12, 2.0)]),
+        run("powersgd:16", "100mbit", [20, 20, 2, 2, 2]),
+        run("auto", "100mbit", [20] + [3] * 11, [(4, 3.0), (8, 2.1), (12, 1.7)]),
+        run("auto", "1gbit", [1.5] * 8, [(4, 3.0), (8, 2.0)]),
+        run("alone", "none", [1] * 12, [(4, 3.0), (8, 2.2), (12, 1.8)]),
+    ]
+)
+
+
+@pytest.mark.parametrize(
+    ("method", "rate", "seconds"),
+    [
+        ("gloo", "1gbit", 16),
+        ("gloo", "100mbit", 169 + 3 * 10),  # The measured steps count as they were, and the others as the fastest.
+        ("auto", "100mbit", 20 + 8 * 3),
+        ("auto", "1gbit", 12),
+        ("powersgd:4", "1gbit", math.inf),
+        ("powersgd:16", "100mbit", 40 + 10 * 2),
+        ("alone", "100mbit", 10),
+    ],
+)
+def test_seconds_to_the_dense_loss(method, rate, seconds):
+    assert RESULTS.seconds(method, rate) == [pytest.approx(seconds)]
+
+
+def test_a_busy_machine_counts_against_pycoll_but_not_against_a_peer():
+    busy = [run(method, "1gbit", [4] * 8, [(4, 3.0), (8, 2.0)], seed=1) for method in ("gloo", "auto")]
+    results = Results([*RESULTS.runs, *busy])
+    assert (results.seconds("gloo", "1gbit"), results.seconds("auto", "1gbit")) == ([16, 16], [12, 32])
+
+
+def test_the_closest_peer_is_the_fastest_distributed_one_at_its_best_rank():
+    assert [RESULTS.closest_peer(rate) for rate in RESULTS.rates] == ["fp16", "powersgd:16"]
+
+
+@pytest.mark.campaign
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+def test_a_tiny_model_is_measured_and_resumed(tmp_path):
+    transformers = pytest.importorskip("transformers")
+    words = {"<|endoftext|>": 0, "a": 1, "b": 2, "Ġ": 3}
+    transformers.GPT2Tokenizer(vocab=words, merges=[]).save_pretrained(tmp_path)
+    config = transformers.GPT2Config(vocab_size=4, n_layer=1, n_embd=64, n_head=2, bos_token_id=0, eos_token_id=0)
+    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
+    (text := tmp_path / "text").write_text("aab " * 3000)
+    options = ["--model", tmp_path, "--text", text, "--steps", "8", "--seeds", "0", "--rates", "20mbit"]
+    options += ["--powersgd-ranks", "4", "--json", tmp_path / "runs.json", "--plot", tmp_path / "plot.png"]
+    first, again = (run_command([sys.executable, BENCH / "slow_link.py", *options], 500) for _ in range(2))
+    runs = json.loads((tmp_path / "runs.json").read_text())["runs"]
+    assert [each["method"] for each in runs] == ["gloo", "auto", "powersgd:4", "fp16", "alone"], first
+    assert all(each["losses"][-1][1] < each["losses"][0][1] for each in runs)
+    assert runs[1]["logged"] and (tmp_path / "plot.png").exists()
+    assert first.stdout.endswith(again.stdout) and again.stdout.startswith("| link |"), again
