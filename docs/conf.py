@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from pycoll import __version__, errors
@@ -25,7 +26,7 @@ smartquotes = False  # --options stay what they are
 default_role = "code"
 autodoc_member_order = "bysource"
 autodoc_typehints = "none"
-autodoc_mock_imports = ["accelerate", "keras", "transformers"]
+autodoc_mock_imports = ["accelerate", "keras", "torchft", "transformers"]
 
 html_theme, html_title = "furo", f"pycoll {release}"
 html_show_copyright = html_copy_source = False
@@ -64,5 +65,15 @@ def _append_directives(_app: Any, page: str, source: list[str]) -> None:
         source[0] = "\n\n".join([source[0], *generate(source[0])]) + "\n"
 
 
+def _add_readme_sections(_app: Any, page: str, source: list[str]) -> None:
+    """The site has no README, so its front page gets that file's program, results and limits."""
+    if page == root_doc:
+        readme = Path(__file__).parents[1].joinpath("README.md").read_text()
+        sections = readme[readme.index("\n## A whole program") : readme.index("\n## Documentation")]
+        sections = re.sub(r"\]\((?!https:|#)", "](../", sections).replace("](../docs/", "](")
+        source[0] = source[0].replace("\n## ", f"{sections}\n## ", 1)
+
+
 def setup(app: Any) -> None:
     app.connect("source-read", _append_directives)
+    app.connect("source-read", _add_readme_sections)  # These come second, since they are no groups of the sidebar.

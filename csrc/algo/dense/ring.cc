@@ -1,4 +1,4 @@
-// Segmented ring. Patarasu and Yuan 2009, "Bandwidth optimal all-reduce algorithms for clusters of workstations".
+// Segmented ring. Patarasuk and Yuan 2009, "Bandwidth optimal all-reduce algorithms for clusters of workstations".
 //
 // Cost of P ranks, S bytes, chunk c_i of rank i (any layout; in an allreduce Partition{count, P}), k segments a chunk:
 //   reduce_scatter  (P-1)k rounds   S - c_r bytes sent by rank r
