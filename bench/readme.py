@@ -20,6 +20,7 @@ from collectives.everyday.plan import PEERS
 from collectives.everyday.results import comparisons_of, faults_of
 from harness import BENCH, ROOT, machine
 from harness.command import fail, parser_of
+from harness.document import write
 from harness.hosts import require_hosts
 from training.finetune.results import ALONE, DENSE, Results, name_of, rate_name
 from training.suite.report import Report
@@ -56,6 +57,16 @@ def measure(folder: Path) -> None:
         document = json.loads(file.read_text()) if last.exists() else {"failures": ["it did not finish"]}
         if faults := (faults_of(document) if name == "calls" and file.exists() else document.get("failures")):
             fail(f"{script} failed: {faults[0]}; to repeat it, delete {file}")
+
+
+def keep_only_medians(file: Path) -> None:
+    """With each block's range and counts, three runs of every call would be too large to keep."""
+    document = json.loads(file.read_text())
+    for result in document["results"]:
+        result["pycoll"] = {key: result["pycoll"][key] for key in ("us", "wrong")}
+        for peer in result.keys() & PEERS.keys():
+            result[peer] = {key: result[peer][key] for key in ("us", "wrong", "cannot") if result[peer].get(key)}
+    write(file, document)
 
 
 def finetuning() -> Results:
@@ -122,6 +133,7 @@ def main() -> None:
         shutil.copy(folder / "plot.png", PLOT)
         for name in RUNS:
             shutil.copy(folder / f"{name}.json", RESULTS)
+        keep_only_medians(RESULTS / "calls.json")
     readme = ROOT / "README.md"
     readme.write_text(TABLE.sub(lambda _: table(), readme.read_text()))
     TRAINING_PAGE.write_text(TRAINING_TABLE.sub(lambda _: finetuning().table(), TRAINING_PAGE.read_text()))
