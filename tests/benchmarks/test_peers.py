@@ -64,7 +64,14 @@ def test_an_answer_that_is_none_is_a_failure(line: str) -> None:
 
 @pytest.mark.parametrize(
     ("before", "after", "label"),
-    [(50, 60, "near"), (240, 200, "far"), (50, 240, "mixed"), (50, 140, "mixed"), (None, 50, "unknown")],
+    [
+        (50, 60, "near"),
+        (110, 125, "near"),
+        (138, 145, "far"),
+        (240, 200, "far"),
+        (50, 140, "mixed"),
+        (None, 50, "unknown"),
+    ],
 )
 def test_label(before: float | None, after: float | None, label: str) -> None:
     assert label_of(before, after) == label

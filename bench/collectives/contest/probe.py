@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from .environments import native
 
-NEAR_NS = 120.0  # below: the cores share a cache
-FAR_NS = 160.0  # above: they do not
+NEAR_NS = 120.0  # Cores are near below this latency, and otherwise far.
+MOVED = 2.0  # A latency that changes by this factor shows that a virtual core has moved.
 LABELS = ("near", "far", "unknown")  # that are reported; "mixed" is not
 SECONDS = 20.0  # for an answer
 
@@ -18,11 +18,10 @@ def label_of(before: float | None, after: float | None) -> str:
     """What a block counts as, by the nanoseconds one way before and after it."""
     if before is None or after is None:
         return "unknown"
-    if before < NEAR_NS and after < NEAR_NS:
-        return "near"
-    if before > FAR_NS and after > FAR_NS:
-        return "far"
-    return "mixed"
+    least, most = sorted((before, after))
+    if most > MOVED * least:
+        return "mixed"
+    return "near" if least < NEAR_NS else "far"
 
 
 class Probe:
