@@ -14,7 +14,7 @@ from ..logger import log
 from ..messages.state_dicts import Entries
 from .candidates import AVERAGING, CHOICES, EXACT_WORTH, NONE, Choice, cost_of
 from .link_probe import Link, Workload, probe
-from .step_model import Step, choose, shared_step
+from .step_model import Step, choose, shared_step, unseen_step
 from .step_timer import StepTimer
 
 VERSION = 1  # It is that of the entry "auto" in a state dict.
@@ -22,6 +22,7 @@ VERSION = 1  # It is that of the entry "auto" in a state dict.
 STOCHASTIC = {"int8": Int8(rounding="stochastic"), "int4": Int4(rounding="stochastic")}
 
 _FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # They follow these steps.
+_LARGE = 1 << 23  # From so many elements on, one dense step on a slow link takes much longer than a probe.
 _INTERVAL, _MOST_INTERVALS = 8, 4  # Later ones are so many steps apart, or several times that if latency is high.
 _FAR = 0.008  # Latency is high from so many seconds on.
 _SHARE = 0.01  # Routine probes take at most this share of the time.
@@ -126,13 +127,19 @@ class AutoCodec(Codec):
         is_stale = self._is_stale(step)
         if is_hidden or not (is_stale or self._is_unusual(step, work)):
             return Measured(old, step, False, False, since)
+        link, is_new = self._probe(comm, work, is_stale=is_stale)
+        return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since)
+
+    def _probe(self, comm: Communicator, work: Workload, *, is_stale: bool) -> tuple[Link, bool]:
+        """The link, and whether it is another than that of the last decision. Collective."""
+        old = self._link
         link, is_new = probe(comm, work, self._codecs, None if is_stale else old), True
         if old and old.has_rate(link.seconds[NONE]):
             link, is_new = old.best(link), False
         elif link.is_marginal:
             link = link.best(probe(comm, work, self._codecs, None))
         log.debug("%s: after step %d, a probe finds %s", self.who, self._steps, link)
-        return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since)
+        return link, is_new
 
     def _is_stale(self, step: Step) -> bool:
         """Short payloads may not show a faster link. Dense ones do, so probes then only correct noise, and thin out."""
@@ -155,6 +162,22 @@ class AutoCodec(Codec):
         return is_faster or step.sending > max(most * _UNUSUAL, most + slack)
 
     # Deciding.
+
+    def first_choice(self, comm: Communicator, work: Workload, begin: float) -> Choice:
+        """For a first step that has all its gradients before it sends any. Collective. The caller carries it out.
+
+        begin: by this rank's clock, the step began no earlier.
+        """
+        if self.choice != CHOICES[0] or sum(work.sizes) < _LARGE or _obstacle(comm, work):
+            return self.choice
+        since = time.perf_counter()
+        self._link, _ = self._probe(comm, work, is_stale=True)
+        # The probe counts as computation, since it has waited for a GPU's backward pass.
+        step = unseen_step(comm, work, self._link, time.perf_counter() - begin)
+        if (choice := choose(self._link, self._weighed(step), work, self.choice)) != self.choice:
+            self.announce(comm.rank, choice, f"a step would send for about {_ms(step.sending)} without a codec")
+        self.timer.reset(time.perf_counter() - since)
+        return choice
 
     def decide(self, comm: Communicator, work: Workload, measured: Measured) -> Choice:
         """Returns the next choice, which the caller carries out and assigns to `choice`. Does not communicate."""

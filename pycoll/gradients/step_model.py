@@ -54,6 +54,18 @@ def shared_step(comm: Communicator, work: Workload, steps: Sequence[StepTime], l
     return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)))
 
 
+def unseen_step(comm: Communicator, work: Workload, link: Link, compute: float) -> Step:
+    """Bounds for a step that computes for at most so many seconds. The same on all ranks. Collective.
+
+    They favour dense gradients: those overlap all of the computation, and a codec's overlap none of it.
+    """
+    compute = float(reduced(comm, work.across, [compute], "max")[0])
+    sending = {codec: sum(work.sizes) * each for codec, each in link.seconds.items()}
+    dense = max(compute, sending[NONE])
+    predicted = {codec: compute + link.latency + each for codec, each in sending.items()} | {NONE: dense}
+    return Step(dense, dense, compute, sending[NONE], compute, predicted if link.is_slow else {})
+
+
 def replay(step: StepTime, link: Link, work: Workload, of: Choice, codec: str) -> float:
     """The seconds that a step, which ran under the choice `of`, would have taken with `codec`."""
     if of.error_reset:  # It has no buckets, so none is known to overlap the backward pass.

@@ -9,6 +9,7 @@ but a GPU's gradients in a group of NCCL or the like travel by that, as payloads
 """
 
 # No postponed annotations: DDP compares those of the hook with its own types.
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -57,7 +58,7 @@ class HookState(ModelFeedback):
     ) -> None:
         self._group, self._codec, self._timeout = process_group, codec, timeout
         self._on_failure, self._on_members = on_failure, on_members
-        self._named = list(named_parameters)
+        self._named, self._made_at = list(named_parameters), time.perf_counter()
         self._early: Compression | None = None  # A state that is made before the process group has its "auto" already.
         self._made: Carrier | None = None
         if process_group is not None or dist.is_initialized():
@@ -120,7 +121,7 @@ class HookState(ModelFeedback):
                 raise DeviceError(f"compress_hook: rank {carrier.rank} got codec={compressor.how.codec!r}, but {why}")
             compressor.auto.announce(carrier.rank, AVERAGING[0], why)
             self._lacks_kernels = True
-        return HookAveraging(compressor, carrier, self._layout)
+        return HookAveraging(compressor, carrier, self._layout, self._made_at)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
         """A graph would replay one step's choices and random numbers. Raises unless "auto" may leave it dense."""

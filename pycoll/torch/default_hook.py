@@ -33,16 +33,17 @@ _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDi
 class _ImposedState(HookState):
     _is_imposed = True
 
-    def __init__(self, codec: str, group: Any, device: torch.device) -> None:
+    def __init__(self, codec: str, group: Any, device: torch.device, made_at: float) -> None:
         self._device = device
         super().__init__(codec, process_group=group, timeout=timeout_of(group))
+        self._made_at = made_at
 
 
 class DefaultHook:
     """It starts with the first bucket, since that is collective, and a single rank may run a forward pass."""
 
     def __init__(self, group: Any, option: Option) -> None:
-        self._group, self._option = group, option
+        self._group, self._option, self._made_at = group, option, time.perf_counter()
         self._state: HookState | None = None
         self._passes, self._sent, self._is_new = 0, np.zeros(2), True
 
@@ -62,7 +63,7 @@ class DefaultHook:
 
     def _make_state(self, device: torch.device) -> HookState:
         variable, codec = self._option
-        state = _ImposedState(codec, self._group, device)
+        state = _ImposedState(codec, self._group, device, self._made_at)
         if auto := state._compressor.auto:
             auto.who = f"DistributedDataParallel under {variable}"
         if variable == CODEC and isinstance(state._carrier, CommunicatorCarrier):

@@ -5,7 +5,7 @@ once, and DDP waits for all of them at the end of that pass.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
@@ -21,10 +21,10 @@ from .work import Work
 
 
 class HookAveraging:
-    """The step of the compressor's store counts backward passes."""
+    """The step of the compressor's store counts backward passes. begin: the first step began no earlier."""
 
-    def __init__(self, compressor: Compressor, carrier: Carrier, layout: SavedBuckets) -> None:
-        self._compressor, self._carrier, self._layout = compressor, carrier, layout
+    def __init__(self, compressor: Compressor, carrier: Carrier, layout: SavedBuckets, begin: float) -> None:
+        self._compressor, self._carrier, self._layout, self._begin = compressor, carrier, layout, begin
         self._places = BucketPlaces()
         self._means: dict[int, tuple[list[int], Any]] = {}  # by the number of DDP's bucket, with its parameters' ids
         self._index, self._is_last = math.inf, False  # of the last bucket that came
@@ -40,7 +40,7 @@ class HookAveraging:
         compressor, buffer = self._compressor, bucket.buffer()
         index, is_last = self._places.of(bucket) if compressor.how else (bucket.index(), bucket.is_last())
         if index <= self._index and compressor.how:
-            self._begin_pass(buffer, is_last)
+            self._begin_pass(bucket, is_last)
         self._index, self._is_last, self._buckets[index] = index, is_last, bucket.parameters()
         note_end = self._note_bucket(index, buffer)
         work = self._average(index, is_last, buffer)
@@ -56,22 +56,24 @@ class HookAveraging:
 
     # A pass.
 
-    def _begin_pass(self, buffer: torch.Tensor, has_one_bucket: bool) -> None:
+    def _begin_pass(self, bucket: Any, has_one_bucket: bool) -> None:
         compressor = self._compressor
         compressor.end_pass()  # The last one may have raised before its end.
         if compressor.auto:
             compressor.auto.timer.end_step()
         if compressor.auto and self._buckets:
-            compressor.use(compressor.next_choice(self._describe))
+            compressor.use(compressor.next_choice(lambda: self._describe(self._buckets.values())))
+        elif compressor.auto and has_one_bucket:  # DDP's first pass has one, so nothing would hide a dense all-reduce.
+            compressor.use(compressor.auto.first_choice(*self._describe([bucket.parameters()]), self._begin))
         self._layout.begin_pass(self._carrier.all_have, has_one_bucket)
         if self._buckets:  # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
-            self._carrier.overlap_buckets(buffer)
+            self._carrier.overlap_buckets(bucket.buffer())
         self._buckets, self._unchecked = {}, []
         compressor.note_gradient()
         compressor.begin_pass()
 
-    def _describe(self) -> tuple[Communicator, Workload]:
-        buckets, elements_of = self._buckets.values(), self._compressor.elements_of
+    def _describe(self, buckets: Collection[list[torch.Tensor]]) -> tuple[Communicator, Workload]:
+        elements_of = self._compressor.elements_of
         like = max(buckets, key=elements_of)[0].detach()
         return self._carrier.link(like.device), Workload(list(map(elements_of, buckets)), like)
 

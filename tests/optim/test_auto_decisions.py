@@ -82,6 +82,31 @@ def test_it_takes_the_shortest_time_to_the_dense_loss(simulation, rate, compute,
     assert f'trains with codec="{wanted}"' in caplog.messages[-1] and len(caplog.messages) <= 2
 
 
+@pytest.mark.parametrize(
+    ("rate", "compute", "elements", "wanted", "probes"),
+    [
+        (1e8, 3.0, 80_000_000, "elias:2", 1),
+        (1e8, 20.0, 80_000_000, "none", 1),  # Later steps may hide most of the 26 s behind their computation.
+        (1e9, 3.0, 80_000_000, "none", 1),
+        (25e9, 0.0, 80_000_000, "none", 1),
+        (1e7, 0.1, 8_000_000, "none", 0),
+    ],
+)
+def test_a_first_step_gets_a_codec_only_if_no_overlap_could_make_up_for_it(
+    simulation, rate, compute, elements, wanted, probes, caplog
+):
+    simulation.link, simulation.noise, simulation.now = link(rate), 0.0, compute
+    choice = simulation.auto.first_choice(COMM, Workload([elements], np.zeros(1, np.float32)), 0.0)
+    assert (choice.codec, simulation.probes, len(caplog.messages)) == (wanted, probes, wanted != "none")
+
+
+def test_a_codec_of_the_first_step_ends_if_later_steps_hide_the_link(simulation):
+    simulation.link, simulation.noise, auto = link(1e8), 0.0, simulation.auto
+    auto.choice = auto.first_choice(COMM, Workload([80_000_000], np.zeros(1, np.float32)), 0.0)
+    assert auto.choice.codec == "elias:2"
+    assert simulation.train(20, 1e8, 100.0, [1_000_000] * 80) == "none"
+
+
 def test_a_mild_first_choice_does_not_outlast_the_slow_step_that_caused_it(simulation):
     assert simulation.train(1, 1e7, 10.0, LARGE_LAST) == "elias:3"
     assert simulation.train(19, 1e7, 4.0, LARGE_LAST) == "elias:2"  # It saves 8 % of the step.

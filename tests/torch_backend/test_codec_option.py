@@ -4,12 +4,14 @@ import contextlib
 import copy
 import io
 import os
+import time
 
 import pytest
 
 torch = pytest.importorskip("torch", "2.9")
 pytest.importorskip("torch._dynamo")  # DDP imports it, which each forked rank would do anew.
 import torch.distributed as dist  # noqa: E402
+from support.links import pretend_rate  # noqa: E402
 from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
@@ -60,6 +62,10 @@ def train(model, steps, optimizer=None):
         optimizer.zero_grad()
         backward(model, dist.get_rank())
         optimizer.step()
+
+
+def large_model(dtype=torch.float32):
+    return nn.Linear(WIDTH, (1 << 23) // WIDTH, bias=False, dtype=dtype)
 
 
 def sharded(model, *shape):
@@ -209,3 +215,36 @@ def other_collectives(rank):
 )
 def test_one_line_says_what_stays_uncompressed(script, lines):
     run((0, 1), script, *lines, backend="pycoll", rate="none", PYCOLL_DDP_CODEC="int8")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("places", "dtype"), [((0, 1), torch.float32), ((0, 0, 1, 1), torch.bfloat16)], ids=str)
+def test_ddp_compresses_even_the_first_step_of_a_large_model(places, dtype):
+    def body(rank):
+        exact = large_model(dtype)
+        model = DistributedDataParallel(copy.deepcopy(exact))
+        # That is a byte an element for the mildest codec, and the probe.
+        assert bytes_of(lambda: train(model, 1)) < 1.2 * exact.weight.numel()
+        train(model, 2)
+        for other in range(len(places)):
+            backward(exact, other)
+        mean, wanted = model.module.weight.grad.float(), exact.weight.grad.float() / len(places)
+        assert (mean * wanted).sum() / wanted.square().sum() == pytest.approx(1, abs=0.1)
+
+    run(places, body, rate="10mbit", PYCOLL_CODEC="auto")
+
+
+@pytest.mark.slow
+def test_a_long_first_forward_pass_keeps_the_first_step_exact():
+    def body(rank):
+        gradients = []
+        for wrap in DistributedDataParallel, lambda net: net:
+            torch.manual_seed(0)
+            net = large_model()
+            net.register_forward_hook(lambda *_: time.sleep(2.0 * rank))  # Dense gradients seem to take 2.7 s.
+            with pretend_rate(1e8):
+                backward(wrap(net), 0)
+            gradients.append(net.weight.grad)
+        assert torch.equal(*gradients)
+
+    run((0, 1), body, rate="none", PYCOLL_CODEC="auto")
