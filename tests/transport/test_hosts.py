@@ -147,6 +147,25 @@ with socket.socket() as connection:
     assert result.stdout.split() == ["cubic"], result
 
 
+@pytest.mark.slow
+def test_a_far_peer_gets_more_connections_if_the_route_forbids_bbr():
+    if "cubic" not in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text():
+        pytest.skip("this kernel has no cubic")
+    program = """
+import subprocess, numpy as np, pycoll
+comm = pycoll.init()
+for _ in range(6):
+    comm.allreduce(np.random.default_rng(comm.rank).standard_normal(1 << 20, np.float32))
+lines = subprocess.run(["ss", "-tinH"], capture_output=True, text=True).stdout.split()
+print(sum(word.startswith("bytes_sent:") and int(word[11:]) > 1 << 18 for word in lines))
+comm.barrier()"""
+    with Hosts(2, "100mbit", "25ms") as hosts:
+        hosts.force_congestion("cubic")
+        result = hosts.run(by_ssh(hosts, 1, sys.executable, "-c", program), DEADLINE)
+    counts = [int(line.split()[1]) for line in result.stdout.splitlines()]
+    assert len(counts) == 2 and min(counts) > 4, result  # BBR would have two.
+
+
 def test_an_interface_that_one_rank_lacks():
     with Hosts(2) as hosts:
         program = (

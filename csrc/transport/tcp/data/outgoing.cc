@@ -85,6 +85,12 @@ Backlog Outgoing::backlog() const {
   return all;
 }
 
+bool Outgoing::follows_losses() const {
+  return std::ranges::any_of(streams_, [](const auto& stream) {
+    return stream->connection && stream->connection->on_socket(&Socket::follows_losses);
+  });
+}
+
 Progress Outgoing::progress() const {
   Progress all;
   for (const auto& stream : streams_) {

@@ -37,6 +37,8 @@ class Outgoing {
   size_t streams() const { return streams_.size(); }
   // Of all streams; busy: the busiest one.
   Progress progress() const;
+  // Whether one of the connections does, as Socket's.
+  bool follows_losses() const;
   Backlog backlog() const;
   // The stream can be written.
   void ready(size_t place);

@@ -68,6 +68,10 @@ void TcpTransport::look_at_width(int peer, Traffic traffic) {
   if (now - channel.looked < kAgain) return;
   channel.looked = now;
   if (!channel.width.look(channel.outgoing.progress(), round_trip_)) return;
+  if (channel.width.is_steady() && channel.outgoing.follows_losses()) {
+    channel.width = tcp::Width(false, link_->rails(peers_.address(peer).rank));
+    return share(peer, traffic);
+  }
   const size_t before = channel.outgoing.streams();
   share(peer, traffic);
   if (channel.outgoing.streams() == before) return;

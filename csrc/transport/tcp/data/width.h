@@ -19,7 +19,7 @@ class Width {
   Width() = default;
   // steady: the connections' speed does not follow losses, and a few will do. routes: that they share.
   explicit Width(bool steady, size_t routes = 1)
-      : streams_(std::min(kMost, (steady ? 2 : 8) * routes)), most_(steady ? streams_ : kMost) {}
+      : streams_(std::min(kMost, (steady ? 2 : 8) * routes)), most_(steady ? streams_ : kMost), steady_(steady) {}
   // Near peers: one a route.
   static Width near(size_t routes) {
     Width width;
@@ -28,6 +28,7 @@ class Width {
   }
 
   size_t streams() const { return streams_; }
+  bool is_steady() const { return steady_; }
   // Bytes a second that they sent together, when last measured; 0 before that.
   double goodput() const { return goodput_; }
 
@@ -51,6 +52,7 @@ class Width {
   static constexpr double kQueued = 1.25;                   // times the shortest round trip: the line is full
 
   size_t streams_ = 1, most_ = 1;
+  bool steady_ = false;
   Progress before_;
   double goodput_ = 0, round_trips_ = 0, looks_ = 0;
 };

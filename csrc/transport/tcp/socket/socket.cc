@@ -222,11 +222,18 @@ Progress Socket::progress() const {
           double(now.tcpi_delivery_rate)};
 }
 
+constexpr char kBbr[] = "bbr";
+
 bool Socket::make_far() {
-  constexpr char kBbr[] = "bbr";
   constexpr unsigned kAnyRate = ~0u - 1;  // bytes a second; that there is a limit makes the system pace
   setsockopt(fd(), SOL_SOCKET, SO_MAX_PACING_RATE, &kAnyRate, sizeof kAnyRate);
   return setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kBbr, sizeof kBbr - 1) == 0;
+}
+
+bool Socket::follows_losses() const {
+  char name[16] = {};
+  socklen_t size = sizeof name - 1;
+  return getsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, name, &size) == 0 && std::string_view(name) != kBbr;
 }
 
 bool Socket::can_be_steady() {

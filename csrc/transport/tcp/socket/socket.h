@@ -99,6 +99,8 @@ class Socket {
   bool make_far();
   // What make_far() returns on this system.
   static bool can_be_steady();
+  // Whether it slows down for every lost packet. The route's choice prevails over make_far() once it is connected.
+  bool follows_losses() const;
   // Within a machine no line is there to share, so the simplest control of its speed will do. BBR would pace it by
   // timers.
   void make_local();
