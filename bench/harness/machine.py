@@ -34,6 +34,7 @@ def summary() -> dict[str, Any]:
         "cores": len(cores()),
         "kernel": platform.release(),
         "commit": _said(["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]) or None,
+        "changed": _has_changes(),
         "time": now(),
     }
 
@@ -59,8 +60,12 @@ def describe() -> dict[str, object]:
         "transparent_huge_pages": _chosen("enabled"),
         "shared_huge_pages": _chosen("shmem_enabled"),
         "commit": _said(["git", "-C", str(ROOT), "rev-parse", "HEAD"]) or None,
-        "changed": bool(_said(["git", "-C", str(ROOT), "status", "--porcelain", "--untracked-files=no"])),
+        "changed": _has_changes(),
     }
+
+
+def _has_changes() -> bool:
+    return bool(_said(["git", "-C", str(ROOT), "status", "--porcelain", "--untracked-files=no"]))
 
 
 def _processor() -> str:
