@@ -53,6 +53,13 @@ def test_a_busy_machine_counts_against_pycoll_but_not_against_a_peer():
     assert (results.seconds("gloo", "1gbit"), results.seconds("auto", "1gbit")) == ([16, 16], [12, 32])
 
 
+def test_a_peer_that_took_turns_with_pycoll_has_that_clock_and_keeps_its_rank():
+    turns = [run(method, "1gbit", [9, 9, 2, 3, 8]) | {"in_turns": True} for method in ("fp16", "powersgd:16", "alone")]
+    results = Results([*RESULTS.runs, run("powersgd:64", "1gbit", [2] * 8, [(4, 3.0), (8, 2.0)]), *turns])
+    assert (results.seconds("fp16", "1gbit"), results.seconds("alone", "1gbit")) == ([31 + 3 * 3], [31 + 5 * 3])
+    assert results.best_power_sgd("1gbit") == "powersgd:16" and results.seconds("alone", "100mbit") == [10]
+
+
 def test_the_closest_peer_is_the_fastest_distributed_one_at_its_best_rank():
     assert [RESULTS.closest_peer(rate) for rate in RESULTS.rates] == ["fp16", "powersgd:16"]
 
@@ -70,7 +77,9 @@ def test_a_tiny_model_is_measured_and_resumed(tmp_path):
     options += ["--powersgd-ranks", "4", "--json", tmp_path / "runs.json", "--plot", tmp_path / "plot.png"]
     first, again = (run_command([sys.executable, BENCH / "slow_link.py", *options], 500) for _ in range(2))
     runs = json.loads((tmp_path / "runs.json").read_text())["runs"]
-    assert [each["method"] for each in runs] == ["gloo", "auto", "powersgd:4", "fp16", "alone"], first
+    assert [each["method"] for each in runs if "in_turns" in each] == ["gloo", "fp16", "powersgd:4", "alone", "auto"]
+    runs = [each for each in runs if each["losses"]]
+    assert [each["method"] for each in runs] == ["gloo", "powersgd:4", "fp16", "auto", "alone"], first
     assert all(each["losses"][-1][1] < each["losses"][0][1] for each in runs)
-    assert runs[1]["logged"] and (tmp_path / "plot.png").exists()
+    assert runs[3]["logged"] and (tmp_path / "plot.png").exists()
     assert first.stdout.endswith(again.stdout) and again.stdout.startswith("| link |"), again

@@ -2,6 +2,7 @@
 
 A run has a `method`, `rate` and `seed`, the `seconds` of each step, its `losses` as pairs of step and held-out loss,
 the median `bytes` of a step, and what pycoll `logged`. A run without losses only measures a peer's pace.
+Runs of one seed that have `in_turns` alternated on the same cores.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 SCHEMA = "pycoll-finetune/1"
@@ -30,7 +31,7 @@ def rate_name(rate: str) -> str:
 def pace_of(run: Run) -> float:
     """The seconds of a step. A short run may still be warming up, so its fastest step counts."""
     steady = run["seconds"][FIRST_STEPS:]
-    return statistics.median(steady) if run["losses"] else min(steady)
+    return statistics.median(steady) if run["losses"] or run.get("in_turns") else min(steady)
 
 
 @dataclass(frozen=True)
@@ -85,17 +86,22 @@ class Results:
     def course(self, method: str, rate: str, seed: int) -> Course:
         """pycoll has its own run, whose codec depends on the link.
 
-        A peer's losses do not, so it gets the clock of its fastest run. A busy machine then never favours pycoll.
+        A peer's losses do not, so it gets the clock of the run that took turns with pycoll's, or else its fastest.
         """
-        curves = [run for run in self.find(method=method, seed=seed) if run["losses"]]
         if method == AUTO:
-            curve = clock = next(run for run in curves if run["rate"] == rate)
-        else:
-            curve, clock = (
-                curves[0],
-                min(self.find(method=method, rate="none" if method == ALONE else rate), key=pace_of),
-            )
-        return Course(curve["losses"], clock, self.dense_loss(seed))
+            (own,) = self.find(method=AUTO, rate=rate, seed=seed)
+            return Course(own["losses"], own, self.dense_loss(seed))
+        course, beside = (
+            self._at_its_fastest(method, rate, seed),
+            self.find(method=method, rate=rate, seed=seed, in_turns=True),
+        )
+        return replace(course, clock=beside[0]) if beside else course
+
+    def _at_its_fastest(self, peer: str, rate: str, seed: int) -> Course:
+        """A busy machine then never favours pycoll."""
+        losses = next(run["losses"] for run in self.find(method=peer, seed=seed) if run["losses"])
+        runs = [run for run in self.find(method=peer, rate="none" if peer == ALONE else rate) if "in_turns" not in run]
+        return Course(losses, min(runs, key=pace_of), self.dense_loss(seed))
 
     def seconds(self, method: str, rate: str) -> list[float]:
         return [self.course(method, rate, seed).seconds for seed in self.seeds]
@@ -107,7 +113,7 @@ class Results:
         """The rank that is fastest under the first seed, or has the lowest loss if none reaches the dense one."""
 
         def cost(method: str) -> tuple[float, float]:
-            course = self.course(method, rate, self.seeds[0])
+            course = self._at_its_fastest(method, rate, self.seeds[0])
             return course.seconds, course.losses[-1][1]
 
         return min((run["method"] for run in self.find(rate=rate) if run["method"].startswith(POWER_SGD)), key=cost)
@@ -124,10 +130,10 @@ class Results:
         lines = ["| link | method | MB a step | seconds a step | steps to the dense loss | seconds to the dense loss |"]
         lines.append("| --- " * 6 + "|")
         for rate in self.rates:
-            for method in self.methods(rate)[: None if rate == self.rates[-1] else -1]:
+            for method in self.methods(rate):
                 courses = [self.course(method, rate, seed) for seed in self.seeds]
                 cells = [
-                    "none" if method == ALONE else rate_name(rate),
+                    rate_name(rate),
                     name_of(method),
                     f"{statistics.mean(each.clock['bytes'] for each in courses) / 1e6:.0f}",
                     f"{statistics.mean(each.pace for each in courses):.1f}",

@@ -5,7 +5,11 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import os
 import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -13,7 +17,7 @@ from typing import Any
 from harness import machine
 from harness.command import fail
 from harness.document import resume, save, settings_of
-from harness.hosts import Hosts, as_ranks, bits, output_of, run_on_each
+from harness.hosts import PORT, Hosts, as_ranks, bits, output_of, run_on_each
 
 from .results import ALONE, AUTO, DENSE, FIRST_STEPS, FP16, POWER_SGD, SCHEMA, Results, Run
 
@@ -21,6 +25,8 @@ SCRIPT = Path(__file__).with_name("script.py")
 # A run may take this many times the dense steps. One machine has half the tokens in a step.
 LONGER, LONGER_ALONE = 1.5, 2.5
 PACE_STEPS = FIRST_STEPS + 3
+# Beside "auto", a peer has so many turns of so many steps.
+TURNS, TURN_STEPS = 5, 3
 MODEL_FILES = ["config.json", "tokenizer*.json", "vocab.json", "merges.txt", "model*.safetensors*"]
 
 
@@ -47,8 +53,6 @@ class Measurement:
         fastest, first = max(args.rates, key=bits), min(args.seeds)
         ranks = [f"{POWER_SGD}:{rank}" for rank in args.powersgd_ranks]
         self._train(DENSE, fastest, first)
-        for rate in args.rates:
-            self._train(AUTO, rate, first)
         for method in *ranks, FP16:
             self._train(method, fastest, first)
         reached = [each for each in ranks if math.isfinite(results.course(each, fastest, first).steps)]
@@ -60,14 +64,17 @@ class Measurement:
             for method in DENSE, FP16, *map(results.best_power_sgd, args.rates):
                 self._train(method, fastest, seed)
             for rate in args.rates:
-                self._train(AUTO, rate, seed)
+                if rate != fastest:
+                    self._train(AUTO, rate, seed)
+                elif not results.find(method=AUTO, rate=rate, seed=seed):
+                    self._add(*self._in_turns(rate, seed))
         # Two at a time, so that each shares the memory bus with another, as the hosts of a job do.
-        seeds = [seed for seed in args.seeds if not results.find(method=ALONE, seed=seed)]
+        seeds = [seed for seed in args.seeds if not results.find(method=ALONE, rate="none", seed=seed)]
         for at in range(0, len(seeds), 2):
             self._add(*self._alone(seeds[at : at + 2]))
 
     def _train(self, method: str, rate: str, seed: int) -> None:
-        if not self.results.find(method=method, rate=rate, seed=seed):
+        if not any(run["losses"] for run in self.results.find(method=method, rate=rate, seed=seed)):
             self._add(self._on_two_hosts(method, rate, seed, self._schedule(method, seed)))
 
     def _schedule(self, method: str, seed: int) -> list[str]:
@@ -78,11 +85,43 @@ class Measurement:
         return [*options, "--until", str(self.results.dense_loss(seed)), "--most-steps", str(most)]
 
     def _on_two_hosts(self, method: str, rate: str, seed: int, options: list[str]) -> Run:
-        hook = [] if method in (DENSE, AUTO) else ["--hook", method]
         with Hosts(2, rate) as hosts:
-            commands = as_ranks(hosts, [self._command(host, seed, [*options, *hook]) for host in range(2)])
-            ends = self._start(hosts, commands, method)
-        return _run_of(ends[0], method, rate, seed)
+            return self._job(hosts, method, seed, options)
+
+    def _job(self, hosts: Hosts, method: str, seed: int, options: list[str], place: int = 0) -> Run:
+        """place: among the jobs that are on these hosts at once."""
+        hook = [] if method in (DENSE, AUTO, ALONE) else ["--hook", method]
+        port, ranks = ["env", f"MASTER_PORT={PORT + place}"], range(1 if method == ALONE else 2)
+        commands = as_ranks(hosts, [[*port, *self._command(host, seed, [*options, *hook])] for host in ranks])
+        return _run_of(self._start(hosts, commands, method)[0], method, hosts.rate, seed)
+
+    def _in_turns(self, rate: str, seed: int) -> list[Run]:
+        """The run of "auto", and between its steps some of each peer's, which so meet the same load on the machine."""
+        methods = [DENSE, FP16, self.results.best_power_sgd(rate), ALONE, AUTO]
+        turns = range(1, min(TURNS, self._args.steps))
+
+        def run(place: int) -> Run:
+            if methods[place] == AUTO:
+                options = self._schedule(AUTO, seed)
+                starts = [1 + turn * self._args.steps // (len(turns) + 1) for turn in turns]
+            else:
+                options = ["--steps", str(FIRST_STEPS + TURN_STEPS * (len(turns) + 1))]
+                starts = [1 + FIRST_STEPS + turn * TURN_STEPS for turn in turns]
+            following = (place + 1) % len(methods)
+            options += ["--pipes", paths[place], paths[following], "--turns", "1", *map(str, starts)]
+            try:
+                return self._job(hosts, methods[place], seed, options, place) | {"in_turns": True}
+            finally:  # The next job needs one more turn, or all that remain if this one has failed.
+                pipes[following].write(b"." * (TURNS + 1))
+
+        with Hosts(2, rate) as hosts, tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+            paths = [f"{folder}/{place}" for place in range(len(methods))]
+            for path in paths:
+                os.mkfifo(path)
+            pipes = [stack.enter_context(open(path, "r+b", buffering=0)) for path in paths]
+            pipes[0].write(b".")
+            with ThreadPoolExecutor(len(methods)) as pool:
+                return list(pool.map(run, range(len(methods))))
 
     def _alone(self, seeds: list[int]) -> list[Run]:
         alone = ["env", "RANK=0", "WORLD_SIZE=1", "MASTER_ADDR=127.0.0.1", "MASTER_PORT=29500"]

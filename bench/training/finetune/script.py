@@ -59,6 +59,18 @@ def bytes_sent() -> int:
     return int(Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()[8])
 
 
+def await_turn(pipes: list[Path], *, has_turn: bool) -> None:
+    """Jobs that share the cores pass a byte around a ring of named pipes, and only its holder trains."""
+    dist.barrier()
+    if dist.get_rank() == 0:
+        own, following = pipes
+        if has_turn:
+            following.write_bytes(b".")
+        with own.open("rb", buffering=0) as pipe:
+            pipe.read(1)
+    dist.barrier()
+
+
 def train(args: argparse.Namespace) -> dict[str, Any]:
     rank, size = dist.get_rank(), dist.get_world_size()
     rows, held_out = sequences(args)
@@ -70,8 +82,12 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
     torch.manual_seed(size * args.seed + rank)
     seconds, sent, losses = [], [], []
+    if args.pipes:  # The first round only shows that all jobs have loaded their models.
+        await_turn(args.pipes, has_turn=False)
     dist.barrier()
     for step, batch in enumerate(batches, 1):
+        if step in args.turns:
+            await_turn(args.pipes, has_turn=True)
         begin, before = time.perf_counter(), bytes_sent()
         optimizer.zero_grad()
         model(batch, labels=batch).loss.backward()
@@ -101,6 +117,8 @@ def main() -> None:
     add("--evaluate", action="store_true")
     add("--until", type=float, default=0, help="go on after --steps until the held-out loss has been this low")
     add("--most-steps", type=int, help="but no longer than this")
+    add("--pipes", type=Path, nargs=2, help="take turns with other jobs: this job's named pipe, and the next one's")
+    add("--turns", type=int, nargs="+", default=[], help="the steps with which its turns begin")
     args = parser.parse_args()
     transformers.logging.set_verbosity_error()
     dist.init_process_group("gloo")
