@@ -351,8 +351,8 @@ model-check: ## how ranks agree on who goes on, by Spin
 faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, drawn by a seed; FAULTS="--help" says what it takes
 
 # ---- The recipes of these targets are in make/benchmarks.mk.
-bench-readme: ## every figure and the plot of the README, on a clean commit; root, two hours
-bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, beside Gloo, its hooks and one machine; root, an hour and a half
+bench-readme: ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
+bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, beside Gloo, its hooks and one machine; root, 20 GB, two hours
 bench-apps: ## whole workloads beside Gloo and two bounds; 22 minutes; out/apps.json and .png
 bench-peers: ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
 bench-codec: ## codecs beside memory bandwidth and torch; allreduce with each of them

@@ -116,8 +116,11 @@ def loss_row() -> str:
 def conditions(found: dict[str, Any]) -> str:
     place, torch = found["calls"]["environment"], found["finetune"]["environment"]["torch"]
     mpi = re.findall(r"\d+\.\d+\.\d+", found["calls"]["versions"]["openmpi"])
+    places = [*found["finetune"]["runs"], *(document["environment"] for document in found.values())]
+    commits = list(dict.fromkeys(each["commit"][:7] for each in places if "commit" in each))
     return (
-        f"Speeds were measured at commit {place['commit'][:7]} on {place['cores']} cores of an {place['machine']}, "
+        f"Speeds were measured at commit{'s' * (len(commits) > 1)} {', '.join(commits)} "
+        f"on {place['cores']} cores of an {place['machine']}, "
         f"with torch {torch.partition('+')[0]}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
     )
 

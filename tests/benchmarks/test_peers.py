@@ -101,7 +101,7 @@ def test_tables_and_pictures_of_what_was_kept(tmp_path: Path) -> None:
     file = next((BENCH / "results").glob("*peers-2-ranks.json"))
     command = [sys.executable, BENCH / "peers.py", "--show", file, "--plots", tmp_path]
     ran = check_command(command, 120)
-    assert "allreduce, 2 ranks, cores near: microseconds a call, median" in ran.stdout
+    assert "allreduce, 2 ranks, cores far apart: microseconds a call, median" in ran.stdout
     assert "no pictures" in ran.stdout or (tmp_path / "allreduce-2-ranks-c.png").exists()
 
 

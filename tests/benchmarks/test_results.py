@@ -17,10 +17,10 @@ def test_every_result_names_its_commit_and_processor():
     assert not [name for name, place in places.items() if place.get("machine") in (None, "x86_64", "aarch64")]
 
 
-def test_the_readme_has_the_stored_results_of_one_clean_commit():
+def test_the_readme_has_the_stored_results_of_clean_commits():
     assert readme.TABLE.search((ROOT / "README.md").read_text())[0] == readme.table()
     places = [json.loads(file.read_text())["environment"] for file in readme.RESULTS.glob("*.json")]
-    assert len({place["commit"][:7] for place in places}) == 1 and not any(place.get("changed") for place in places)
+    assert [place["changed"] for place in places] == [False] * len(readme.RUNS)
 
 
 def test_the_training_page_has_the_stored_results_of_the_fine_tuning():

@@ -55,7 +55,8 @@ def draw(figures: Sequence[Figure], contestants: Sequence[Contestant], folder: P
     paths = []
     for collective, ranks in dict.fromkeys((f.collective, f.ranks) for f in figures):
         moods = [Figures(figures, collective, ranks, label) for label in LABELS]
-        moods = [mood for mood in moods if len(mood.sizes) > 1]
+        most = max(len(mood.sizes) for mood in moods)
+        moods = [mood for mood in moods if len(mood.sizes) > max(1, most / 2)]
         for level in ("C", "Python"):
             lines = lines_of(contestants, level)
             if any(_points(mood, line) for mood in moods for line in lines):
