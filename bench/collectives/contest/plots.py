@@ -82,7 +82,7 @@ def _picture(moods: Sequence[Figures], lines: Sequence[Line], level: str, path: 
         left=LEFT / width, right=1 - NAMES / width, wspace=NAMES / PANEL, hspace=0.22, top=0.9, bottom=0.07
     )
     figure.suptitle(
-        f"{moods[0].collective}, {moods[0].ranks} ranks, called from {level}: each library at its fastest setting",
+        f"{moods[0].collective}, {moods[0].ranks} ranks, called from {level}:\neach library at its fastest setting",
         x=LEFT / width,
         ha="left",
         fontsize=13,
