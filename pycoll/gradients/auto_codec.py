@@ -153,8 +153,9 @@ class AutoCodec(Codec):
             least, most = self._usual
         elif self._link and self._steps > 2 and not self.choice.error_reset:
             # The link may have changed since the probe, and these steps would then become the usual ones.
-            probed = sum(self._link.latency + size * self._link.seconds[self.choice.codec] for size in work.sizes)
-            least, most = probed / _UNUSUAL, probed * _UNUSUAL
+            # A probe keeps its fastest times, so real steps are expected to be slower than it, but not faster.
+            least = sum(self._link.latency + size * self._link.seconds[self.choice.codec] for size in work.sizes)
+            most = least * _UNUSUAL
         else:
             return False
         slack = EXACT_WORTH * step.seconds
@@ -175,7 +176,7 @@ class AutoCodec(Codec):
         # The probe counts as computation, since it has waited for a GPU's backward pass.
         step = unseen_step(comm, work, self._link, time.perf_counter() - begin)
         if (choice := choose(self._link, self._weighed(step), work, self.choice)) != self.choice:
-            self.announce(comm.rank, choice, f"a step would send for about {_ms(step.sending)} without a codec")
+            self.announce(comm.rank, choice, f"a step would send for about {_duration(step.sending)} without a codec")
         self.timer.reset(time.perf_counter() - since)
         return choice
 
@@ -227,7 +228,8 @@ class AutoCodec(Codec):
         if loss <= 1 or self._steps - number < (2 if loss > _CLEAR_LOSS else _PATIENCE):
             return ""
         self._retry_at |= {codec: _BACKOFF * self._steps, former: 0}
-        return f"{self.choice} did not pay: a step took {_ms(step.seconds)} with it, and {_ms(before.seconds)} before"
+        now, then = _duration(step.seconds), _duration(before.seconds)
+        return f"{self.choice} did not pay: a step took {now} with it, and {then} before"
 
     def _weighed(self, step: Step) -> Step:
         """Without the codecs that did not pay, and in favour of the present one."""
@@ -295,16 +297,20 @@ def _obstacle(comm: Communicator, work: Workload) -> str:
 
 def _cause(link: Link | None, step: Step, choice: Choice) -> str:
     if link is None:
-        return f"gradients travel for only {_ms(step.sending)} of a step of {_ms(step.seconds)}"
+        return f"gradients travel for only {_duration(step.sending)} of a step of {_duration(step.seconds)}"
     if not link.is_slow:
         return "the link is about as fast as the processors can compress"
     dense, shortest = step.predicted[NONE], min(step.predicted.values())
     if choice.error_reset:
-        return f"a step computes for {_ms(step.compute)}, and takes {_ms(shortest)} with averaged gradients"
+        return f"a step computes for {_duration(step.compute)}, and takes {_duration(shortest)} with averaged gradients"
     if choice.codec == NONE:
-        return f"a step takes about {_ms(dense)}, and at best {_ms(shortest)} with a codec"
-    return f"a step takes about {_ms(step.predicted[choice.codec])} with it, and {_ms(dense)} without a codec"
+        return f"a step takes about {_duration(dense)}, and at best {_duration(shortest)} with a codec"
+    return (
+        f"a step takes about {_duration(step.predicted[choice.codec])} with it, and {_duration(dense)} without a codec"
+    )
 
 
-def _ms(seconds: float) -> str:
+def _duration(seconds: float) -> str:
+    if seconds >= 10:
+        return f"{seconds:.0f} s"
     return f"{1e3 * seconds:.{0 if seconds >= 0.01 else 1}f} ms"

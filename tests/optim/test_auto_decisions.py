@@ -35,8 +35,13 @@ class Simulation:
         self.now += self.link.cost
         return self.link._replace(seconds={codec: each * self.jitter() for codec, each in self.link.seconds.items()})
 
-    def train(self, steps, rate, compute, sizes=EVEN, *, noise=0.0, latency=0.0, unforeseen=(), error_reset=False):
-        """Returns the last choice. unforeseen: codecs that slow the backward pass, which no probe shows."""
+    def train(
+        self, steps, rate, compute, sizes=EVEN, *, noise=0.0, latency=0.0, unforeseen=(), error_reset=False, delay=0.0
+    ):
+        """Returns the last choice. unforeseen: codecs that slow the backward pass, which no probe shows.
+
+        delay: the seconds that each bucket waits for a processor, which no probe shows either.
+        """
         self.link, self.noise, auto = link(rate, latency), noise, self.auto
         work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset)
         for _ in range(steps):
@@ -46,7 +51,7 @@ class Simulation:
                 self.now = ready = ready + 0.6 * seconds / len(sizes)
                 note_end = auto.timer.note_bucket(None, size)
                 if not auto.choice.error_reset:
-                    self.now = done = max(done, ready) + latency + size * self.link.seconds[codec]
+                    self.now = done = max(done, ready) + latency + delay + size * self.link.seconds[codec]
                     ready += size * self.link.processor[codec] + 0.1 * (codec in unforeseen)
                 note_end()
             auto.timer.end_step()
@@ -148,6 +153,12 @@ def test_it_follows_the_link_both_ways(simulation):
 def test_it_follows_a_link_that_changes_just_after_a_probe(simulation, steps, first, later, wanted):
     simulation.train(steps, first, 0.03, LARGE_LAST)
     assert simulation.train(12, later, 0.03, LARGE_LAST) == wanted
+
+
+def test_it_sees_a_link_recover_just_after_a_change_on_a_busy_machine(simulation):
+    assert simulation.train(2, 2e7, 0.03, LARGE_LAST) == "elias:2"
+    sending = sum(LARGE_LAST) * simulation.link.seconds["elias:2"]
+    assert simulation.train(12, 25e9, 0.03, LARGE_LAST, delay=0.35 * sending / len(LARGE_LAST)) == "none"
 
 
 def test_a_choice_that_did_not_pay_is_taken_back_and_seldom_tried_again(simulation, caplog):
