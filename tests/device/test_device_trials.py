@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
+from support.cuda_calls import calls_of_collectives
 from support.devices import on_device
 from support.launch import check_command, run_forked, run_group, run_ranks
 
@@ -89,7 +90,7 @@ def test_peer_access_that_does_not_work_is_not_used(size, settings, words):
 def test_ways_that_work_are_used_without_a_warning(settings):
     def body(comm):
         begin(comm, **settings)
-        calls = runtime.calls_of(lambda: (sum_ordinary(comm), sum_symmetric(comm)))
+        calls = calls_of_collectives(comm, lambda: (sum_ordinary(comm), sum_symmetric(comm)))
         assert "cudaIpcOpenMemHandle" in calls
         sum_ordinary(comm, algo="nccl")
 
@@ -112,7 +113,7 @@ def test_a_setting_of_any_rank_forces_host_memory(forcing):
     def body(comm):
         begin(comm, broken_peer=1, nccl="wrong")  # so a trial would warn
         os.environ["PYCOLL_CUDA_DIRECT"] = " Off" if comm.rank in forcing else "1"
-        calls = runtime.calls_of(lambda: (sum_ordinary(comm), sum_symmetric(comm)))
+        calls = calls_of_collectives(comm, lambda: (sum_ordinary(comm), sum_symmetric(comm)))
         assert "cudaIpcOpenMemHandle" not in calls
         sum_ordinary(comm, algo="nccl")
 

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, INSIDE, PER_THREAD, DeviceArray, Event, Stream, call_on, handle_of
+from support.cuda_calls import calls_of_collectives
 from support.launch import check_command, run_group
 
 import pycoll
@@ -307,7 +308,7 @@ def test_without_memory_pools_scratch_memory_is_reused_and_freed_at_close():
             assert np.allclose(decode(encode(x, pycoll.TopK(1.0), wire=wire), x).get(), 2)
 
         x, wire = full(1, stream), DeviceArray(np.zeros(16 * COUNT, np.uint8), current_device(), stream)
-        first, later = runtime.calls_of(step), runtime.calls_of(step)
+        first, later = calls_of_collectives(group, step), calls_of_collectives(group, step)
         assert "cudaMalloc" in first and not {"cudaFree", "cudaMallocFromPoolAsync"} & set(first)
         assert not {"cudaMalloc", "cudaFree"} & set(later)
         assert "cudaFree" in runtime.calls_of(group.close)

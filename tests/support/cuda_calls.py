@@ -1,11 +1,16 @@
 """Calls of the CUDA stand-in."""
 
 import ctypes
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, INSIDE, TO_DEVICE, TO_HOST, DeviceArray, handle_of
 from cuda_stand_in.runtime import call, get
+
+from pycoll.comm.internal import await_idle
+
+from .waiting import DEADLINE
 
 
 def pinned(count):
@@ -38,3 +43,14 @@ def launch(grid=1, block=256, body=None, parameter=0, stream=DEFAULT):
     parameters = (ctypes.c_void_p * 1)(ctypes.addressof(value))
     call("cudaLaunchKernel", function, Dim3(grid, 1, 1), Dim3(block, 1, 1), parameters, 0, handle_of(stream))
     return function
+
+
+def calls_of_collectives(comm, work):
+    """The mock lists one thread's calls, so no collective of work() may move to the engine's thread.
+
+    One does if the engine is still busy, or if it waits for a late peer on the main thread.
+    """
+    assert await_idle(comm, DEADLINE)
+    device = get("cudaGetDevice", ctypes.c_int)
+    with ThreadPoolExecutor(1, initializer=call, initargs=("cudaSetDevice", device)) as thread:
+        return thread.submit(runtime.calls_of, work).result()

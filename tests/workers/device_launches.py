@@ -13,6 +13,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.graphs import Graph
 from support.cases import RANK, SIZE, Cases, comm
+from support.cuda_calls import calls_of_collectives
 from support.waiting import DEADLINE
 
 import pycoll
@@ -32,7 +33,9 @@ def an_allreduce_is_one_kernel():
     stream, counts = Stream(), []
     for mib in (1, *MIB):  # The first one sets up.
         x = DeviceArray(np.ones(mib << 18, np.float32), device, stream=stream)
-        counts.append(Counter(runtime.calls_of(lambda x=x: comm.allreduce(x))))
+        if RANK == 0 and len(counts) == 1:
+            time.sleep(0.2)  # The counts do not depend on whether a peer is late.
+        counts.append(Counter(calls_of_collectives(comm, lambda x=x: comm.allreduce(x))))
         assert (x.get() == SIZE).all()
     print(f"calls at {MIB[-1]} MiB: {dict(counts[-1])}")
     assert all(each == counts[1] for each in counts[2:]), counts
@@ -63,7 +66,7 @@ def codecs_only_enqueue():
             call()
         free = threading.Event()
         stream.call(partial(free.wait, DEADLINE))
-        counts = [Counter(runtime.calls_of(call)) for call in calls]
+        counts = [Counter(calls_of_collectives(comm, call)) for call in calls]
         assert not stream.is_done()
         free.set()
         stream.synchronize()

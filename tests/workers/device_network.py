@@ -8,6 +8,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from numpy.testing import assert_array_equal
 from support.cases import RANK, Cases, comm
+from support.cuda_calls import calls_of_collectives
 
 from pycoll import Feedback, Int8, TileTopK, TopK
 
@@ -26,15 +27,12 @@ def second_call(count, **how):
     residual = np.zeros(count, np.float32)
     on_device = DeviceArray(residual, RANK, stream)
     feedbacks = [{"feedback": Feedback(residual=each)} if "codec" in how else {} for each in (residual, on_device)]
-    for step in range(10):
+    for step in range(2):
         x = np.random.default_rng([RANK, step]).standard_normal(count, np.float32)
         y = DeviceArray(x, RANK, stream)
         comm.allreduce(x, "avg", **how, **feedbacks[0])
-        calls = Counter(runtime.calls_of(lambda y=y: comm.allreduce(y, "avg", **how, **feedbacks[1])))
+        calls = Counter(calls_of_collectives(comm, lambda y=y: comm.allreduce(y, "avg", **how, **feedbacks[1])))
         assert_array_equal(y.get(), x)
-        # A call whose peer is late goes on in the engine's thread, where calls_of() sees none of its kernels.
-        if step and all(comm.allgather_object(calls["cudaLaunchKernel"] > 0)):
-            break
     assert_array_equal(on_device.get(), residual)
     assert not [name for name in calls if "alloc" in name.lower() or "Register" in name], calls
     print(how, {name: calls[name] for name in ("cudaLaunchKernel", "cudaMemsetAsync", "cudaMemcpyAsync")})
