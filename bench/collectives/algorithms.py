@@ -117,6 +117,6 @@ def plot(rows: list[Row], path: Path) -> None:
         axes.minorticks_off()
         title = f"{count} hosts, {'no rate limit' if rate == 'none' else rate}{delay and f', {delay} one way'}"
         axes.set(title=title, ylim=(0.94, 3.2), xlabel="bytes", ylabel="" if place % 3 else "time / best time")
-    figure.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=10, frameon=False, fontsize=8)
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=6, frameon=False, fontsize=8)
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, dpi=90)
