@@ -69,9 +69,9 @@ LANGUAGE_MODEL = Benchmark(
         Result(EVERY_STEP, {"codec": "int4"}, 7.1, 0.4),
         Result(EVERY_STEP, {"codec": "elias:3"}, 9.8, 0.7),
         Result(EVERY_STEP, {"codec": "elias:2"}, 14.0, 1.3),
-        Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 50.4),
-        Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 8.1),
-        Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 11.2),
+        Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 49.2),
+        Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 7.9),
+        Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 10.8),
         Result("SparseLoCo", RECIPE, 206, 0.2, _SUITE),
     ),
 )
