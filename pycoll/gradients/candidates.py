@@ -8,7 +8,7 @@ from typing import NamedTuple
 NONE = "none"
 #: The further steps that each needs to reach the dense loss: the mean of the training suite's twelve tasks
 #: (docs/performance/training.md). By falling size. Below two bits, rotation would move elements without a gradient.
-EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.04, "elias:3": 0.01, "elias:2": 0.08}
+EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.03, "elias:3": 0.01, "elias:2": 0.08}
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
 #: the link. On unlimited links between crowded hosts, codecs gain up to 1.9 and 1.3 by sparing the network stack.

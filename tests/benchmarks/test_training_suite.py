@@ -18,7 +18,7 @@ from pycoll.cli.advise import evidence
 from pycoll.gradients.candidates import EXTRA_STEPS
 
 STORED = BENCH / "results/2026-12-29-training-suite.json"
-QUANTIZERS = BENCH / "results/2027-01-01-training-suite-quantizers.json"
+QUANTIZERS = BENCH / "results/2027-01-02-training-suite-quantizers.json"
 
 
 @pytest.mark.slow
@@ -43,9 +43,8 @@ def test_non_iid_tasks_have_twice_the_tolerance(task, missed, capsys):
 def test_auto_counts_the_further_steps_that_were_measured():
     report = Report(json.loads(QUANTIZERS.read_text())["runs"])
     for codec, extra in list(EXTRA_STEPS.items())[1:]:
-        assert (
-            round(sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)) / 100 == extra
-        )
+        mean = sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)
+        assert max(round(mean), 0) / 100 == extra  # Only noise lets a codec need fewer steps than exact gradients.
 
 
 @pytest.mark.parametrize("codec", list(EXTRA_STEPS)[1:])

@@ -65,10 +65,10 @@ LANGUAGE_MODEL = Benchmark(
     1,
     "docs/performance/training.md",
     (
-        Result(EVERY_STEP, {"codec": "int8"}, 3.8, 0.0),
-        Result(EVERY_STEP, {"codec": "int4"}, 7.1, 0.4),
-        Result(EVERY_STEP, {"codec": "elias:3"}, 9.8, 0.7),
-        Result(EVERY_STEP, {"codec": "elias:2"}, 14.0, 1.3),
+        Result(EVERY_STEP, {"codec": "int8"}, 3.8, -0.3),
+        Result(EVERY_STEP, {"codec": "int4"}, 7.1, 0.2),
+        Result(EVERY_STEP, {"codec": "elias:3"}, 9.8, 0.4),
+        Result(EVERY_STEP, {"codec": "elias:2"}, 14.1, 1.6),
         Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 49.2),
         Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 7.9),
         Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 10.8),
@@ -83,10 +83,10 @@ CLASSIFIER = Benchmark(
     -1,
     "docs/performance/training.md",
     (
-        Result(EVERY_STEP, {"codec": "int8"}, 3.4, 0.1),
-        Result(EVERY_STEP, {"codec": "int4"}, 5.7, -0.1),
-        Result(EVERY_STEP, {"codec": "elias:3"}, 7.4, 0.0),
-        Result(EVERY_STEP, {"codec": "elias:2"}, 9.8, 0.1),
+        Result(EVERY_STEP, {"codec": "int8"}, 3.5, 0.1),
+        Result(EVERY_STEP, {"codec": "int4"}, 6.0, 0.0),
+        Result(EVERY_STEP, {"codec": "elias:3"}, 7.8, 0.1),
+        Result(EVERY_STEP, {"codec": "elias:2"}, 10.2, 0.2),
     ),
 )
 
