@@ -1,6 +1,7 @@
 """What codec="auto" decides in simulated training. test_auto_on_a_link.py has real links."""
 
 import random
+import re
 from itertools import groupby
 from types import SimpleNamespace
 
@@ -158,7 +159,14 @@ def test_it_follows_a_link_that_changes_just_after_a_probe(simulation, steps, fi
 def test_it_sees_a_link_recover_just_after_a_change_on_a_busy_machine(simulation):
     assert simulation.train(2, 2e7, 0.03, LARGE_LAST) == "elias:2"
     sending = sum(LARGE_LAST) * simulation.link.seconds["elias:2"]
+    # Waits for the processor leave collectives only about three times as fast as the probe. Twice must suffice.
     assert simulation.train(12, 25e9, 0.03, LARGE_LAST, delay=0.35 * sending / len(LARGE_LAST)) == "none"
+
+
+@pytest.mark.parametrize(("compute", "shown"), [(0.05, r"\d+ ms"), (12.0, r"1\d s")])
+def test_the_log_gives_long_steps_in_seconds(simulation, caplog, compute, shown):
+    simulation.train(1, 1e7, compute, LARGE_LAST)
+    assert re.search(f"a step takes about {shown} with it", caplog.text), caplog.text
 
 
 def test_a_choice_that_did_not_pay_is_taken_back_and_seldom_tried_again(simulation, caplog):
