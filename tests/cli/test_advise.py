@@ -250,6 +250,7 @@ def test_another_group(tmp_path):
     assert done.returncode == 0, done
     found = json.loads(out.read_text())
     assert found["group"]["nodes"] == 64 and found["recommendation"].startswith("Use int8")
+    assert "it needs no more steps" in found["recommendation"]
     assert len(found["rows"]) == 4 and {row["price"] for row in found["local_rows"]} == {None}
     assert "64 ranks, link as specified: 50 µs latency, 10 MB/s" in done.stdout
 

@@ -155,8 +155,9 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
     if best is plain:
         lines = [_why_no_codec(rows, codecs)]
     elif best is in_step:
-        extra = 100 * EXTRA_STEPS[CANDIDATES[codecs[best.name]]]
-        lines = [_why(best, plain, group), f"On average, it needs {extra:.0f} % more steps to reach the dense loss."]
+        extra = EXTRA_STEPS[CANDIDATES[codecs[best.name]]]
+        more = f"{100 * extra:.0f} % more" if extra else "no more"
+        lines = [_why(best, plain, group), f"On average, it needs {more} steps to reach the dense loss."]
     else:
         result = benchmark.result(best.name)
         lines = [_why(best, plain, group), _evidence(result, benchmark), *filter(None, [result.caveat])]
