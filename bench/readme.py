@@ -39,7 +39,7 @@ CALLS = {
     "2x4-mpi": ("All calls over MPI", "2 hosts of 4 ranks, 200 Mbit/s"),
     "10gbit": ("All calls over MPI", "2 hosts, 10 Gbit/s"),
 }
-SUITE = BENCH / "results" / "2027-01-02-training-suite-quantizers.json"
+SUITE = BENCH / "results" / "2027-01-02-training-suite.json"
 TRAINING_PAGE = ROOT / "docs" / "performance" / "training.md"
 TRAINING_TABLE = re.compile(r"^\| link \| method \| .*(\n\|.*)+", re.MULTILINE)
 TABLE = re.compile(r"^\| what \| where \| .*\n(\|.*\n)+\n.*\n", re.MULTILINE)

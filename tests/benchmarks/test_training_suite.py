@@ -17,8 +17,7 @@ from training.suite.tasks import ORDINARY_TASKS as TASKS
 from pycoll.cli.advise import evidence
 from pycoll.gradients.candidates import EXTRA_STEPS
 
-STORED = BENCH / "results/2026-12-29-training-suite.json"
-QUANTIZERS = BENCH / "results/2027-01-02-training-suite-quantizers.json"
+STORED = BENCH / "results/2027-01-02-training-suite.json"
 
 
 @pytest.mark.slow
@@ -41,7 +40,7 @@ def test_non_iid_tasks_have_twice_the_tolerance(task, missed, capsys):
 
 @pytest.mark.quick
 def test_auto_counts_the_further_steps_that_were_measured():
-    report = Report(json.loads(QUANTIZERS.read_text())["runs"])
+    report = Report(json.loads(STORED.read_text())["runs"])
     for codec, extra in list(EXTRA_STEPS.items())[1:]:
         mean = sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)
         assert max(round(mean), 0) / 100 == extra  # Only noise lets a codec need fewer steps than exact gradients.
@@ -49,7 +48,7 @@ def test_auto_counts_the_further_steps_that_were_measured():
 
 @pytest.mark.parametrize("codec", list(EXTRA_STEPS)[1:])
 def test_what_advise_says_of_quantizers_is_what_was_measured(codec):
-    runs, method = json.loads(QUANTIZERS.read_text())["runs"], f"dense codec={codec}"
+    runs, method = json.loads(STORED.read_text())["runs"], f"dense codec={codec}"
     report, language, classifier = (
         Report(runs),
         evidence.LANGUAGE_MODEL.result(codec),

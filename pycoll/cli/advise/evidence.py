@@ -53,7 +53,7 @@ class Benchmark(NamedTuple):
 
 
 _SUITE = (
-    "On twelve tasks it cost up to 5.4 % of a language model's loss, and up to 23 % of a classifier's loss or 3.4 "
+    "On twelve tasks it cost up to 5.0 % of a language model's loss, and up to 23 % of a classifier's loss or 4.2 "
     "points of its accuracy (docs/performance/training.md). For non-IID data, prefer sync_every=5 or a codec in every "
     "step; for a model that converges within a few steps, prefer LocalSGD."
 )
@@ -72,7 +72,7 @@ LANGUAGE_MODEL = Benchmark(
         Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 49.2),
         Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 7.9),
         Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 10.8),
-        Result("SparseLoCo", RECIPE, 206, 0.2, _SUITE),
+        Result("SparseLoCo", RECIPE, 216, -0.4, _SUITE),
     ),
 )
 
