@@ -9,14 +9,12 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NoReturn
 
-from ..environment import launcher
-from ..environment.job import find_job
+from ..environment import ancestors, launcher
+from ..environment.job import BY_RANK, find_job
 from ..errors import Error
 
-_RANKS = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
 _LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
 _LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 
@@ -53,11 +51,15 @@ _view: WorkerView | None = None
 def worker_view() -> Any | None:
     """None unless this process is such a worker, in a job of several ranks."""
     global _view
-    if _view is None and (_is_loader_worker() or (_imports_script() and _parent_has_same_rank())):
-        if launcher.starting_mpi():
-            rank, size = _first_number(_RANKS), launcher.mpi_size()
+    if launcher.default_group() is not None and not _is_loader_worker():
+        return None  # It has made a process group, so it is a rank itself.
+    if _view is None and (_is_loader_worker() or (ancestors.is_importing_script() and _parent_has_same_rank())):
+        job = find_job()
+        is_by_rank = job and job.launcher == BY_RANK and (job.size > 1 or launcher.by_torchrun())
+        if launcher.starting_mpi() or (launcher.mpi_launcher() and not is_by_rank):
+            rank, size = launcher.mpi_rank(), launcher.mpi_size()
         else:
-            rank, size = (job.rank, job.size) if (job := find_job()) else (None, None)
+            rank, size = (job.rank, job.size) if job else (None, None)
         if rank is not None and size is not None and size > 1:
             _view = WorkerView(rank, size, _first_number(_LOCAL_RANKS), _first_number(_LOCAL_SIZES))
     return _view
@@ -80,15 +82,9 @@ def _is_loader_worker() -> bool:
     return data is not None and data.get_worker_info() is not None
 
 
-def _imports_script() -> bool:
-    """multiprocessing imports it under this name, and then makes it the main module."""
-    script = sys.modules.get("__mp_main__")
-    return script is not None and script.__name__ == "__mp_main__" and script is not sys.modules["__main__"]
-
-
 def _parent_has_same_rank() -> bool:
     """Otherwise the parent has set RANK for this process, which is meant to be a rank."""
     if "RANK" in os.environ and not launcher.mpi_launcher() and os.environ["RANK"] != os.environ.get("SLURM_PROCID"):
         with suppress(OSError):
-            return b"RANK=" + os.environb[b"RANK"] in Path(f"/proc/{os.getppid()}/environ").read_bytes().split(b"\0")
+            return ancestors.has_same(next(ancestors.ancestors()), "RANK")
     return True

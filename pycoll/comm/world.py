@@ -16,12 +16,13 @@ from typing import Any, Literal, overload
 from ..arguments import check_name
 from ..bootstrap.arrivals import meet as meet_by_mpi
 from ..bootstrap.group import Group, make_group
+from ..bootstrap.mpi_link import mpi_link
 from ..bootstrap.redirect import UnderWay
 from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
 from ..bootstrap.store_rendezvous import at_default_store, at_environments_store
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
-from ..environment import launcher, variables
-from ..environment.job import Job, find_job, job_at, launchers_id
+from ..environment import ancestors, conflicts, launcher, variables
+from ..environment.job import BY_RANK, Job, find_job, job_at, launchers_id
 from ..environment.rank_state import State, note, own_file
 from ..environment.settings import Settings, transport_named, warn_of_unknown
 from ..environment.variables import checked_seconds
@@ -98,9 +99,10 @@ def init(
     """Returns the communicator of all ranks, the same one on every call. The first call is collective.
 
     Detects how the process was started: by an MPI launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm, Kubernetes
-    or torch.multiprocessing (docs/launching.md), or alone (one rank). If torch.distributed already has a default group,
-    its ranks are the world. If a pycoll group with other ranks replaces it, the next call is collective again, and
-    returns a new communicator. The former one stays open for those who hold it.
+    or torch.multiprocessing (docs/launching.md), or alone (one rank). If launchers are nested, the innermost one
+    counts. Processes that the program has started itself take their ranks from torch.distributed's default group. If a
+    pycoll group with other ranks replaces that, the next call is collective again, and returns a new communicator. The
+    former one stays open for those who hold it.
 
     timeout: deadline of every operation in seconds (PYCOLL_TIMEOUT, or else 300, or the default group's if that is
     longer). transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started the
@@ -199,6 +201,9 @@ def _init(
             _world = _make_world(settings, wait)
             has_met_there = launcher.worlds_from_torch > count
             _set_origin(_world, settings.timeout if is_default else None, group, is_compared=has_met_there)
+            set_rank(_world.world_rank(_world.rank))
+            conflicts.report_launchers(_world.rank, _world.size)
+            conflicts.report_group(_world.rank, _world.size)
         elif rank is None or size is None or address is None:
             raise InvalidArgument("init: rank, size and address must be given together, or not at all")
         else:
@@ -213,6 +218,12 @@ def _init(
 
             warn_of_slow_network(_world._settings, _world.transport)
         return _world
+
+
+def warn_if_alone() -> None:
+    """For an optimizer of one rank. Its communicator may be a world that init() made before torch's default group."""
+    if _world is not None and _world.size == 1 and (origin := _origin_of(_world)) and not origin.group:
+        conflicts.report_group(0, 1)
 
 
 def _origin_of(world: Communicator) -> _Origin | None:
@@ -244,6 +255,11 @@ def _keep_up(world: Communicator, origin: _Origin, group: Any, timeout: float | 
         else:
             world = _renew(world, origin, group)
             origin = _origin_of(world) or origin
+    elif not origin.group and launcher.torch_group():
+        if world.size == 1 and ancestors.is_child_of_script():  # Only now can it see the others.
+            world = _renew(world, origin, group)
+            origin = _origin_of(world) or origin
+        conflicts.report_group(world.rank, world.size)
     if origin.timeout == world.timeout:
         if timeout == Settings.timeout:
             world.timeout, origin.timeout = Settings.timeout, None
@@ -289,7 +305,7 @@ def _meet_in_group(settings: Settings, old: Communicator | None = None) -> Commu
     if rendezvous.rank == 0 and not old:
         warn_of_unknown()
     launcher.worlds_from_torch += 1
-    group = make_group(rendezvous, settings)
+    group = _make_group(rendezvous, settings)
     del rendezvous  # It ends before the ranks meet in the constructor: none can take it for the next world's.
     return Communicator(group)
 
@@ -314,7 +330,7 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
         try:
             # What ranks meet at ends before they meet in the constructor: none can take it for the next world's.
             with closing(TcpRendezvous(job, settings.timeout, settings.key, settings.ports, linger)) as rendezvous:
-                group = make_group(rendezvous, settings)
+                group = (_make_group if job.launcher == BY_RANK else make_group)(rendezvous, settings)
             return Communicator(group)
         except UnderWay as under_way:
             if time.monotonic() > until:
@@ -325,11 +341,21 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
                 time.sleep(min(_AGAIN, settings.timeout / 4))  # the members may not have missed this rank yet
 
 
+def _make_group(rendezvous: Rendezvous, settings: Settings) -> Group:
+    """For ranks that have met without MPI. Inside an MPI's tasks, it may still carry their data."""
+    return make_group(rendezvous, settings, mpi_link(rendezvous, settings) if launcher.inner_launcher() else None)
+
+
 def _make_world(settings: Settings, wait: bool) -> Communicator:
-    job = find_job()
+    if launcher.group_is_innermost():
+        return _meet_in_group(settings)
+    conflicts.refuse_shared_rank()
+    job, is_nested = find_job(), launcher.inner_launcher()
+    if is_nested and job and job.launcher != BY_RANK:
+        job = None  # These are the variables of a Slurm job around the MPI's launcher.
     several = job is not None and job.size > 1
     # A library that imports mpi4py does not make ranks that torchrun started into MPI's.
-    if launcher.starting_mpi() or (launcher.mpi4py_initialized() and not several):
+    if launcher.starting_mpi() or (launcher.mpi4py_initialized() and not several and not is_nested):
         from ..environment.mpi_fallback import fallback_job, why_no_mpi  # Other launchers' ranks start without it.
 
         if not (why := why_no_mpi(settings)):
@@ -350,11 +376,12 @@ def _make_world(settings: Settings, wait: bool) -> Communicator:
             warn_of_unknown()
         return _meet_at_rank_0(job, settings, wait)
     else:
-        launcher.refuse_to_be_alone()
+        if not is_nested:
+            launcher.refuse_to_be_alone()
         rendezvous = AloneRendezvous()
     if rendezvous.rank == 0:
         warn_of_unknown()
-    group = make_group(rendezvous, settings)
+    group = _make_group(rendezvous, settings)
     # What ranks have met at ends here, before they meet in the constructor: none can take it for the next world's.
     del rendezvous
     return Communicator(group)

@@ -13,6 +13,7 @@ from typing import Any
 
 from ..errors import TransportError
 from ..logger import log
+from . import ancestors
 from .mpi_library import MPICH, OPEN_MPI, load
 from .patience import limits_of
 from .settings import Settings
@@ -37,19 +38,54 @@ def mpi_size() -> int | None:
     return None if found is None else int(found)
 
 
-def starting_mpi() -> str | None:
-    """Like mpi_launcher(), but None for ranks of torchrun in a shell that mpirun or srun has started, and for those of
-    srun that pycoll's MPI could not join: they find each other without."""
-    if not (by_mpi := mpi_launcher()):
-        return None
+def mpi_rank() -> int | None:
+    """This process's rank according to an MPI's launcher, which may have started only an ancestor."""
+    return next((int(os.environ[name]) for name in ancestors.MPI_RANKS if os.environ.get(name, "").isdecimal()), None)
+
+
+def group_is_innermost() -> bool:
+    """Whether the program has started the ranks of torch's default group itself, inside any launcher's tasks."""
     from .job import BY_RANK, find_job  # Without MPI, torch's backend needs no parser of launchers and hosts.
+
+    if (group := default_group()) is None:
+        return False
+    job = find_job()
+    sizes = [job.size] if job and (job.launcher == BY_RANK or not mpi_launcher()) else []
+    sizes += [mpi_size() or group.size()] if mpi_launcher() else []
+    if group.size() > max([mpi4py_size(), *sizes]):
+        return True
+    # torchrun is a Python program too, but its variables say who its ranks are.
+    return ancestors.is_child_of_multiprocessing() if by_torchrun() else ancestors.is_child_of_script()
+
+
+def inner_launcher() -> str:
+    """Who has started this job's ranks inside the tasks of an MPI's launcher, or "" if the tasks are the ranks."""
+    from .job import BY_RANK, find_job
+
+    if not mpi_launcher():
+        return ""
+    if group_is_innermost():
+        return "the program"
+    job = find_job()
+    if job and job.launcher == BY_RANK:  # mpirun starts its daemons by srun, whose variables therefore never count.
+        if mark := _mark_of_torchrun():
+            return "" if ancestors.is_set_outside_mpi(mark) else "torchrun"
+        if ancestors.is_child_of_script():
+            return "the program"
+        if job.size > 1 and job.size != mpi_size():
+            return f"the launcher that set {BY_RANK}"
+    return "the program" if mpi_size() == 1 and ancestors.is_child_of_multiprocessing() else ""
+
+
+def starting_mpi() -> str | None:
+    """Like mpi_launcher(), but None for the ranks of an inner launcher, and for those of srun that pycoll's MPI could
+    not join: they find each other without."""
+    if not (by_mpi := mpi_launcher()) or inner_launcher():
+        return None
+    from .job import find_job
 
     if not (job := find_job()):
         return by_mpi
-    # Only RANK overrules an mpirun: in a Slurm job it starts its daemons by srun, whose variables count those.
-    if job.launcher == BY_RANK and job.size > 1 and mpi_size() != job.size:
-        _warn_of_left_variables(by_mpi, job.size)
-        return None
     by_mpirun = "OMPI_COMM_WORLD_SIZE" in os.environ or "MPI_LOCALNRANKS" in os.environ or mpi_size() != job.size
     by_srun = "SLURM_STEP_NUM_TASKS" in os.environ and not by_mpirun
     try:
@@ -59,11 +95,6 @@ def starting_mpi() -> str | None:
         log.debug("srun's ranks rendezvous without MPI: %s", error)
         return None
     return by_mpi
-
-
-@cache
-def _warn_of_left_variables(by_mpi: str, size: int) -> None:
-    log.warning("init: ignoring the environment variables of %s, because torchrun started these %d ranks", by_mpi, size)
 
 
 #: How often this process has made its world from torch's default group. Ranks tell each other when they make a group.
@@ -96,9 +127,14 @@ def has_store() -> bool:
 
 
 def by_torchrun() -> bool:
-    """Whether torchrun has started this process. `pycoll run` sets the same variables, except that of the store."""
+    """Whether torchrun has started this process or an ancestor."""
+    return bool(_mark_of_torchrun())
+
+
+def _mark_of_torchrun() -> str:
+    """The variable that shows torchrun, or "". `pycoll run` sets the same variables, except that of the store."""
     mark = "TORCHELASTIC_USE_AGENT_STORE" if "PYCOLL_RUN_DIR" in os.environ else "TORCHELASTIC_RUN_ID"
-    return mark in os.environ
+    return mark if mark in os.environ else ""
 
 
 def is_launched() -> bool:
@@ -180,6 +216,11 @@ _is_running = False  # MPI, as far as pycoll has seen
 _is_incomplete = False  # Some rank did not come when a link was made.
 _lost = False  # ranks, and the others went on
 _finalize_seconds = _LEAST_FINALIZE_SECONDS
+
+
+def is_mpi_running() -> bool:
+    """Whether pycoll or mpi4py has initialized MPI in this process."""
+    return _is_running or mpi4py_size() > 1
 
 
 def is_single_threaded(mpi: Any) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, Protocol, TypeVar
 import torch
 
 from ..comm import Communicator
+from ..comm.world import warn_if_alone
 from ..errors import Error
 from ..membership.lineage import lineage_of
 from ..rank_states.checksums import Checksums
@@ -45,6 +46,8 @@ class Group:
         self.bypass = BypassWatch(self.who, [p for _, p in named if p.requires_grad and comm.size > 1])
         self.after_round: Callable[[], None] | None = None
         self._is_closed = False
+        if comm.size == 1:
+            warn_if_alone()
 
     @property
     def are_replicas(self) -> bool:

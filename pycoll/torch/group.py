@@ -12,12 +12,13 @@ import torch
 import torch.distributed as dist
 
 from ..bootstrap import group as bootstrap
-from ..bootstrap.store_rendezvous import StoreRendezvous, rendezvous_for
+from ..bootstrap.mpi_link import mpi_link
+from ..bootstrap.store_rendezvous import rendezvous_for
 from ..comm import Communicator
 from ..comm.closing import await_collectives
 from ..comm.internal import abort, await_idle, move_as_bytes
 from ..comm.lifetime import destroyed, live_as_group
-from ..environment import launcher, variables
+from ..environment import variables
 from ..environment.settings import CODEC, DDP_CODEC, Settings
 from ..errors import Timeout
 from ..torch_internals.dynamo import not_compiled, on_methods
@@ -205,7 +206,7 @@ def make_group(
     )
     # A program for Gloo may start MPI by itself, or make groups in child processes, which MPI does not know.
     may_use_mpi = not replaces_gloo or settings.transport == "mpi"
-    link = _link(rendezvous, settings, name) if may_use_mpi and launcher.starting_mpi() else None
+    link = mpi_link(rendezvous, settings, name) if may_use_mpi else None
     try:
         communicator = Communicator(bootstrap.make_group(rendezvous, settings, link))
     except Timeout as error:
@@ -228,28 +229,3 @@ def codec_variable() -> str:
 def without_variable(error: Timeout, variable: str) -> Timeout:
     """The error of a rendezvous that only ranks with this variable come to."""
     return Timeout(f"{error}; check that {variable} is in effect on all ranks")
-
-
-def _link(rendezvous: StoreRendezvous, settings: Settings, name: str) -> Any:
-    """The _mpi.Link that has these ranks: the world's, but where the first group has only some of its ranks.
-
-    None if MPI cannot be loaded.
-    """
-    from ..environment.mpi_fallback import why_no_mpi  # Other launchers' ranks start without it.
-
-    if why_no_mpi(settings):
-        return None
-    mpi = launcher.load_mpi()
-    if launcher.has_world_link():
-        return launcher.world_link(mpi, settings)
-    rendezvous.allgather(b"")  # raises if one does not come, as MPI would not
-    launcher.initialize(mpi)
-    world = mpi.world()
-    own, size = mpi.rank_and_size(world)
-    if rendezvous.size == size:
-        return launcher.world_link(mpi, settings)
-    ranks = [int(rank) for rank in rendezvous.allgather(str(own).encode())]
-    handle = mpi.create_group(world, ranks, sum(name.encode()) % 32000, settings.timeout)
-    link = launcher.link_of(mpi, handle, settings)
-    mpi.release(handle)
-    return link

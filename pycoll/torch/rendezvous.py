@@ -15,7 +15,7 @@ import torch.distributed as dist
 from ..bootstrap.arrivals import meet
 from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
-from ..environment import launcher
+from ..environment import conflicts, launcher
 from ..environment.job import BY_RANK, find_job, launchers_id
 from ..environment.mpi_fallback import fallback_job, why_no_mpi
 from ..environment.settings import Settings
@@ -28,8 +28,10 @@ def meet_by_mpi(url: str, timeout: timedelta = timedelta(minutes=5), **settings:
         raise TransportError(f"init_process_group: init_method is {url}, wanted mpi:// and nothing more")
     seconds = timeout.total_seconds()
     own = Settings.from_environment(seconds)
+    conflicts.refuse_shared_rank()
     found = None if launcher.starting_mpi() else find_job()
-    by_another = found is not None and found.size > 1  # In MPI, each of these ranks would be alone.
+    # In MPI, each of these ranks would be alone, or have its parent's rank.
+    by_another = found is not None and (found.size > 1 or bool(launcher.inner_launcher()))
     if found and by_another and found.launcher == BY_RANK:  # torchrun's own store may have the port.
         yield from dist.rendezvous("env://", timeout=timeout)
     why = "" if by_another else why_no_mpi(own)

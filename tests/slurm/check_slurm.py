@@ -1,6 +1,7 @@
 """Jobs on a real Slurm of two nodes. `make slurm-test` runs this file, whose name keeps it out of the other targets."""
 
 import re
+import shlex
 import sys
 import tempfile
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 from support.launch import check_command
 from support.namespaces import missing
+from support.nesting import TABLE, WORKER
 from support.slurm import LOGIN, running_slurm
 from support.snippets import ROOT
 from support.waiting import DEADLINE, until
@@ -180,6 +182,16 @@ def test_a_plugin_that_does_not_fit_the_mpi_warns(slurm, plugin, python):
 def test_a_script_without_a_launcher_does_not_train_alone(slurm):
     code, said = job(slurm, "sbatch", "-N2 -n2", "python train.py")
     assert code == 1 and "would run alone" in said, said
+
+
+@pytest.mark.parametrize(
+    ("plugin", "case"),
+    [("pmix", case) for case in TABLE] + [("none", case) for case in TABLE[::3]] + [("pmi2", TABLE[7])],
+    ids=str,
+)
+def test_the_innermost_launcher_says_who_is_in_the_job(slurm, plugin, case, tmp_path):
+    task = shlex.join(["python", str(WORKER), case.argument(2, tmp_path, slurm.nodes[1])])
+    case.check(2, slurm.run(f"GLOO_SOCKET_IFNAME=eth0 srun -N2 -n2 -c2 --mpi={plugin} {task}", seconds=5 * DEADLINE))
 
 
 def submit(slurm, command, options="-N2 --ntasks-per-node=2"):

@@ -119,7 +119,7 @@ def start_ranks(
     """
     part = part if part.port else replace(part, port=master_port(part.host))
     cores = machine.cores()
-    dropped = ("PYCOLL_RUN_HOST", "PYCOLL_RUN_CPUS", *(_OF_OTHER_LAUNCHERS if part.total > 1 else ()))
+    dropped = ("PYCOLL_RUN_HOST", "PYCOLL_RUN_CPUS", *_OF_OTHER_LAUNCHERS)
     inherited = _AS_TORCHRUN | {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
 
     def start(rank: int, more: Mapping[str, str]) -> subprocess.Popen:

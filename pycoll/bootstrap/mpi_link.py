@@ -1,0 +1,52 @@
+"""Lets MPI carry the data of ranks that have found each other without it."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from ..environment import ancestors, launcher
+from ..environment.settings import Settings
+from .rendezvous import Rendezvous
+
+
+def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any | None:
+    """The _mpi.Link that has these ranks: the world's, except where the first group has only some of its ranks.
+
+    None if MPI cannot be loaded, or if the processes do not each have a rank of MPI. Collective over the rendezvous.
+    name: of the group.
+    """
+    if not launcher.mpi_launcher():
+        return None
+    from ..environment.mpi_fallback import why_no_mpi  # Other launchers' ranks start without it.
+
+    tasks, group = launcher.mpi_size(), launcher.default_group()
+    if tasks and max(rendezvous.size, group.size() if group is not None else 0) > tasks:
+        return None
+    if launcher.has_world_link():
+        return launcher.world_link(launcher.load_mpi(), settings)
+    is_nested = launcher.inner_launcher() or ancestors.is_child_of_script()
+    if not (_are_all_tasks(rendezvous, settings) if is_nested else launcher.starting_mpi()) or why_no_mpi(settings):
+        return None
+    mpi = launcher.load_mpi()
+    rendezvous.allgather(b"")  # This raises if a rank does not come, as MPI would not.
+    launcher.initialize(mpi)
+    world = mpi.world()
+    own, size = mpi.rank_and_size(world)
+    if rendezvous.size == size:
+        return launcher.world_link(mpi, settings)
+    ranks = [int(rank) for rank in rendezvous.allgather(str(own).encode())]
+    handle = mpi.create_group(world, ranks, sum(name.encode()) % 32000, settings.timeout)
+    link = launcher.link_of(mpi, handle, settings)
+    mpi.release(handle)
+    return link
+
+
+def _are_all_tasks(rendezvous: Rendezvous, settings: Settings) -> bool:
+    """Whether an inner launcher has started one of these ranks in each task of one MPI job, and all can use MPI."""
+    is_wanted = settings.transport == "mpi" or launcher.is_mpi_running()
+    if rendezvous.size != launcher.mpi_size() or (rendezvous.size == 1 and not is_wanted):
+        return False
+    job = os.environ.get("PMIX_NAMESPACE", "")
+    own = f"{job} {launcher.mpi_rank()}" if is_wanted or ancestors.can_start_mpi() else ""
+    return set(rendezvous.allgather(own.encode())) == {f"{job} {rank}".encode() for rank in range(rendezvous.size)}

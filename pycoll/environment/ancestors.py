@@ -1,0 +1,92 @@
+"""What this process's ancestors show about nested launchers. Variables alone do not, because they are inherited.
+
+Where /proc is hidden, only multiprocessing's own state counts.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+MPI_RANKS = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
+# The programs that are the parents of the ranks of mpirun and srun.
+_DAEMONS = (b"prte", b"orte", b"mpirun", b"mpiexec", b"hydra_pmi_proxy", b"slurmstepd")
+
+
+def is_importing_script() -> bool:
+    """Whether a child of multiprocessing is still importing the script, which it then makes the main module."""
+    script = sys.modules.get("__mp_main__")
+    return script is not None and script.__name__ == "__mp_main__" and script is not sys.modules["__main__"]
+
+
+def is_child_of_multiprocessing() -> bool:
+    multiprocessing = sys.modules.get("multiprocessing")
+    return bool(multiprocessing and (multiprocessing.parent_process() or is_importing_script()))
+
+
+def is_child_of_script() -> bool:
+    """Whether multiprocessing has started this process, or a Python program that has the same rank of MPI."""
+    if is_child_of_multiprocessing():
+        return True
+    if name := next((name for name in MPI_RANKS if name in os.environ), None):
+        with suppress(OSError):
+            for process in ancestors():
+                if _is_daemon(process) or not has_same(process, name):
+                    break
+                if (process / "exe").readlink().name.startswith("python"):
+                    return True
+    return False
+
+
+def spawn_index() -> int | None:
+    """The number that torch.multiprocessing.spawn has given this process, or None if that has not started it."""
+    if "torch.multiprocessing.spawn" not in sys.modules:
+        return None
+    process = vars(sys.modules["multiprocessing"].current_process())
+    is_spawned = getattr(process.get("_target"), "__module__", "") == "torch.multiprocessing.spawn"
+    return next((each for each in process["_args"] if isinstance(each, int)), None) if is_spawned else None
+
+
+def is_set_outside_mpi(name: str) -> bool:
+    """Whether mpirun or srun is nearer to this process than any launcher that has set this variable."""
+    with suppress(OSError):
+        for process in ancestors():
+            if _is_daemon(process):
+                return True
+            if not has_same(process, name):
+                break
+    return False
+
+
+def can_start_mpi() -> bool:
+    """Whether this descendant of an MPI launcher's task can initialize MPI in the task's place.
+
+    PMI's descriptor is closed in a child, whereas PMIx has an address. A rank initializes MPI only once, so neither the
+    parent nor a restart may do it too. A fork of multiprocessing would exit without finalizing it.
+    """
+    has_address = "PMI_FD" not in os.environ and any(name.startswith("PMIX_SERVER_URI") for name in os.environ)
+    is_fork = is_child_of_multiprocessing() and "--multiprocessing-fork" not in sys.orig_argv
+    if has_address and not is_fork and os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") == "0":
+        with suppress(OSError):
+            return b"/libmpi" not in (next(ancestors()) / "maps").read_bytes()
+    return False
+
+
+def ancestors() -> Iterator[Path]:
+    """Their folders in /proc, from the parent upwards. It ends by raising OSError."""
+    pid = os.getppid()
+    while True:
+        yield (process := Path(f"/proc/{pid}"))
+        pid = int((process / "stat").read_bytes().rpartition(b")")[2].split()[1])
+
+
+def has_same(process: Path, name: str) -> bool:
+    """Whether a process was started with the value that a variable has here. Raises OSError."""
+    return os.fsencode(f"{name}={os.environ[name]}") in (process / "environ").read_bytes().split(b"\0")
+
+
+def _is_daemon(process: Path) -> bool:
+    return (process / "comm").read_bytes().startswith(_DAEMONS)

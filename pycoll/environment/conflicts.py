@@ -1,0 +1,60 @@
+"""Says which ranks were chosen where launchers, or a launcher and torch's default group, disagree."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from ..errors import TransportError
+from ..logger import counted, log
+from . import ancestors, launcher
+from .job import BY_RANK, find_job
+
+_REMEDY = "call init() after init_process_group(), or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in each process"
+
+
+def refuse_shared_rank() -> None:
+    """Raises TransportError if this process and its siblings would all take their parent's rank of MPI or Slurm."""
+    job = find_job()
+    size = launcher.mpi_size() if launcher.mpi_launcher() else job and job.size
+    if (size or 1) > 1 and not (job and job.launcher == BY_RANK) and (index := ancestors.spawn_index()):
+        raise TransportError(
+            f"init: process {index} of torch.multiprocessing.spawn has only its parent's rank among {size}, wanted a "
+            f"rank of its own; {_REMEDY}"
+        )
+
+
+def report_launchers(rank: int, size: int) -> None:
+    """For a process that has become this rank of so many."""
+    job, by_mpi = find_job(), launcher.mpi_launcher()
+    job = job if job and job.launcher == BY_RANK else None
+    if size == 1 and launcher.default_group() is None and ancestors.spawn_index() == 1:
+        _warn_once(f"each process of torch.multiprocessing.spawn is rank 0 of 1; for one job, {_REMEDY}")
+    elif by_mpi and (inner := launcher.inner_launcher()):
+        outer = launcher.mpi_size()
+        # A job that spans all tasks is the usual reason to nest launchers. A smaller one may be a mistake.
+        is_certain = launcher.by_torchrun() or launcher.group_is_innermost() or ancestors.is_child_of_script()
+        if rank == 0 and not (is_certain and outer is not None and size >= outer):
+            these = f"these {size} ranks" if size > 1 else "this rank alone"
+            _warn_once(f"ignoring the environment variables of {by_mpi}, because {inner} started {these}")
+    elif by_mpi and job and (size == job.size or rank == 0):
+        _report_difference((rank, size), (job.rank, job.size), f"{BY_RANK} say", f"using the ranks of {by_mpi}")
+
+
+def report_group(rank: int, size: int) -> None:
+    """For a world that was not made from torch's default group."""
+    if (dist := launcher.torch_group()) and (size == dist.get_world_size() or dist.get_rank() == 0):
+        choice = "keeping the launcher's ranks" if size > 1 else "staying alone, since init() came before that group"
+        _report_difference((rank, size), (dist.get_rank(), dist.get_world_size()), "torch's default group has", choice)
+
+
+def _report_difference(own: tuple[int, int], other: tuple[int, int], source: str, choice: str) -> None:
+    """Each pair is a rank and a size. Only the ranks whose numbers differ can see another order."""
+    if own[1] != other[1]:
+        _warn_once(f"pycoll has {counted(own[1], 'rank')}, but {source} {other[1]}; {choice}")
+    elif own[0] > other[0]:
+        _warn_once(f"this is rank {own[0]} of {own[1]}, but {source} rank {other[0]} here; {choice}")
+
+
+@cache
+def _warn_once(sentence: str) -> None:
+    log.warning("init: %s", sentence)

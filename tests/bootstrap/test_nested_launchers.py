@@ -1,0 +1,122 @@
+"""The innermost launcher says who is in the job. tests/slurm/check_slurm.py runs the same table inside srun."""
+
+import sys
+
+import pytest
+from support.launch import IMPORTS_TORCH, command_for, mpi_kind, run_ranks
+from support.nesting import TABLE, WORKER, Nesting
+
+from pycoll.cli.run.mpirun import AS_ROOT
+from pycoll.control.sockets import free_port
+
+pytest.importorskip("torch")
+
+ENV = {"PYCOLL_TRANSPORT": "auto", "GLOO_SOCKET_IFNAME": "lo", "PYCOLL_INTERFACE": "lo"}
+MORE = [
+    Nesting("subprocess", 1, "before"),
+    Nesting("subprocess", 2, "after", "pycoll"),
+    Nesting("fork", 1, "after", "pycoll"),
+    Nesting("torchrun alone", 1, "before"),
+    Nesting("torchrun alone", 2, "after", "pycoll"),
+    Nesting("pycoll run without MPI", 1, "before"),
+]
+PLACE = "import os, pycoll; comm = pycoll.init(); os.write(1, b'%d of %d\\n' % (comm.rank, comm.size))"
+
+
+def run(case, tasks, folder, outer="mpi", **env):
+    return run_ranks(WORKER, tasks, outer, [case.argument(tasks, folder)], 300, env=ENV | env)
+
+
+def warnings_of(done):
+    return [line.partition("init: ")[2] for line in done.stderr.splitlines() if "init: " in line]
+
+
+@pytest.mark.mpi
+@pytest.mark.sweep
+@pytest.mark.parametrize("case", [Nesting("fork", 2, "after"), Nesting("spawn", 2, "after", "pycoll")], ids=str)
+def test_ranks_that_one_task_starts_train_together(case, tmp_path):
+    case.check(1, done := run(case, 1, tmp_path, **IMPORTS_TORCH))
+    assert not warnings_of(done)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", TABLE, ids=str)
+def test_without_an_outer_launcher(case, tmp_path):
+    case.check(1, done := run(case, 1, tmp_path, "python", **IMPORTS_TORCH))
+    assert not warnings_of(done)
+
+
+@pytest.mark.mpi
+@pytest.mark.slow
+@pytest.mark.cold
+@pytest.mark.parametrize("case", TABLE + MORE, ids=str)
+def test_inside_two_tasks_of_mpirun(case, tmp_path):
+    case.check(2, done := run(case, 2, tmp_path))
+    is_smaller = (case.inner, case.each) == ("torchrun alone", 1)
+    assert ["torchrun started this rank alone" in line for line in warnings_of(done)] == [True] * 2 * is_smaller, done
+
+
+@pytest.mark.slow
+@pytest.mark.cold
+@pytest.mark.skipif(mpi_kind() != "openmpi", reason="needs Open MPI")
+def test_one_rank_in_each_task_can_still_use_mpi(tmp_path):
+    case = Nesting("torchrun", 1, "before", has_mpi=True)
+    case.check(2, run(case, 2, tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outer", ["python", pytest.param("mpi", marks=pytest.mark.mpi)])
+def test_spawned_ranks_find_each_other_after_an_early_init(outer, tmp_path):
+    case = Nesting("spawn", 2, "before")
+    case.check(1, done := run(case, 1, tmp_path, outer))
+    (line,) = warnings_of(done)
+    assert "each process of torch.multiprocessing.spawn is rank 0 of 1" in line
+
+
+@pytest.mark.slow
+def test_spawned_ranks_never_share_the_rank_of_their_parent(tmp_path):
+    done = run(Nesting("fork", 2, "before"), 2, tmp_path)
+    assert done.returncode and "process 1 of torch.multiprocessing.spawn has only its parent's rank" in done.stderr, (
+        done
+    )
+
+
+@pytest.mark.mpi
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    ("env", "words"),
+    [
+        ({"WORLD_SIZE": "2"}, "this is rank 1 of 2, but RANK and WORLD_SIZE say rank 0 here; using the ranks of"),
+        ({"WORLD_SIZE": "1"}, "pycoll has 2 ranks, but RANK and WORLD_SIZE say 1; using the ranks of"),
+    ],
+    ids=["order", "size"],
+)
+def test_one_line_names_the_choice_between_conflicting_variables(env, words):
+    env = env | {"RANK": "0", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    done = run_ranks("-c", 2, "mpi", [PLACE], env=ENV | env)
+    assert done.ok and sorted(done.stdout.splitlines()) == ["0 of 2", "1 of 2"], done
+    assert [words in line for line in warnings_of(done)] == [True], done
+
+
+@pytest.mark.mpi
+@pytest.mark.slow
+@pytest.mark.cold
+def test_mpirun_inside_torchrun():
+    done = run_ranks("--no-python", 2, "torchrun", [*command_for("mpi", 1), "-c", PLACE], 120, env=ENV | AS_ROOT)
+    assert done.ok and done.stdout.splitlines() == ["0 of 1"] * 2, done
+
+
+@pytest.mark.slow
+def test_an_optimizer_on_a_world_from_before_the_group_warns(tmp_path):
+    program = f"""
+import torch, pycoll, sys
+comm, net = pycoll.init(), torch.nn.Linear(1, 1)
+torch.distributed.init_process_group("gloo", "file://{tmp_path}/store", rank=int(sys.argv[1]), world_size=2)
+pycoll.DistributedOptimizer(torch.optim.SGD(net.parameters()), net.named_parameters(), comm=comm)
+torch.distributed.barrier()
+"""
+    start = f"subprocess.Popen({[sys.executable, '-c', program]} + [rank])"
+    both = f"import subprocess; [each.wait() for each in [{start} for rank in '01']]"
+    done = run_ranks("-c", 1, "python", [both], env=ENV)
+    wanted = "pycoll has 1 rank, but torch's default group has 2; staying alone, since init() came before that group"
+    assert warnings_of(done) == [wanted], done
