@@ -40,8 +40,13 @@ MOVED = {
     "pycoll.server.parameter_server": "pycoll.parameter_server.parameter_server",
     "pycoll.server.worker": "pycoll.parameter_server.worker",
     "pycoll.sharded": "pycoll.optim.sharded",
-    "pycoll.torch.hook": "pycoll.torch.compression_hook",
-    "pycoll.torch.shared_buckets": "pycoll.torch.symmetric_hook",
+    "pycoll.torch.compression_hook": "pycoll.torch.ddp.compression_hook",
+    "pycoll.torch.default_fsdp": "pycoll.torch.fsdp.default_fsdp",
+    "pycoll.torch.default_hook": "pycoll.torch.ddp.default_hook",
+    "pycoll.torch.group_mean": "pycoll.torch.payloads.group_mean",
+    "pycoll.torch.hook": "pycoll.torch.ddp.compression_hook",
+    "pycoll.torch.shared_buckets": "pycoll.torch.ddp.symmetric_hook",
+    "pycoll.torch.symmetric_hook": "pycoll.torch.ddp.symmetric_hook",
 }
 
 #: By command: what a release took as the start of an option, and a later option begins with as well.

@@ -70,6 +70,8 @@ LAYERS: dict[str, set[str]] = {
 }
 LAYERS["cli"] = set(LAYERS)
 LAYERS["__init__"] = set(LAYERS)
+# The packages of torch/, with the others of them that each may import. All may import the backend beside them.
+TORCH_PACKAGES = {"payloads": set(), "ddp": {"payloads"}, "fsdp": {"payloads"}}
 
 # Below, a path that ends with a slash stands for all files in the folder.
 SOCKET_NAMES = re.compile(
@@ -140,6 +142,16 @@ def complaint(room: str, found: Import) -> str | None:
             return "take it from the module that has it"
         return f"{room} may import {', '.join(sorted(LAYERS[room])) or 'nothing of ours'}"
     return None
+
+
+def torch_complaint(parts: tuple[str, ...], found: Import) -> str | None:
+    """Why this module of torch/ may not import from one of its packages, or None."""
+    room, _, rest = found.module.partition(".")
+    if parts[0] != "torch" or room != "torch" or parts[1] == "__init__":
+        return None
+    others = {rest.partition(".")[0]} if rest else set(found.names)
+    forbidden = others & TORCH_PACKAGES.keys() - {parts[1], *TORCH_PACKAGES.get(parts[1], ())}
+    return f"torch/{parts[1]} may not import torch/{min(forbidden)}" if forbidden else None
 
 
 def needs(name: str, found: Import, modules: set[str]) -> set[str]:
@@ -285,7 +297,7 @@ def complaints(root: Path) -> list[str]:
         lines += inspections(path, trees[path])
         found[name] = list(imports(trees[path], list(parts[:-1])))
         for each in found[name]:
-            if why := complaint(parts[0], each):
+            if why := complaint(parts[0], each) or torch_complaint(parts, each):
                 lines.append(f"{path}:{each.line}: imports {each.module or ', '.join(each.names)}: {why}")
     lines += private_attributes(trees)
     graph = {name: set().union(*(needs(name, each, set(found)) for each in those)) for name, those in found.items()}

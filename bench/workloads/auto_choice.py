@@ -39,7 +39,8 @@ from torch.distributed.fsdp import fully_shard
 
 import pycoll
 from pycoll.gradients.candidates import EXTRA_STEPS, NONE
-from pycoll.torch import default_fsdp, default_hook
+from pycoll.torch.ddp import default_hook
+from pycoll.torch.fsdp import default_fsdp
 from pycoll.torch_internals.codec_option import Option
 
 AUTO, FIRST_STEPS, TURN = "auto", 20, 8

@@ -19,16 +19,16 @@ with lazy.collector_paused():
     from .group import ProcessGroup
 
     if TYPE_CHECKING or lazy.is_eager():
-        from .compression_hook import HookState, compress_hook, state
+        from .ddp.compression_hook import HookState, compress_hook, state
+        from .ddp.symmetric_hook import SharedBuckets, allreduce_hook
         from .fsdp import FSDPState, compress_fsdp
-        from .symmetric_hook import SharedBuckets, allreduce_hook
 
 register()
 
 _LATER = {
-    "compression_hook": ("HookState", "compress_hook", "state"),
+    "ddp.compression_hook": ("HookState", "compress_hook", "state"),
     "fsdp": ("FSDPState", "compress_fsdp"),
-    "symmetric_hook": ("SharedBuckets", "allreduce_hook"),
+    "ddp.symmetric_hook": ("SharedBuckets", "allreduce_hook"),
 }
 __getattr__ = lazy.attributes(__name__, _LATER)
 

@@ -34,7 +34,7 @@ def _pass_on(route: _Route, bucket: dist.GradBucket) -> torch.futures.Future[tor
 def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     """To be called once. Raises where it cannot take hold, and then leaves DDP as it is.
 
-    load: returns the module pycoll.torch.default_hook, which `import torch` is not to wait for.
+    load: returns the module pycoll.torch.ddp.default_hook, which `import torch` is not to wait for.
     """
     kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
     construct, pre_forward, register = kind.__init__, kind._pre_forward, kind.register_comm_hook

@@ -24,7 +24,12 @@ UNNEEDED = (
         "pycoll.elastic",
     ),
     *("pycoll.comm.world", "pycoll.comm.continuing", "pycoll.membership.join", "pycoll.bootstrap.tcp_rendezvous"),
-    *("pycoll.environment.hostlist", "pycoll.trace.exporters", "pycoll.torch.fsdp", "pycoll.torch.compression_hook"),
+    *(
+        "pycoll.environment.hostlist",
+        "pycoll.trace.exporters",
+        "pycoll.torch.fsdp",
+        "pycoll.torch.ddp.compression_hook",
+    ),
     *("cryptography", "mpi4py", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor"),
 )
 

@@ -121,7 +121,7 @@ def test_nor_in_the_hook(tmp_path, monkeypatch):
         for codec in CODECS:
             compare(comm, codec, ddp=True)
         compare(comm, RandomK(0.05), ddp=True, passes=2)
-        monkeypatch.setattr("pycoll.torch.compression_hook.HookState._travels_by", lambda state, group: True)
+        monkeypatch.setattr("pycoll.torch.ddp.compression_hook.HookState._travels_by", lambda state, group: True)
         for codec in (RandomK(0.05), Int8()):  # the group carries the payloads
             compare(comm, codec, ddp=True)
         dist.destroy_process_group()

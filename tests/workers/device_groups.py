@@ -18,7 +18,7 @@ from pycoll.gradients.compressor import Compressor
 from pycoll.gradients.feedback_rule import FEED, rule_for
 from pycoll.gradients.layout import FlatLayout
 from pycoll.torch.group import make_group
-from pycoll.torch.group_mean import GroupMean
+from pycoll.torch.payloads.group_mean import GroupMean
 
 CASES = Cases()
 case = CASES.add

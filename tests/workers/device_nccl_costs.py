@@ -14,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from workers.nccl_model import Tensors, default_hook, other_backend, train
 
-from pycoll.torch import group_mean
+from pycoll.torch.payloads import group_mean
 
 CASES = Cases()
 case = CASES.add

@@ -16,8 +16,9 @@ from workers.nccl_model import Tensors, default_hook, other_backend, train
 
 import pycoll.torch
 from pycoll.gradients.store import FeedbackStore
-from pycoll.torch import default_fsdp, group_mean, kernel_check
-from pycoll.torch.default_hook import broadcast_state
+from pycoll.torch.ddp.default_hook import broadcast_state
+from pycoll.torch.fsdp import default_fsdp
+from pycoll.torch.payloads import group_mean, kernel_check
 from pycoll.torch_internals.codec_option import Option
 
 CASES = Cases()

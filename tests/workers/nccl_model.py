@@ -11,7 +11,7 @@ from support.cases import RANK, SIZE
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from pycoll.torch.default_hook import DefaultHook
+from pycoll.torch.ddp.default_hook import DefaultHook
 from pycoll.torch.group import make_group
 from pycoll.torch_internals.codec_option import Option
 

@@ -11,13 +11,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..comm import Communicator
-from ..gradients.compression import Compression
-from ..torch_internals.fsdp import has_own_all_gather, reduced_parameters
-from .fsdp_auto import AutoReductions
-from .fsdp_buffers import Packing, SymmetricBuffers
-from .fsdp_residuals import Residuals
-from .reduce_op import operator_of
+from ...comm import Communicator
+from ...gradients.compression import Compression
+from ...torch_internals.fsdp import has_own_all_gather, reduced_parameters
+from ..reduce_op import operator_of
+from .auto import AutoReductions
+from .buffers import Packing, SymmetricBuffers
+from .residuals import Residuals
 
 
 class Link:

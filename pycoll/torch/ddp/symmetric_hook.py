@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ..errors import InvalidArgument
-from .group import ProcessGroup
-from .staging import can_reach
+from ...errors import InvalidArgument
+from ..group import ProcessGroup
+from ..staging import can_reach
 
 
 class SharedBuckets:

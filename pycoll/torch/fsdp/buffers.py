@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..gradients.argument import block_of
-from ..gradients.auto_codec import AutoCodec
-from ..gradients.compression import Compression
+from ...comm import Communicator
+from ...gradients.argument import block_of
+from ...gradients.auto_codec import AutoCodec
+from ...gradients.compression import Compression
 
 
 @dataclass(frozen=True)

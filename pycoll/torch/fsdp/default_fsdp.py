@@ -9,13 +9,13 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from ..errors import DeviceError
-from ..gradients.argument import without_residual
-from ..gradients.compression import Compression
-from ..torch_internals.codec_option import Option
-from .fsdp import FSDPState, groups_of, process_groups_of
-from .group_link import GroupLink, spans_hosts, timeout_of
-from .kernel_check import why_no_kernels
+from ...errors import DeviceError
+from ...gradients.argument import without_residual
+from ...gradients.compression import Compression
+from ...torch_internals.codec_option import Option
+from ..payloads.kernel_check import why_no_kernels
+from ..payloads.link import GroupLink, spans_hosts, timeout_of
+from .state import FSDPState, groups_of, process_groups_of
 
 
 class _ImposedState(FSDPState):

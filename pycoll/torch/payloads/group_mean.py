@@ -13,13 +13,13 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
-from .. import _core
-from ..codec import Codec, decode, encode, most_bytes
-from ..gradients.compressor import Compressor
-from ..gradients.layout import FlatLayout
-from ..gradients.store import View
-from .group_chunks import Chunks
-from .group_transfers import Steps, all_gather, all_to_all, exchange, finish, run_in_pairs
+from ... import _core
+from ...codec import Codec, decode, encode, most_bytes
+from ...gradients.compressor import Compressor
+from ...gradients.layout import FlatLayout
+from ...gradients.store import View
+from .chunks import Chunks
+from .transfers import Steps, all_gather, all_to_all, exchange, finish, run_in_pairs
 
 # A slice has at most so many elements. Shorter ones would take less memory, but each costs the link's latency twice.
 _SLICE = 4 << 20

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..gradients.auto_codec import is_networked
-from ..gradients.compression import Compression
-from ..gradients.compressor import Compressor
-from ..gradients.link_probe import Workload
-from .fsdp_buffers import Packing
+from ...comm import Communicator
+from ...gradients.auto_codec import is_networked
+from ...gradients.compression import Compression
+from ...gradients.compressor import Compressor
+from ...gradients.link_probe import Workload
+from .buffers import Packing
 
 
 class AutoReductions:

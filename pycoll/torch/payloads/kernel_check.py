@@ -9,8 +9,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from ..device_arrays import BUILD_KERNELS
-from .staging import can_reach
+from ...device_arrays import BUILD_KERNELS
+from ..staging import can_reach
 
 
 def why_no_kernels(device: torch.device, links: Iterable[Any]) -> str:

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from ..gradients.rotated_mean import RotatedWork
-from .work import Marks, Work, mark
+from ...gradients.rotated_mean import RotatedWork
+from ..work import Marks, Work, mark
 
 
 class BucketWork(Work):

@@ -16,28 +16,28 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..arguments import check_name
-from ..codec import Codec
-from ..comm import Communicator
-from ..errors import DeviceError, InvalidArgument
-from ..gradients.argument import hook_compression_or_none
-from ..gradients.attached import ModelFeedback
-from ..gradients.auto_codec import read_choice
-from ..gradients.candidates import AVERAGING
-from ..gradients.compression import Compression
-from ..gradients.compressor import Compressor
-from ..gradients.rotation import check_sketches
-from ..gradients.saved import header, inherited, read_hook_states
-from ..gradients.warnings import warn_if_idle, warn_if_sparse
-from ..logger import log
-from ..rank_states.checkpoint import entries_of, full_state
-from ..torch_internals.checkpoint_planners import per_rank
-from ..trace.journal import journal
+from ...arguments import check_name
+from ...codec import Codec
+from ...comm import Communicator
+from ...errors import DeviceError, InvalidArgument
+from ...gradients.argument import hook_compression_or_none
+from ...gradients.attached import ModelFeedback
+from ...gradients.auto_codec import read_choice
+from ...gradients.candidates import AVERAGING
+from ...gradients.compression import Compression
+from ...gradients.compressor import Compressor
+from ...gradients.rotation import check_sketches
+from ...gradients.saved import header, inherited, read_hook_states
+from ...gradients.warnings import warn_if_idle, warn_if_sparse
+from ...logger import log
+from ...rank_states.checkpoint import entries_of, full_state
+from ...torch_internals.checkpoint_planners import per_rank
+from ...trace.journal import journal
+from ..payloads.group_mean import start_as_ddp
+from ..payloads.kernel_check import why_no_kernels
+from .averaging import HookAveraging
 from .bucket_work import bucket_future
-from .group_mean import start_as_ddp
-from .hook_averaging import HookAveraging
-from .hook_carriers import Carrier, CommunicatorCarrier, GroupCarrier, has_gpu_backend, takes_cpu_tensors
-from .kernel_check import why_no_kernels
+from .carriers import Carrier, CommunicatorCarrier, GroupCarrier, has_gpu_backend, takes_cpu_tensors
 from .saved_buckets import SavedBuckets
 
 

@@ -11,21 +11,21 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ..bootstrap import group as bootstrap
-from ..comm import Communicator, ContinuingCommunicator
-from ..errors import InvalidArgument, MismatchError
-from ..gradients.compression import Compression
-from ..gradients.compressor import Compressor
-from ..gradients.layout import RowMajorLayout
-from ..gradients.overlap import BucketOverlap
-from ..gradients.rotated_mean import mean_for
-from ..messages.agreement import agreement
-from .backend import RoutedGroup
+from ...bootstrap import group as bootstrap
+from ...comm import Communicator, ContinuingCommunicator
+from ...errors import InvalidArgument, MismatchError
+from ...gradients.compression import Compression
+from ...gradients.compressor import Compressor
+from ...gradients.layout import RowMajorLayout
+from ...gradients.overlap import BucketOverlap
+from ...gradients.rotated_mean import mean_for
+from ...messages.agreement import agreement
+from ..backend import RoutedGroup
+from ..group import ProcessGroup, make_group
+from ..payloads.group_mean import GroupMean, as_one, start_as_ddp
+from ..payloads.link import GroupLink
+from ..work import Done, Work
 from .bucket_work import BucketWork, Enqueued, SideStreams
-from .group import ProcessGroup, make_group
-from .group_link import GroupLink
-from .group_mean import GroupMean, as_one, start_as_ddp
-from .work import Done, Work
 
 Gradients = dict[torch.Tensor, torch.Tensor]  # They are flat, and known by their parameters.
 

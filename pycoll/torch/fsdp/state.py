@@ -15,27 +15,27 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ..arguments import check_number
-from ..codec import Codec
-from ..comm import Communicator
-from ..errors import Error, InvalidArgument, MismatchError
-from ..gradients.argument import check_keeps_weights, replica_compression, scatter_compression, shard_compression
-from ..gradients.attached import ModelFeedback
-from ..gradients.auto_codec import AutoCodec, read_choice
-from ..gradients.compression import Compression
-from ..gradients.saved import header, inherited, read_hook_states
-from ..gradients.warnings import warn_if_sparse
-from ..messages.agreement import agreement
-from ..messages.state_dicts import Entries
-from ..rank_states.checkpoint import check_residuals, entries_of, full_state
-from ..torch_internals.checkpoint_planners import per_rank
-from ..trace.journal import journal
-from .fsdp_auto import AutoReductions
-from .fsdp_collectives import AllGather, Link, Passes, ReduceScatter
-from .fsdp_replicas import AllReduce, replicas_of, set_all_reduce
-from .fsdp_residuals import Residuals
-from .fsdp_saved_shards import shard_of, with_own_shards
-from .group import make_group
+from ...arguments import check_number
+from ...codec import Codec
+from ...comm import Communicator
+from ...errors import Error, InvalidArgument, MismatchError
+from ...gradients.argument import check_keeps_weights, replica_compression, scatter_compression, shard_compression
+from ...gradients.attached import ModelFeedback
+from ...gradients.auto_codec import AutoCodec, read_choice
+from ...gradients.compression import Compression
+from ...gradients.saved import header, inherited, read_hook_states
+from ...gradients.warnings import warn_if_sparse
+from ...messages.agreement import agreement
+from ...messages.state_dicts import Entries
+from ...rank_states.checkpoint import check_residuals, entries_of, full_state
+from ...torch_internals.checkpoint_planners import per_rank
+from ...trace.journal import journal
+from ..group import make_group
+from .auto import AutoReductions
+from .collectives import AllGather, Link, Passes, ReduceScatter
+from .replicas import AllReduce, replicas_of, set_all_reduce
+from .residuals import Residuals
+from .saved_shards import shard_of, with_own_shards
 
 _WHO, _SAME = "compress_fsdp", "same"
 

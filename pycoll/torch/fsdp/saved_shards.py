@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
-from ..messages.parameter_names import match_names
-from ..rank_states.checkpoint import entries_of, warn_of_loss
+from ...messages.parameter_names import match_names
+from ...rank_states.checkpoint import entries_of, warn_of_loss
 
 
 def shard_of(parameter: Any) -> list[int]:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .backend import RoutedGroup
+from ..backend import RoutedGroup
 
 _TAG = 29_000  # Backends that have tags keep these messages apart from the script's.
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # by torch's release

@@ -14,13 +14,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ..bootstrap import group as bootstrap
-from ..codec import Codec
-from ..errors import Timeout
-from ..gradients.compression import Compression
-from ..gradients.compressor import Compressor
-from ..gradients.layout import FlatLayout
-from .group import codec_variable, without_variable
+from ...bootstrap import group as bootstrap
+from ...codec import Codec
+from ...errors import Timeout
+from ...gradients.compression import Compression
+from ...gradients.compressor import Compressor
+from ...gradients.layout import FlatLayout
+from ..group import codec_variable, without_variable
 from .group_mean import GroupMean
 
 _OPS = {"avg": dist.ReduceOp.SUM, "max": dist.ReduceOp.MAX}

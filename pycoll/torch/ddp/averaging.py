@@ -10,14 +10,14 @@ from typing import Any
 
 import torch
 
-from ..comm import Communicator
-from ..gradients.compressor import Compressor
-from ..gradients.link_probe import Workload
-from ..gradients.loss_scaling import all_finite
+from ...comm import Communicator
+from ...gradients.compressor import Compressor
+from ...gradients.link_probe import Workload
+from ...gradients.loss_scaling import all_finite
+from ..work import Work
 from .bucket_work import bucket_future
-from .hook_carriers import Carrier, Gradients
+from .carriers import Carrier, Gradients
 from .saved_buckets import BucketPlaces, SavedBuckets
-from .work import Work
 
 
 class HookAveraging:

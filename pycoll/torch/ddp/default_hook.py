@@ -10,17 +10,17 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..environment.settings import CODEC
-from ..gradients.link_probe import latency_of
-from ..rank_states.equal_tensors import EqualTensors, Send
-from ..torch_internals.codec_option import Option
+from ...comm import Communicator
+from ...environment.settings import CODEC
+from ...gradients.link_probe import latency_of
+from ...rank_states.equal_tensors import EqualTensors, Send
+from ...torch_internals.codec_option import Option
+from ..group import ProcessGroup
+from ..payloads.group_mean import start_as_ddp
+from ..payloads.link import GroupLink, spans_hosts, timeout_of
 from .bucket_work import bucket_future
+from .carriers import CommunicatorCarrier
 from .compression_hook import HookState
-from .group import ProcessGroup
-from .group_link import GroupLink, spans_hosts, timeout_of
-from .group_mean import start_as_ddp
-from .hook_carriers import CommunicatorCarrier
 
 _SMALL_MIB, _LARGE_MIB = 4, 25  # DDP's 25 would start most of a small model's communication after the backward pass.
 _FAR = 0.008  # From this latency on, further buckets cost more than their overlap saves.

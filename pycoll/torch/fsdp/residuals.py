@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from ..codec.feedback import Feedback
-from ..gradients.compression import Compression
-from ..gradients.compressor import Compressor
-from .fsdp_buffers import Packing, Span
+from ...codec.feedback import Feedback
+from ...gradients.compression import Compression
+from ...gradients.compressor import Compressor
+from .buffers import Packing, Span
 
 
 class Residuals:

@@ -9,13 +9,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..comm import Communicator
-from ..gradients.compression import Compression
-from .fsdp_auto import AutoReductions
-from .fsdp_buffers import Packing
-from .fsdp_collectives import Passes, gradient_packing
-from .fsdp_residuals import Residuals
-from .reduce_op import operator_of
+from ...comm import Communicator
+from ...gradients.compression import Compression
+from ..reduce_op import operator_of
+from .auto import AutoReductions
+from .buffers import Packing
+from .collectives import Passes, gradient_packing
+from .residuals import Residuals
 
 
 def replicas_of(group: Any) -> Any:

@@ -1,0 +1,1 @@
+"""Communication hooks for DistributedDataParallel. pycoll.torch exports the public ones."""
