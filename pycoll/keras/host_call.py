@@ -31,16 +31,24 @@ def bits_of(x: Any) -> Any:
 
 
 def is_traced(tensors: Sequence[Any]) -> bool:
-    """Whether a step is being compiled, so that its tensors have no values yet."""
+    """Whether operations on them are being recorded, to run later, often or never."""
     if BACKEND == "jax":
         import jax
 
-        return any(isinstance(x, jax.core.Tracer) for x in tensors)
+        # What a traced function has captured keeps its value, but the result of any operation there has none.
+        return any(isinstance(x, jax.core.Tracer) for x in (*tensors, jax.numpy.negative(0)))
     if BACKEND == "tensorflow":
         import tensorflow as tf
 
         return not tf.executing_eagerly()
     return False
+
+
+def cond(condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
+    """As ops.cond, with which JAX would trace and compile both branches anew in each step that is not compiled."""
+    if is_traced([condition]):
+        return keras.ops.cond(condition, if_true, if_false)
+    return if_true() if condition else if_false()
 
 
 class HostCall:

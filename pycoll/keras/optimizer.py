@@ -23,7 +23,7 @@ from ..rank_states.checksums import INTERVAL, Checksums
 from ..torch_versions import release_of
 from .checkpoint import Saved
 from .gradients import WHO, GradientMean
-from .host_call import BACKEND, HostCall, bits_of, is_traced, spec_of
+from .host_call import BACKEND, HostCall, bits_of, cond, is_traced, spec_of
 from .replicas import Replicas, name_of
 
 _OLDEST = "3.10"
@@ -203,8 +203,12 @@ class Wrapper:
             for variable, correction in zip(self.trained, self._corrections(self.trained), strict=True):
                 variable.assign_add(correction)
 
-        if resets is not None:
-            ops.cond(resets, correct, lambda: None)
+        if resets is not None and BACKEND == "jax":  # An assignment would take effect when its branch is traced.
+            weights = self._corrected([variable.value for variable in self.trained], resets)
+            for variable, value in zip(self.trained, weights, strict=True):
+                variable.assign(value)
+        elif resets is not None:
+            cond(resets, correct, lambda: None)
         return None
 
     def stateless_apply(self, optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
@@ -218,11 +222,7 @@ class Wrapper:
         means, resets = self._average(dict(enumerate(grads)), trainable_variables, optimizer_variables)
         with self._inside():
             weights, state = self._plain["stateless_apply"](optimizer_variables, means, trainable_variables)
-
-        def corrected() -> list[Any]:
-            return [x + correction for x, correction in zip(weights, self._corrections(weights), strict=True)]
-
-        return weights if resets is None else ops.cond(resets, corrected, lambda: list(weights)), state
+        return weights if resets is None else self._corrected(weights, resets), state
 
     def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
         """fit() ends with it, so it is where ranks without a SyncCallback learn that one had fewer batches."""
@@ -256,7 +256,7 @@ class Wrapper:
         if join.answer is None:
             kinds = {key: "sparse" if isinstance(x, slices) else "dense" for key, x in given.items()}
             kinds |= {key: "none" for key, x in given.items() if x is None}
-            self._last = kinds, not is_traced([iteration, *given.values()])
+            self._last = kinds, not is_traced([iteration, *given.values()])  # An empty share's step is only traced.
         kinds, is_eager = self._last
         is_used = np.array([gradient is not None for gradient in given.values()], np.int64)
         dense, results = {}, dict.fromkeys(given)
@@ -265,7 +265,7 @@ class Wrapper:
                 dense[key] = _widened(ops.zeros(*spec_of(weights[key])) if gradient is None else gradient)
 
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
-            self._has_started = True
+            self._has_started, self._last = True, (kinds, is_eager)  # The step that was traced last may be another.
             step, scale, sums = int(inputs[0]), float(inputs[1]), inputs[2]
             gradients, means = dict(zip(dense, inputs[4:], strict=True)), dict(zip(dense, outputs[1:], strict=True))
             with self.replicas.explaining(f"in step {step}"):
@@ -285,7 +285,7 @@ class Wrapper:
         def checksums() -> Any:
             return ops.stack([ops.cast(ops.sum(bits_of(x)), "int32") for x in weights])
 
-        sums = ops.cond(iteration % INTERVAL == 0, checksums, lambda: ops.zeros(len(weights), "int32"))
+        sums = cond(iteration % INTERVAL == 0, checksums, lambda: ops.zeros(len(weights), "int32"))
         specs = [((), "int32"), *map(spec_of, dense.values())]
         size = ops.convert_to_tensor(join.batch_size)
         resets, *means = self._before_update(on_host, [iteration, scale, sums, size, *dense.values()], specs)
@@ -324,6 +324,12 @@ class Wrapper:
         rows = tf.cast(tf.ensure_shape(rows, (None, *shape[1:])), gradient.dtype)
         indices = tf.cast(tf.ensure_shape(indices, (None,)), gradient.indices.dtype)
         return tf.IndexedSlices(rows, indices, gradient.dense_shape)
+
+    def _corrected(self, weights: Sequence[Any], resets: Any) -> Any:
+        def corrected() -> list[Any]:
+            return [x + correction for x, correction in zip(weights, self._corrections(weights), strict=True)]
+
+        return cond(resets, corrected, lambda: list(weights))
 
     def _corrections(self, weights: Sequence[Any]) -> list[Any]:
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:

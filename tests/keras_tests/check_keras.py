@@ -19,6 +19,18 @@ IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
 STARTS = {(backend, 2): ALL if backend == "torch" or not IS_QUICK else QUICK for backend in BACKENDS}
 STARTS |= {} if IS_QUICK else {(backend, 4): ALL[:3] for backend in BACKENDS}
 
+# modes.py explains these names.
+MODES = ("compiled", "uncompiled", "eager")
+CODECS = ("dense", "int8", "auto", "reset", "auto_reset")
+LOOPS = ("fit", "accumulation", "loss_scale", "all_with_fewer_batches")
+TABLE = [
+    *itertools.product(BACKENDS, MODES, CODECS, LOOPS),
+    *itertools.product(BACKENDS, ("compiled", "eager"), CODECS, ["own_loop"]),
+    *itertools.product(BACKENDS[:2], ["compiled"], CODECS, ["own_branch"]),
+    *itertools.product(BACKENDS, ["compiled"], ["dense"], ["fit_after_eager_step"]),
+]
+ROWS = [("jax", "eager", "auto", "fit"), ("jax", "eager", "auto_reset", "own_loop")] if IS_QUICK else TABLE
+
 
 def run(backend, ranks, *arguments, **variables):
     # Over TCP, since ranks that share memory use no codec. The frameworks would look for a cloud's metadata service.
@@ -45,6 +57,25 @@ def folder_of(tmp_path_factory):
 def test_case(folder_of, backend, ranks, case):
     failures = [file.read_text() for file in folder_of(backend, ranks).glob(f"{case}.*")]
     assert not failures, failures[0]
+
+
+@pytest.fixture(scope="module")
+def outcomes_of(tmp_path_factory):
+    @functools.cache
+    def start(backend, mode):
+        folder = tmp_path_factory.mktemp(backend)
+        rows = ["-".join(row[1:]) for row in ROWS if row[:2] == (backend, mode)]
+        run(backend, 2, RANKS.with_name("modes.py"), folder, *rows)
+        return folder
+
+    return start
+
+
+@pytest.mark.parametrize(("backend", "mode", "codec", "loop"), ROWS)
+def test_each_mode_takes_the_right_steps(outcomes_of, backend, mode, codec, loop):
+    for rank in range(2):
+        outcome = (outcomes_of(backend, mode) / f"{mode}-{codec}-{loop}.{rank}").read_text()
+        assert outcome == "passed", outcome
 
 
 @pytest.mark.parametrize("backend", BACKENDS[2:] if IS_QUICK else BACKENDS)
