@@ -58,7 +58,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     # Commands that start themselves as ranks need the words.
     args = parser.parse_args(words[:own], argparse.Namespace(words=words))
     if words[own:]:
-        args.arguments = words[own:]
+        # As under torchrun, the command's first `--` is a separator if it comes right before or after the program.
+        # A launcher that starts its parts on other hosts has dropped that already.
+        is_separator = words[own] == "--" and "--" not in words[:own] and not getattr(args, "part", None)
+        args.arguments = words[own + 1 :] if is_separator else words[own:]
     for name, value in vars(args).items():
         if isinstance(value, Path):  # a shell leaves the ~ of --option=~/file as it is
             setattr(args, name, Path(os.path.expanduser(value)))  # noqa: PTH111 (Path's raises for an unknown user)
@@ -74,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _own_words(parser: argparse.ArgumentParser, words: list[str]) -> int:
     """How many words the command has up to its program's name, which is the shortest complete command.
 
-    The rest is kept from argparse, which would look for abbreviations in it, and drop a `--`.
+    The rest is kept from argparse, which would look for abbreviations in it.
     """
     for count in range(2, len(words)):
         try:

@@ -199,8 +199,8 @@ WORDS = ["--", "--t", "0.07", "--h", "-n", "3", ":", "", "a b", "'\"$x\\", "--bi
 WORDS += ["--mca", "a", "b", "-genv", "--help", "--version", "--", "--=", "pycoll-argument=", "two\nlines", "é*", "~"]
 
 
-def test_arguments_arrive_untouched(command):
-    done = run([*command("import json\nnote('words', json.dumps(sys.argv[1:]))"), *WORDS])
+def test_arguments_after_a_separator_arrive_untouched(command):
+    done = run([*command("import json\nnote('words', json.dumps(sys.argv[1:]))"), "--", *WORDS])
     assert done.returncode == 0, done
     assert list(map(json.loads, notes("words"))) == [WORDS] * RANKS
 
