@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+from contextlib import AbstractContextManager
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -33,11 +34,15 @@ def of_all_ranks(comm: pycoll.Communicator, own: Any) -> list[Any]:
     return [pickle.loads(each) for each in comm.allgather_object(pickle.dumps(own))]
 
 
+def fixed_choice(name: str) -> AbstractContextManager[Any]:
+    choice = auto_codec.Choice(*workloads.CHOSEN.get(name, ["none"]))
+    return mock.patch.object(auto_codec, "choose", return_value=choice)
+
+
 def states(comm: pycoll.Communicator) -> dict[str, Any]:
     found = {}
     for name in workloads.TRAININGS:
-        choice = auto_codec.Choice(*workloads.CHOSEN.get(name, ["none"]))
-        with mock.patch.object(auto_codec, "choose", return_value=choice):
+        with fixed_choice(name):
             training = Training(name, comm)
             own = {"parameters": training.run(BEFORE), "state": deepcopy(training.keeper.state_dict())}
             full = deepcopy(training.keeper.full_state_dict())
@@ -79,10 +84,11 @@ def write_by_ranks(comm: pycoll.Communicator, folder: Path, scratch: Path) -> No
         if comm.rank == 0:
             torch.save(saved, folder / f"{name}.pt")
     for name in (name for name in workloads.TRAININGS if name in checkpoints.BY_TORCH):
-        training = Training(name, comm)
-        training.run(BEFORE)
-        checkpoints.save(name, training, comm, folder)
-        training.finish()
+        with fixed_choice(name):
+            training = Training(name, comm)
+            training.run(BEFORE)
+            checkpoints.save(name, training, comm, folder)
+            training.finish()
     federations.write(comm, folder / "federations")
     write_encrypted(comm, folder / "encrypted")
     for name in trainer.RUNS:
@@ -98,10 +104,11 @@ def write_by_ranks(comm: pycoll.Communicator, folder: Path, scratch: Path) -> No
 def write_sites(comm: pycoll.Communicator, folder: Path, scratch: Path) -> None:
     workloads.start_torch_group(comm, scratch)
     for name in workloads.SITES:
-        training = Training(name, comm)
-        own = {"parameters": training.run(BEFORE), "state": deepcopy(training.keeper.state_dict())}
-        checkpoints.save(name, training, comm, folder)
-        ranks = of_all_ranks(comm, own | {"later": training.finish()})
+        with fixed_choice(name):
+            training = Training(name, comm)
+            own = {"parameters": training.run(BEFORE), "state": deepcopy(training.keeper.state_dict())}
+            checkpoints.save(name, training, comm, folder)
+            ranks = of_all_ranks(comm, own | {"later": training.finish()})
         if comm.rank == 0:
             torch.save({"ranks": ranks, "full": None}, folder / f"{name}.pt")
 

@@ -15,10 +15,10 @@ from . import workloads
 from .workloads import BEFORE, SITES, Training
 
 BY_TORCH = ("distributed-topk", "sharded-codecs", "diloco", "localsgd", "hook", "fsdp", *SITES)
-BY_TORCH += ("distributed-error-reset", "distributed-rotated")
+BY_TORCH += ("distributed-error-reset", "distributed-rotated", "distributed-scaled", "hook-scaled", "sharded-auto")
 #: By training, the name of its folder.
 SNAPSHOTS = {"distributed-topk": "snapshots", "distributed-error-reset": "snapshots-error-reset"}
-SNAPSHOTS |= {name: f"snapshots-{name}" for name in ("hook", "distributed-rotated", *SITES)}
+SNAPSHOTS |= {name: f"snapshots-{name}" for name in ("hook", "distributed-rotated", "distributed-scaled", *SITES)}
 
 
 def _state(name: str, training: Training) -> dict[str, Any]:

@@ -26,8 +26,9 @@ TRAININGS = {
     "error-reset": ({}, {"error_reset": True}),
     "accumulated": ({"gradient_accumulation_steps": 3}, {"codec": "int8"}),
     "auto-elias": ({}, {"codec": "auto"}),
+    "elias": ({}, {"codec": "elias:2"}),
 }
-LACKS = {"e1402a0": {"auto-elias"}}
+LACKS = {"e1402a0": {"auto-elias", "elias"}, "3037211": {"elias"}}
 
 
 def numbers(seed: int) -> np.ndarray:

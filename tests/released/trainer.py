@@ -18,6 +18,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "int4": {"codec": "int4"},
     "diloco": {"optimizer": pycoll.DiLoCo, "sync_every": 3, "codec": "int4"},
     "error-reset": {"codec": "int8", "error_reset": True},
+    "elias": {"codec": "elias:2"},
 }
 
 

@@ -130,8 +130,11 @@ OPTIMIZERS = {
     "distributed-rotated": Optimizer(pycoll.DistributedOptimizer, {"codec": ROTATED}, _heavy_ball),
     "distributed-auto-elias": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
     "sharded-auto": Optimizer(pycoll.ShardedOptimizer, {"codec": "auto", "on_failure": "continue"}),
+    "sharded-elias": Optimizer(pycoll.ShardedOptimizer, {"codec": ELIAS}),
+    "distributed-scaled": Optimizer(pycoll.DistributedOptimizer, {"codec": ELIAS}),
 }
 HOOKS = {"hook": TOPK, "hook-auto": "auto", "hook-elias": ELIAS, "hook-rotated": ROTATED, "hook-auto-elias": "auto"}
+HOOKS |= {"hook-scaled": ELIAS}
 #: What "auto" was made to choose. A resumed run chooses anew after its first step, so only that step is compared.
 CHOSEN = {
     "distributed-auto-int8": ("int8", False),
@@ -142,10 +145,12 @@ CHOSEN = {
     "sharded-auto": ("int4", False),
     "fsdp-auto": ("int8", False),
     "hsdp-auto": ("elias:3", False),
+    "hsdp-auto-sites": ("int4", False),
 }
 FSDP = {"fsdp": {}, "hsdp": {}, "fsdp-auto": {"codec": "auto"}, "hsdp-auto": {"codec": "auto"}}
+FSDP |= {"fsdp-elias": {"codec": "elias:2"}}
 TRAININGS = (*OPTIMIZERS, *HOOKS, *FSDP)
-SITES = ("sparseloco-sites", "hsdp-sites")  # These run on 2 sites of 2 ranks.
+SITES = ("sparseloco-sites", "hsdp-sites", "hsdp-auto-sites")  # These run on 2 sites of 2 ranks.
 
 
 class Training:
@@ -154,6 +159,7 @@ class Training:
     def __init__(self, name: str, comm: pycoll.Communicator, parameters: torch.Tensor | None = None) -> None:
         self.rank, self.model = comm.rank, Model()
         self._after = AFTER[:1] if name in CHOSEN else AFTER
+        self._scaler = torch.amp.GradScaler("cpu", 1024.0, enabled=name.endswith("-scaled"))
         self._put(parameters)
         if name in (*FSDP, *SITES):
             shape, names = ((comm.size,), None) if "fsdp" in name else ((2, comm.size // 2), ("site", "shard"))
@@ -165,7 +171,7 @@ class Training:
                 self.keeper = self.optimizer = pycoll.SparseLoCo(self.optimizer, named, mesh["site"], sync_every=4)
                 self._put(parameters)  # Wrapping gave every site those of site 0.
             else:
-                self.keeper = pycoll.torch.compress_fsdp(self.model, **FSDP.get(name, {}))
+                self.keeper = pycoll.torch.compress_fsdp(self.model, **FSDP[name.removesuffix("-sites")])
             return
         if name in HOOKS:
             self.module = torch.nn.parallel.DistributedDataParallel(self.model)
@@ -193,8 +199,9 @@ class Training:
         """Returns the parameters after these steps."""
         for step in steps:
             self.optimizer.zero_grad()
-            self.module(10 + 2 * step + self.rank).backward()
-            self.optimizer.step()
+            self._scaler.scale(self.module(10 + 2 * step + self.rank)).backward()
+            self._scaler.step(self.optimizer)
+            self._scaler.update()
         whole = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in self.model.parameters()]
         return torch.nn.utils.parameters_to_vector(whole).detach()
 
