@@ -134,8 +134,12 @@ MARKERS := not slow and not extended
 # These take almost half of the C++ tests' time.
 EXTENDED_CPP := ^test_(many_ranks|far_tcp|redial|sparse_link|device_compressed|selection)$$
 test extended-test slow-test: export PYCOLL_TEST_QUICK ?= 1
-test: test-build ## C++ and Python tests: the core in depth, under both Open MPI and MPICH, and each other system briefly
-	$(call run_tests,$(if $(MARKERS),-E '$(EXTENDED_CPP)'),$(MARKERS))
+test: test-build ## C++ and Python tests: the core in depth, under both Open MPI and MPICH, each other system briefly, and new tests
+	$(call run_tests,$(if $(MARKERS),-E '$(EXTENDED_CPP)'),$(MARKERS),--base=$(BASE))
+ifneq ($(MARKERS),)
+	@echo 'Left to `make slow-test`: slow tests, most older tests outside the core, and in C++ $(EXTENDED_CPP:^%$$=%).'
+endif
+	@sed -n '/^Under MPICH:/q; /^Not run: /p' build/$@-python.log
 
 extended-test: test-build ## the part of slow-test that CI runs: the rest of the core, and in depth what has changed since BASE
 	$(call run_tests,-R '$(EXTENDED_CPP)',extended and not campaign,--base=$(BASE))

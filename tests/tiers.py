@@ -1,11 +1,11 @@
 """A pytest plugin that adds the markers which decide what `make test` and CI run. CONTRIBUTING.md has their table."""
 
 import re
-import subprocess
 from collections import defaultdict
 from fnmatch import fnmatch
 
 import pytest
+from changes import changed_files, new_tests
 
 CORE = ("codec/*", "comm/*", "device/*", "messages/*", "optim/*", "torch_backend/*", "torch_internals/*", "test_mpi_*")
 # CI runs a case of each of the core's test functions, except of these.
@@ -37,18 +37,7 @@ SOURCES = {
 
 
 def pytest_addoption(parser):
-    parser.addoption("--base", help="mark as extended the tests of systems that have changed since this commit")
-
-
-def changed_files(root, base):
-    """Since the checkout has left `base`. On that branch itself, or without it, the change is the last commit."""
-
-    def git(*words):
-        return subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, timeout=60).stdout.splitlines()
-
-    fork = git("merge-base", base, "HEAD")
-    since = fork[0] if fork and fork != git("rev-parse", "HEAD") else "HEAD~"
-    return [*git("diff", "--name-only", "--no-renames", since, "--"), *git("ls-files", "-o", "--exclude-standard")]
+    parser.addoption("--base", help="run more tests of the files and systems that have changed since this commit")
 
 
 def has_changed(folder, files):
@@ -74,7 +63,8 @@ def subject_of(item):
     return function_of(item), parameter_of(item, "start") and parameter_of(item, "case")
 
 
-def mark_file(items, *, is_core, is_changed):
+def mark_file(items, new, *, is_core, is_changed):
+    """new: the functions that `make test` runs even outside the core."""
     swept = set()
     for item in items:
         if has(item, "campaign") or function_of(item) in swept:
@@ -85,7 +75,7 @@ def mark_file(items, *, is_core, is_changed):
     if cheap and not any(has(item, "quick") for item in cheap):
         cheap[0].add_marker(pytest.mark.quick)
     for item in cheap:
-        if not is_core and not has(item, "quick"):
+        if not is_core and not has(item, "quick") and function_of(item) not in new:
             item.add_marker(pytest.mark.extended if is_changed else pytest.mark.slow)
     # CI runs a case of each subject of the core, and a test of each file of a system that has changed.
     groups = defaultdict(list)
@@ -110,15 +100,32 @@ def left_out(items):
 def pytest_collection_modifyitems(config, items):
     """The core and files that have slow tests come first: several run at a time, and the last ones should be short."""
     changed = changed_files(config.rootpath, config.option.base) if config.option.base else []
+    # An edit may have given any function of its file new cases.
+    new = {function_of(item) for item in items if item.nodeid.partition("::")[0] in changed}
+    new |= new_tests(config.rootpath) or set()
     files, order = defaultdict(list), {}
     for item in items:
         files[item.path].append(item)
     for path, tests in files.items():
         is_core = any(map(path.match, CORE))
         order[path] = not is_core, not any(has(test, "slow", "sweep", "campaign") for test in tests)
-        mark_file(tests, is_core=is_core, is_changed=has_changed(path.parent.name, changed))
+        mark_file(tests, new, is_core=is_core, is_changed=has_changed(path.parent.name, changed))
         if is_core and config.option.base and (unlisted := left_out(tests) - NOT_IN_CI.keys()):
             raise pytest.UsageError(
                 f"CI runs no case of {', '.join(sorted(unlisted))}: see NOT_IN_CI in tests/tiers.py"
             )
     items.sort(key=lambda item: order[item.path])
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Names the new tests that a marker, a skip or their file's name has kept from running."""
+    if not config.option.base or config.option.collectonly:
+        return
+    new = new_tests(config.rootpath)
+    if new is None:
+        terminalreporter.line("Not run: any new tests outside the core, since only a git checkout shows which are new.")
+        return
+    outcomes = ("passed", "failed", "error", "xfailed", "xpassed")
+    ran = {function_of(report) for outcome in outcomes for report in terminalreporter.stats.get(outcome, ())}
+    for test in sorted(new - ran):
+        terminalreporter.line(f"Not run: the new {test}")
