@@ -18,7 +18,7 @@ from ..environment.settings import Settings
 from ..errors import InvalidArgument
 from ..torch_internals.all_reduce import add_fast_path
 from ..torch_internals.dynamo import not_compiled, not_traced, on_methods
-from ..torch_internals.frames import named_backends
+from ..torch_internals.frames import messages_in_batch, named_backends
 from ..torch_internals.replace_gloo import IN_PLACE_OF_GLOO
 from .forms import FORMS
 from .group import ProcessGroup, make_group
@@ -28,6 +28,7 @@ from .reduce_op import NAMES
 
 _ALLREDUCE = ProcessGroup.allreduce
 _ROUTED = (*(name for form in FORMS for name in form.names), "_start_coalescing", "_end_coalescing")
+_MESSAGES = ("send", "recv")
 
 
 def create(options: Any, backend_options: Any = None) -> ProcessGroup:
@@ -69,6 +70,30 @@ class RoutedGroup(ProcessGroup):
     def __init__(self, store: Any, group: ProcessGroup, others: Mapping[str, dist.ProcessGroup]) -> None:
         super().__init__(store, group.session, group.communicator, group.getGroupName())
         self.others, self._backend_name = others, group._backend_name
+        self._is_coalescing = False  # The caller has opened a batch itself.
+        self._unposted = 0  # So many messages of a batch_isend_irecv() are still to come.
+
+    def _pass_on(self, other: Any, name: str, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """torch batches messages only in its own class of groups, and NCCL's single ones would wait for each other.
+
+        So the first message of a batch_isend_irecv() opens a batch, and the last one returns the Work of all.
+        """
+        if name.endswith("_coalescing"):
+            self._is_coalescing = name == "_start_coalescing"
+        if name not in _MESSAGES or self._is_coalescing or not (count := messages_in_batch()):
+            return getattr(other, name)(*given, **named)
+        device = given[0][0].device
+        if not other._get_backend(device).supports_coalescing:
+            return getattr(other, name)(*given, **named)
+        if not self._unposted:
+            other._start_coalescing(device)
+        remaining, self._unposted = (self._unposted or count) - 1, 0
+        try:
+            getattr(other, name)(*given, **named)
+            self._unposted = remaining
+        finally:
+            work = None if self._unposted else other._end_coalescing(device)
+        return work
 
     def _get_backend(self, device: Any) -> Any:
         other = self.others.get(torch.device(device).type)
@@ -94,7 +119,7 @@ def _routed(name: str) -> Callable[..., Any]:
     @wraps(ours)
     def call(self: RoutedGroup, *given: Any, **named: Any) -> Any:
         other = self.others.get(_kind_of((*given, *named.values())))
-        return getattr(other, name)(*given, **named) if other else ours(self, *given, **named)
+        return self._pass_on(other, name, given, named) if other else ours(self, *given, **named)
 
     return call
 

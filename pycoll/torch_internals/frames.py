@@ -47,6 +47,14 @@ def called_by_sharded_tensor() -> bool:
     return frame is not None and frame.f_globals.get("__name__", "").startswith("torch.distributed._shard.")
 
 
+def messages_in_batch() -> int:
+    """The length of the list that torch's batch_isend_irecv() is posting on this thread, or 0 outside that call."""
+    frame = sys._getframe().f_back
+    while frame is not None and not (frame.f_globals is _OF_TORCH and frame.f_code.co_name == "batch_isend_irecv"):
+        frame = frame.f_back
+    return len(frame.f_locals[frame.f_code.co_varnames[0]]) if frame is not None else 0
+
+
 def named_backends() -> dict[str, str]:
     """The backends of the group that is being made, by kind of device."""
     frame = sys._getframe().f_back

@@ -11,8 +11,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..backend import RoutedGroup
-
 _TAG = 29_000  # Backends that have tags keep these messages apart from the script's.
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # by torch's release
 
@@ -36,15 +34,7 @@ def exchange(received: Mapping[int, torch.Tensor], sent: Mapping[int, torch.Tens
         for peer, tensor in tensors.items()
         if tensor.numel()
     ]
-    if not messages:
-        return _awaiting([])
-    device = messages[0].tensor.device
-    if not (isinstance(group, RoutedGroup) and group._get_backend(device).supports_coalescing):
-        return _awaiting(dist.batch_isend_irecv(messages))
-    # torch batches only in its own class of groups, and NCCL's single messages would wait for each other.
-    group._start_coalescing(device)
-    dist.batch_isend_irecv(messages)
-    return _awaiting([group._end_coalescing(device)])
+    return _awaiting(dist.batch_isend_irecv(messages) if messages else [])
 
 
 def _awaiting(works: list[Any]) -> Steps:
