@@ -84,7 +84,7 @@ def _compress() -> None:
         watch = codec_option.UseWatch(options[-1])
         ddp_codec.install(options[0], functools.partial(load, "ddp.default_hook"), watch)
         if options[-1].variable == CODEC:
-            fsdp_codec.install(lambda model: load("fsdp.default_fsdp").compress(model, options[-1]), watch)
+            fsdp_codec.install(functools.partial(load, "fsdp.default_fsdp"), options[-1], watch)
     except Exception as error:  # It would make `import torch` fail.
         sys.stderr.write(f"pycoll: {_codec_variables()[0]} is set, but gradients stay uncompressed: {error}\n")
 

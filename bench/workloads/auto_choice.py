@@ -96,7 +96,7 @@ class Run:
                 default_fsdp.compress(net, option)
         elif condition.front_end == "ddp":
             trained = list(net.parameters())
-            size = None if codec == NONE else default_hook.bucket_mib(world, codec, trained, may_measure=True)
+            size = None if codec == NONE else default_hook.bucket_mib(world, option, trained, may_measure=True)
             self.model = nn.parallel.DistributedDataParallel(net, bucket_cap_mb=size, init_sync=False)
             if codec != NONE:
                 self.model.register_comm_hook(

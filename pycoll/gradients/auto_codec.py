@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from ..codec import Codec, Int4, Int8
@@ -12,6 +13,7 @@ from ..comm import Communicator
 from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
+from .bucket_size import HIGH_LATENCY_SECONDS
 from .candidates import AVERAGING, CHOICES, EXACT_WORTH, NONE, Choice, cost_of
 from .link_probe import Link, Workload, probe
 from .step_model import Step, choose, shared_step, unseen_step
@@ -22,17 +24,18 @@ VERSION = 1  # It is that of the entry "auto" in a state dict.
 STOCHASTIC = {"int8": Int8(rounding="stochastic"), "int4": Int4(rounding="stochastic")}
 
 _FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # They follow these steps.
-_LARGE = 1 << 23  # From so many elements on, one dense step on a slow link takes much longer than a probe.
-_INTERVAL, _MOST_INTERVALS = 8, 4  # Later ones are so many steps apart, or several times that if latency is high.
-_FAR = 0.008  # Latency is high from so many seconds on.
-_SHARE = 0.01  # Routine probes take at most this share of the time.
-_UNUSUAL = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
+_EARLY_PROBE_ELEMENTS = (
+    1 << 23
+)  # From so many elements on, one dense step on a slow link takes much longer than a probe.
+_INTERVAL_STEPS, _MOST_INTERVALS = 8, 4  # Later ones are so many steps apart, or several times that if latency is high.
+_PROBE_TIME_FRACTION = 0.01  # Routine probes take at most this share of the time.
+_UNUSUAL_FACTOR = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
 # Another choice must promise to save this share. The first steps allocate and compile, and so say little.
 _HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
 # In doubt gradients stay exact. Among codecs, a shorter step is more certain than its further steps are.
 _PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])))
-_BACKOFF = 8  # A choice that did not pay is not tried until the run is so many times as long.
-_PATIENCE, _CLEAR_LOSS = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
+_BACKOFF_FACTOR = 8  # A choice that did not pay is not tried until the run is so many times as long.
+_TRIAL_STEPS, _CLEAR_LOSS_FACTOR = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
 
 
 class _Change(NamedTuple):
@@ -78,6 +81,9 @@ class AutoCodec(Codec):
             {NONE: None, **STOCHASTIC} if is_stochastic else {name: named(name) for name, _ in AVERAGING}
         )
         self.choice = CHOICES[0]
+        self.optimizers: Iterable[Any] = ()  # Those that are known to take the gradients.
+        #: What each compressor that shares this choice has sent in the present step.
+        self.passes: dict[object, list[Workload]] = {}
         self._announced: Choice | None = None
         self.restart()
 
@@ -103,6 +109,11 @@ class AutoCodec(Codec):
         self._link: Link | None = None
         self.timer = StepTimer()
         self._forget_link()
+
+    def add_model(self) -> None:
+        """Another model shares the choice from now on, so earlier steps say little. All ranks call it at once."""
+        if self._steps:
+            self.restart()
 
     def _forget_link(self) -> None:
         self._usual: tuple[float, float] | None = None  # The present choice's collectives have taken this range.
@@ -146,7 +157,7 @@ class AutoCodec(Codec):
         if self._link is None:
             return True
         is_due = self.choice != CHOICES[0] or self._steps >= 4 * self._probed
-        return is_due and (self._steps - self._probed) * step.seconds * _SHARE > self._link.cost
+        return is_due and (self._steps - self._probed) * step.seconds * _PROBE_TIME_FRACTION > self._link.cost
 
     def _is_unusual(self, step: Step, work: Workload) -> bool:
         if self._usual is not None:
@@ -155,12 +166,12 @@ class AutoCodec(Codec):
             # The link may have changed since the probe, and these steps would then become the usual ones.
             # A probe keeps its fastest times, so real steps are expected to be slower than it, but not faster.
             least = sum(self._link.latency + size * self._link.seconds[self.choice.codec] for size in work.sizes)
-            most = least * _UNUSUAL
+            most = least * _UNUSUAL_FACTOR
         else:
             return False
         slack = EXACT_WORTH * step.seconds
-        is_faster = self.choice != CHOICES[0] and step.sending < min(least / _UNUSUAL, least - slack)
-        return is_faster or step.sending > max(most * _UNUSUAL, most + slack)
+        is_faster = self.choice != CHOICES[0] and step.sending < min(least / _UNUSUAL_FACTOR, least - slack)
+        return is_faster or step.sending > max(most * _UNUSUAL_FACTOR, most + slack)
 
     # Deciding.
 
@@ -169,7 +180,7 @@ class AutoCodec(Codec):
 
         begin: by this rank's clock, the step began no earlier.
         """
-        if self.choice != CHOICES[0] or sum(work.sizes) < _LARGE or _obstacle(comm, work):
+        if self.choice != CHOICES[0] or sum(work.sizes) < _EARLY_PROBE_ELEMENTS or _obstacle(comm, work):
             return self.choice
         since = time.perf_counter()
         self._link, _ = self._probe(comm, work, is_stale=True)
@@ -182,15 +193,9 @@ class AutoCodec(Codec):
 
     def decide(self, comm: Communicator, work: Workload, measured: Measured) -> Choice:
         """Returns the next choice, which the caller carries out and assigns to `choice`. Does not communicate."""
-        link, step, is_probed, is_new, since = measured
+        link, step = measured.link, measured.step
         present, is_first = self.choice, self._steps == 1
-        if is_new:
-            self._forget_link()
-        if is_probed or self._usual is None:  # After a false alarm, such steps cause no further probe.
-            times = (*(self._usual or ()), step.sending)
-            self._usual = (min(times), max(times)) if self._steps > 2 else None
-        if is_probed:
-            self._link, self._probed = link, self._steps
+        self._remember(measured)
         regret = self._check_change(step)
         # The first step may not start error reset. Nor may it end the choice of a checkpoint.
         work = work._replace(allows_error_reset=work.allows_error_reset and not is_first)
@@ -201,11 +206,28 @@ class AutoCodec(Codec):
         if choice != present or is_sure:
             rank = comm.rank or (work.across.rank if work.across else 0)
             self.announce(rank, choice, _obstacle(comm, work) or regret or _cause(link, step, choice))
-        intervals = link.latency / (_SHARE * _INTERVAL * max(step.seconds, _FAR)) if link and link.latency > _FAR else 1
-        later = self._steps + _INTERVAL * min(max(math.ceil(intervals), 1), _MOST_INTERVALS)
-        self._due = next((each for each in _FIRST_DECISIONS if each > self._steps), later)
-        self.timer.reset(time.perf_counter() - since)
+        self._due = self._next_decision(link, step)
+        self.timer.reset(time.perf_counter() - measured.since)
         return choice
+
+    def _remember(self, measured: Measured) -> None:
+        if measured.is_new:
+            self._forget_link()
+        if measured.is_probed or self._usual is None:  # After a false alarm, such steps cause no further probe.
+            times = (*(self._usual or ()), measured.step.sending)
+            self._usual = (min(times), max(times)) if self._steps > 2 else None
+        if measured.is_probed:
+            self._link, self._probed = measured.link, self._steps
+
+    def _next_decision(self, link: Link | None, step: Step) -> int:
+        """The step that it follows. A decision costs a round trip, so decisions are rarer at high latency."""
+        intervals = 1
+        if link and link.latency > HIGH_LATENCY_SECONDS:
+            intervals = math.ceil(
+                link.latency / (_PROBE_TIME_FRACTION * _INTERVAL_STEPS * max(step.seconds, HIGH_LATENCY_SECONDS))
+            )
+        later = self._steps + _INTERVAL_STEPS * min(intervals, _MOST_INTERVALS)
+        return next((each for each in _FIRST_DECISIONS if each > self._steps), later)
 
     def _note_change(self, choice: Choice, step: Step) -> None:
         if choice in self._tried:  # The link is the same, so noise has misled one of the decisions.
@@ -222,12 +244,12 @@ class AutoCodec(Codec):
         codec, (former, before, number) = self.choice.codec, self._before
         # A busier machine, or a larger batch, would have lengthened the former steps too.
         seconds = before.seconds + before.compute * max(step.outside / max(before.outside, 1e-6) - 1, 0)
-        loss = cost_of(codec, step.fastest) / max(cost_of(former, seconds), 1e-6)
+        loss = cost_of(codec, step.fastest, step.extra_steps) / max(cost_of(former, seconds, step.extra_steps), 1e-6)
         if loss <= 1:
             self._before = None
-        if loss <= 1 or self._steps - number < (2 if loss > _CLEAR_LOSS else _PATIENCE):
+        if loss <= 1 or self._steps - number < (2 if loss > _CLEAR_LOSS_FACTOR else _TRIAL_STEPS):
             return ""
-        self._retry_at |= {codec: _BACKOFF * self._steps, former: 0}
+        self._retry_at |= {codec: _BACKOFF_FACTOR * self._steps, former: 0}
         now, then = _duration(step.seconds), _duration(before.seconds)
         return f"{self.choice} did not pay: a step took {now} with it, and {then} before"
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 NONE = "none"
 #: The further steps that each needs to reach the dense loss: the mean of the training suite's twelve tasks
 #: (docs/performance/training.md). By falling size. Below two bits, rotation would move elements without a gradient.
 EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.03, "elias:3": 0.01, "elias:2": 0.08}
+#: The same for the suite's task with Muon, which suffers far more from a codec's noise than the others.
+MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elias:2": 0.29}
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
 #: the link. On unlimited links between crowded hosts, codecs gain up to 1.9 and 1.3 by sparing the network stack.
@@ -31,11 +33,18 @@ RESETTING = tuple(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles
 CHOICES = (*AVERAGING[:3], *RESETTING, *AVERAGING[3:])
 
 
-def cost_of(codec: str, step: float) -> float:
+def is_muon(optimizer: Any) -> bool:
+    """Muon has many implementations. They are known by a class's name, or by the usual flag of their groups."""
+    names = [kind.__name__.lower() for kind in type(optimizer).__mro__]
+    groups = getattr(optimizer, "param_groups", ())
+    return any("muon" in name for name in names) or any(group.get("use_muon") for group in groups)
+
+
+def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_STEPS) -> float:
     """The seconds in which it makes the progress of one dense step, if its own take so long."""
-    return step if codec == NONE else step * (1 + EXTRA_STEPS[codec] + EXACT_WORTH)
+    return step if codec == NONE else step * (1 + extra_steps[codec] + EXACT_WORTH)
 
 
-def best_of(steps: Mapping[str, float]) -> str:
+def best_of(steps: Mapping[str, float], extra_steps: Mapping[str, float] = EXTRA_STEPS) -> str:
     """steps: the seconds of a step with some of the codecs."""
-    return min(steps, key=lambda codec: cost_of(codec, steps[codec]))
+    return min(steps, key=lambda codec: cost_of(codec, steps[codec], extra_steps))

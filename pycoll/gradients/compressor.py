@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,7 @@ from ..codec.feedback import Feedback
 from ..comm import Communicator
 from ..messages.state_dicts import Entries
 from .auto_codec import AutoCodec
-from .candidates import AVERAGING, Choice
+from .candidates import AVERAGING, Choice, is_muon
 from .compression import Compression
 from .feedback_rule import FEED, FeedbackRule, holds_back, rule_for
 from .link_probe import Workload
@@ -23,11 +24,13 @@ VERSION = 1  # It is that of the entry "feedback" in a state dict.
 
 
 class Compressor:
-    """Owns the residuals, the loss scale and the choice of "auto". how: None compresses nothing.
+    """Owns the residuals, the loss scale, the step's counter and timer, and the choice of "auto".
 
     A front end supplies buckets and their collective. For each backward pass whose gradients it sends, it calls
     begin_pass(), then prepare() and options() for each bucket, and end_pass() when the means are there.
+    Compressors that are given the same "auto" make one choice for the whole step.
 
+    compression: None compresses nothing.
     is_numpy: the arrays are NumPy's, and the front end calls follow_scale(), since there is no GradScaler to watch.
     can_roll_back: there is memory for a second residual. Without it, a step that overflows clears the first.
     """
@@ -40,7 +43,8 @@ class Compressor:
         #: A GradScaler has multiplied the gradients of the last pass by this. It is a tensor if the GPU follows it.
         self.scale: float | torch.Tensor | None = None
         self._rolls_back = self.holds_gradients and can_roll_back
-        self._is_in_pass = self._is_rolled_back = False
+        self._is_in_pass = self._is_rolled_back = self._was_compressing = False
+        self._token = object()  # The shared "auto" knows this compressor by it, and so keeps no residual alive.
         self._undo: Callable[[], None] | None = None
         self._scaling = None
         if how and not is_numpy:
@@ -128,6 +132,10 @@ class Compressor:
                 self._undo()
         self._is_in_pass = False
 
+    def count_step(self, view: View | None = None) -> None:
+        """Advances the step of schedules and random numbers: the common one, or that of a bucket with its own."""
+        (view or self.store).step += 1
+
     def end_step(self) -> None:
         """The optimizer has stepped, so no overflow can undo the passes so far."""
         if self._rolls_back:
@@ -145,7 +153,41 @@ class Compressor:
         self.store.rescale(scale)
         return change
 
-    # "auto".
+    # "auto". A front end that sees the optimizer's step calls end_round() and next_choice(). A hook calls adapt().
+
+    def note_optimizer(self, optimizer: Any) -> None:
+        """What a codec costs in further steps depends on the optimizer."""
+        if self.auto:
+            self.auto.optimizers = weakref.WeakSet([optimizer])
+
+    def time_bucket(self, like: Any, elements: int, *, splits: bool = False) -> Callable[[], None]:
+        """Called when a bucket's collective starts; any thread calls the result at its end. See BucketTime."""
+        return self.auto.timer.note_bucket(like, elements, splits=splits) if self.auto else lambda: None
+
+    def end_round(self) -> None:
+        """Ends the timing of a step, where no bucket is under way."""
+        if self.auto:
+            self.auto.timer.end_step()
+
+    def adapt(self, link: Callable[[], Communicator]) -> None:
+        """Called before a hook's pass. Now and then it is collective.
+
+        A hook does not see the optimizer. So a step ends when one of the models that share the choice comes again.
+        """
+        auto = self.auto
+        assert auto
+        if self._token in auto.passes:
+            parts, auto.passes = [part for each in auto.passes.values() for part in each], {}
+            self.end_round()
+            auto.choice = self.next_choice(lambda: (link(), _combined(parts)))
+        if self.is_idle and self._was_compressing:  # Another model's pass may have made that choice.
+            self.store.zero_residuals()
+
+    def note_sent(self, part: Workload) -> None:
+        """Tells adapt() of a bucket of the pass."""
+        assert self.auto
+        self.auto.passes.setdefault(self._token, []).append(part)
+        self._was_compressing = not self.is_idle
 
     def next_choice(
         self, describe: Callable[[], tuple[Communicator, Workload]], repeat: Callable[[Any], Any] = lambda work: work()
@@ -161,6 +203,7 @@ class Compressor:
 
         def measure() -> tuple[Any, ...]:
             comm, work = describe()
+            work = work._replace(has_muon=any(map(is_muon, auto.optimizers)))
             return comm, work, auto.measure(comm, work)
 
         return auto.decide(*repeat(measure))
@@ -206,6 +249,11 @@ class Compressor:
         self.feed, self._undo = state["feed"], None
         if not self._rolls_back:
             self.store.rescale(state.get("scale"))
+
+
+def _combined(parts: list[Workload]) -> Workload:
+    """The buckets of all parts, with the type and device of the largest."""
+    return max(parts, key=lambda part: sum(part.sizes))._replace(sizes=[size for part in parts for size in part.sizes])
 
 
 def read_entry(saved: Entries | None) -> dict[str, Any]:

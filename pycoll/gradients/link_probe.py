@@ -17,14 +17,14 @@ from ..comm import Communicator
 from ..comm.internal import await_devices
 from .candidates import NONE, WORTHWHILE
 
-_FIRST, _MOST = 1 << 14, 1 << 21  # These are elements.
+_FIRST_ELEMENTS, _MOST_ELEMENTS = 1 << 14, 1 << 21
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
-_SECONDS, _LATENCIES = 0.02, 4
+_LEAST_SECONDS, _LEAST_LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
-_NOISE = 1.25  # The gains that two probes find can differ by this factor.
-_CHANGE = 1.5  # Rates that differ by this factor are of different links.
+_NOISE_FACTOR = 1.25  # The gains that two probes find can differ by this factor.
+_CHANGE_FACTOR = 1.5  # Rates that differ by this factor are of different links.
 _LOSSLESS_GAIN = 1.5  # Lossless compression makes a dense byte at most so many times as fast as an encoded one.
-_NETWORK_SECONDS = 1e-9  # The network stack takes a processor for about so long for each byte.
+_NETWORK_SECONDS_PER_BYTE = 1e-9  # The network stack takes a processor for about so long for each byte.
 
 
 class Workload(NamedTuple):
@@ -33,7 +33,7 @@ class Workload(NamedTuple):
     senders: those that send a payload of error reset. is_compiled: the step is one compiled call, as in Keras.
     blocks: the backward pass waits for each collective. scatters: these are reduce-scatters.
     across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
-    is_networked: one of those groups is.
+    is_networked: one of those groups is. has_muon: this rank has seen that Muon takes the gradients.
     """
 
     sizes: Sequence[int]
@@ -45,6 +45,7 @@ class Workload(NamedTuple):
     scatters: bool = False
     across: Communicator | None = None
     is_networked: bool = False
+    has_muon: bool = False
 
     @property
     def is_cuda(self) -> bool:
@@ -70,14 +71,14 @@ class Link(NamedTuple):
     @property
     def is_marginal(self) -> bool:
         """Whether noise may have decided is_slow."""
-        return self._gains(1 / _NOISE) and not self._gains(_NOISE)
+        return self._gains(1 / _NOISE_FACTOR) and not self._gains(_NOISE_FACTOR)
 
     def _gains(self, factor: float) -> bool:
         return self.seconds[NONE] > factor * WORTHWHILE[self.itemsize] * min(self.seconds.values())
 
     def has_rate(self, dense: float) -> bool:
         """Whether so many seconds for each dense element are of this link, but for noise."""
-        return self.seconds[NONE] / _CHANGE <= dense <= self.seconds[NONE] * _CHANGE
+        return self.seconds[NONE] / _CHANGE_FACTOR <= dense <= self.seconds[NONE] * _CHANGE_FACTOR
 
     def best(self, later: Link) -> Link:
         """Of two probes of the same link. Noise only ever adds time."""
@@ -103,8 +104,8 @@ def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None]
 
     Times are means over the ranks, since a late rank finds its data waiting, and an early one waits as much longer.
     """
-    begin, most, latency = time.perf_counter(), min(max(work.sizes), _MOST), latency_of(comm, work.across)
-    count, enough = min(most, _FIRST), max(_SECONDS, _LATENCIES * latency)
+    begin, most, latency = time.perf_counter(), min(max(work.sizes), _MOST_ELEMENTS), latency_of(comm, work.across)
+    count, enough = min(most, _FIRST_ELEMENTS), max(_LEAST_SECONDS, _LEAST_LATENCIES * latency)
     while True:
         trial = _Trial(comm, work, None, count)
         dense = float(reduced(comm, work.across, [trial.run(), trial.run()], "avg")[:, 0].min())
@@ -113,7 +114,12 @@ def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None]
         count = min(most, int(count * min(16.0, 1.3 * enough / max(dense - latency, 1e-6))))
     if known and known.has_rate((dense - latency) / count):
         return known
-    widths = np.array([most_bytes(codec, _MOST) / _MOST if codec else work.like.itemsize for codec in codecs.values()])
+    widths = np.array(
+        [
+            most_bytes(codec, _MOST_ELEMENTS) / _MOST_ELEMENTS if codec else work.like.itemsize
+            for codec in codecs.values()
+        ]
+    )
     counts = np.minimum(count * work.like.itemsize // widths, most)
     trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
     repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
@@ -121,7 +127,7 @@ def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None]
     shared = reduced(comm, work.across, np.append(runs, time.perf_counter() - begin), "avg")
     whole, coding = shared[:-1].reshape(repeats, -1, 2).min(0).T
     seconds = without_noise(np.maximum(whole - latency, 0) / counts, widths, list(map(type, codecs.values())))
-    processor = np.minimum(coding / counts + widths * _NETWORK_SECONDS, seconds) * (not work.is_cuda)
+    processor = np.minimum(coding / counts + widths * _NETWORK_SECONDS_PER_BYTE, seconds) * (not work.is_cuda)
     by_codec = [dict(zip(codecs, each.tolist(), strict=True)) for each in (seconds, processor)]
     return Link(by_codec[0], by_codec[1], latency, float(shared[-1]), 2 if work.like.itemsize == 2 else 4)
 
@@ -144,7 +150,7 @@ class _Trial:
     def __init__(self, comm: Communicator, work: Workload, codec: Codec | None, count: int) -> None:
         count += -count % comm.size if work.scatters else 0
         # Gaussian numbers gain as much from lossless compression as gradients do. Repeating them is no further gain.
-        x = np.resize(np.random.default_rng(comm.rank).standard_normal(min(count, _FIRST), np.float32), count)
+        x = np.resize(np.random.default_rng(comm.rank).standard_normal(min(count, _FIRST_ELEMENTS), np.float32), count)
         self._comm, self._x = comm, x if isinstance(work.like, np.ndarray) else work.like.new_tensor(x)
         self._across = work.across
         self._shard = work.like.new_empty(count // comm.size) if work.scatters else None

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from ..codec import most_bytes
 from ..codec.parse import named
 from ..comm import Communicator
-from .candidates import NONE, RESETTING, Choice, best_of, cost_of
+from .candidates import EXTRA_STEPS, MUON_EXTRA_STEPS, NONE, RESETTING, Choice, best_of, cost_of
 from .fragments import FRAGMENTS, codec_of_fragment
 from .link_probe import Link, Workload, reduced
 from .step_timer import StepTime
@@ -28,6 +28,7 @@ class Step(NamedTuple):
 
     outside: before the first bucket and after the last collective, where no codec matters.
     predicted: of a usual step with each codec. It is empty unless a probe has found a slow link.
+    extra_steps: the share of further steps that each codec costs the optimizer.
     """
 
     seconds: float
@@ -36,6 +37,7 @@ class Step(NamedTuple):
     sending: float
     outside: float
     predicted: Mapping[str, float]
+    extra_steps: Mapping[str, float] = EXTRA_STEPS
 
 
 def shared_step(comm: Communicator, work: Workload, steps: Sequence[StepTime], link: Link | None, of: Choice) -> Step:
@@ -46,12 +48,14 @@ def shared_step(comm: Communicator, work: Workload, steps: Sequence[StepTime], l
     seconds, waited = fmean(step.seconds for step in usual), fmean(step.waited for step in usual)
     own = [seconds, usual[0].seconds, seconds - (fmean(sending) if work.blocks else waited), -fmean(sending)]
     own.append(seconds - waited - fmean(step.buckets[-1].ready if step.buckets else 0 for step in usual))
+    own.append(work.has_muon)  # A rank without inputs has never stepped its optimizer.
     codecs = list(link.seconds) if link and link.is_slow else []
     if link:
         own += [fmean(replay(step, link, work, of, codec) for step in usual) for codec in codecs]
     # The slowest rank sets the pace, and it is the one that waits for the link alone.
-    seconds, fastest, compute, least, outside, *predicted = reduced(comm, work.across, own, "max").tolist()
-    return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)))
+    seconds, fastest, compute, least, outside, has_muon, *predicted = reduced(comm, work.across, own, "max").tolist()
+    extra_steps = MUON_EXTRA_STEPS if has_muon else EXTRA_STEPS
+    return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)), extra_steps)
 
 
 def unseen_step(comm: Communicator, work: Workload, link: Link, compute: float) -> Step:
@@ -95,10 +99,12 @@ def choose(link: Link | None, step: Step, work: Workload, present: Choice) -> Ch
     must_reset = work.is_compiled and present.error_reset  # Error reset cannot end within a compiled step.
     if link is None or not link.is_slow:
         return RESETTING[0] if must_reset else Choice(NONE)
-    best = best_of(step.predicted)
+    best = best_of(step.predicted, step.extra_steps)
     swaps = 0.0 if work.is_cuda or present.error_reset else _SWAP_SECONDS * sum(work.sizes)
     resetting = (step.compute + swaps) * (2 if work.is_compiled else 1 + _RESET_EXTRA_STEPS)
-    if not (must_reset or (work.allows_error_reset and resetting < cost_of(best, step.predicted[best]))):
+    if not (
+        must_reset or (work.allows_error_reset and resetting < cost_of(best, step.predicted[best], step.extra_steps))
+    ):
         return Choice(best)
     for_each_byte = link.seconds[NONE] / work.like.itemsize
     least, most = (_resetting(each * for_each_byte, step.compute, work) for each in (1, _MARGIN))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     import torch
 
-_KEPT = 8  # Only so many of the latest steps count.
+_KEPT_STEPS = 8  # Only so many of the latest steps count.
 
 
 class BucketTime(NamedTuple):
@@ -48,7 +48,7 @@ class StepTimer:
 
     def __init__(self) -> None:
         self._device: torch.device | None = None
-        self._steps: deque[tuple[Any, Any, float, list[_Bucket]]] = deque(maxlen=_KEPT)
+        self._steps: deque[tuple[Any, Any, float, list[_Bucket]]] = deque(maxlen=_KEPT_STEPS)
         self._buckets: list[_Bucket] = []
         self._begin, self._paused = self._now(), 0.0
 

@@ -54,7 +54,7 @@ class StrategySwitch:
     def before_step(self) -> None:
         """Error reset has no buckets. It waits for its exchange from here to the end of the round."""
         if self._resetting and self._parameters.trained:
-            self.auto.timer.note_bucket(self._parameters.trained[0][1], 0)
+            self._codec.compressor.time_bucket(self._parameters.trained[0][1], 0)
 
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
         """Follows the wrapped optimizer's step. Now and then it is collective."""

@@ -71,7 +71,7 @@ def _is_slow(comm: Any, large: list[torch.Tensor], send: Send) -> bool:
     count = min(sum(each.nbytes for each in large) // _SAMPLES, _CHUNK)
     noise = np.random.default_rng(0).integers(256, size=count, dtype=np.uint8)  # Lossless compression leaves it whole.
     sample = torch.from_numpy(noise).to(large[0].device)
-    comparing = min(_timed(large, lambda: _digest(sample))[0] for _ in range(3))
+    comparing = min(_timed(large, lambda: digest_of(sample))[0] for _ in range(3))
     comm.allreduce(np.zeros(1), "max")  # No rank's time is to include another's delay.
     return _is_faster(comm, comparing, _timed(large, lambda: send([sample]))[0])
 
@@ -94,12 +94,13 @@ def _timed(tensors: list[torch.Tensor], call: Callable[[], Any]) -> tuple[float,
 
 def _equal(comm: Any, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     """Those with the same bits on all ranks."""
-    digests = np.array(list(map(_digest, tensors)), np.uint64).view(np.int64)
+    digests = np.array(list(map(digest_of, tensors)), np.uint64).view(np.int64)
     most, inverted_least = comm.allreduce(np.stack([digests, ~digests]), "max")
     return [each for each, is_equal in zip(tensors, most == ~inverted_least, strict=True) if is_equal]
 
 
-def _digest(tensor: torch.Tensor) -> int:
+def digest_of(tensor: torch.Tensor) -> int:
+    """A 64-bit hash of its bytes."""
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
     # Tensor.numpy() would forbid a later resize_().
     digests = [block_digest(np.from_dlpack(chunk.cpu())) for chunk in flat.split(_CHUNK)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import weakref
 from typing import Any, NamedTuple
 
 import torch
@@ -18,6 +19,8 @@ from .fsdp import sharded_shapes
 
 _STEPS = 3  # After so many steps of optimizers, training has begun.
 _said: set[str] = set()
+#: The optimizers of the script's first steps, by which "auto" knows what a codec costs.
+stepped_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Option(NamedTuple):
@@ -61,12 +64,15 @@ class UseWatch:
     def note_model(self) -> None:
         """Called in each pass of a model that the option reaches, and that gets lines of its own."""
         self._is_settled = True
-        if self._steps:
+        if self._steps >= _STEPS:
             self._hook.remove()
 
     @not_compiled
     def _after_step(self, optimizer: Any, *_: Any) -> None:
-        if torch.compiler.is_dynamo_compiling() or self._steps >= _STEPS:
+        if torch.compiler.is_dynamo_compiling():
+            return
+        stepped_optimizers.add(optimizer)
+        if self._steps >= _STEPS:
             return
         self._steps += 1
         if dist.get_rank() != 0 if dist.is_initialized() else os.environ.get("RANK") != "0":

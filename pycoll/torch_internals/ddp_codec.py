@@ -10,21 +10,22 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed.algorithms.join import Join
 
 from .codec_option import Option, UseWatch
-from .dynamo import not_compiled
+from .dynamo import not_compiled, not_traced
 
 _OWN_HOOK = "it has a hook of its own; remove that one to use the option"
 _DEFAULT_BUCKET_BYTES = 25 << 20
-
-Hook = Callable[[Any], Any]  # It takes a bucket, and returns a future.
+# With one of these arguments, the script has chosen its buckets, or DDP's constructor changes the module.
+_KEEP_BUCKETS = ("bucket_cap_mb_list", "mixed_precision", "delay_all_reduce_named_params")
 
 
 class _Route:
     """DDP takes one hook for good. This one passes buckets on, so that a script can still register its own later."""
 
-    def __init__(self, hook: Hook) -> None:
-        self.hook = hook
+    def __init__(self, hook: Any) -> None:
+        self.hook = hook  # It takes a bucket, and returns a future.
 
 
 def _pass_on(route: _Route, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
@@ -39,46 +40,82 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
     construct, pre_forward, register = kind.__init__, kind._pre_forward, kind.register_comm_hook
     register_in_reducer, signature = dist._register_comm_hook, inspect.signature(construct)
-    broadcast = dist._broadcast_coalesced
+    broadcast, make_join_hook = dist._broadcast_coalesced, kind.join_hook
     routes: weakref.WeakKeyDictionary[Any, _Route | None] = weakref.WeakKeyDictionary()
+    carriers: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
+    # The models whose bucket size is pycoll's, with their own options.
+    resized: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 
     def stays(model: Any, obstacle: str) -> None:
         if dist.get_rank(model.process_group) == 0:
             option.say(f"DistributedDataParallel stays as it is, since {obstacle}")
 
     def route_of(model: Any) -> _Route | None:
-        if not (obstacle := _obstacle(model)):
-            route = _Route(load().DefaultHook(model.process_group, option))
+        if not (obstacle := _obstacle(model) or load().known_obstacle(model.process_group, option)):
+            route = _Route(load().DefaultHook(model.process_group, option, carriers))
             with suppress(RuntimeError):  # Frameworks also register hooks in the reducer directly.
                 register_in_reducer(model.reducer, route, _pass_on)
                 return route
         stays(model, obstacle or _OWN_HOOK)
         return None
 
+    def add_route(model: Any) -> None:
+        watch.note_model()
+        if model not in routes:
+            routes[model] = route_of(model)
+        elif (route := routes[model]) and route.hook.plain.group is not model.process_group:
+            route.hook = load().DefaultHook(model.process_group, option, carriers)
+
     @functools.wraps(construct)
     def construct_with_buckets(self: Any, *given: Any, **named: Any) -> None:
         arguments = signature.bind_partial(self, *given, **named).arguments
         size = None
-        if _leaves_buckets_open(arguments):
+        if _leaves_buckets_open(arguments) and isinstance(group := _group_of(arguments), dist.ProcessGroup):
             trained = [parameter for parameter in arguments["module"].parameters() if parameter.requires_grad]
-            group = arguments.get("process_group") or dist.group.WORLD
-            is_known = isinstance(group, dist.ProcessGroup) and arguments.get("device_mesh") is None
-            may_measure = is_known and arguments.get("init_sync", True)  # Only then is construction collective.
-            size = named["bucket_cap_mb"] = load().bucket_mib(group, option.codec, trained, may_measure=may_measure)
+            may_measure = arguments.get("init_sync", True)  # Only then is construction collective.
+            size = named["bucket_cap_mb"] = load().bucket_mib(group, option, trained, may_measure=may_measure)
         construct(self, *given, **named)
         if size:  # The reducer has its size by now, and torch.compile would cut its graphs by this attribute.
             self.bucket_bytes_cap = _DEFAULT_BUCKET_BYTES
+            resized[self] = {name: value for name, value in arguments.items() if isinstance(value, bool | int)}
+
+    def restore_buckets(model: Any) -> None:
+        """A script's own hook is to get the buckets that it has without the option. A reducer cannot be resized."""
+        plain = object.__new__(kind)
+        options = resized.pop(model) | {"init_sync": False, "static_graph": model.static_graph}
+        construct(plain, model.module, process_group=model.process_group, **options)
+        names = [name for name in vars(plain) if name in ("reducer", "logger") or "bucket" in name]
+        vars(model).update({name: vars(plain)[name] for name in names})
 
     @functools.wraps(pre_forward)
     def hook_and_forward(self: Any, /, *inputs: Any, **named: Any) -> Any:
         if not torch.compiler.is_dynamo_compiling() and torch.is_grad_enabled():
-            watch.note_model()
-            if self not in routes:
-                routes[self] = route_of(self)
+            add_route(self)
         return pre_forward(self, *inputs, **named)
+
+    @functools.wraps(make_join_hook)
+    def join_hook(self: Any, **named: Any) -> Any:
+        add_route(self)  # A rank without any input runs no forward pass, but answers the others' buckets.
+        watch_joins()
+        return make_join_hook(self, **named)
+
+    @functools.cache
+    def watch_joins() -> None:
+        notify = Join.notify_join_context
+
+        @functools.wraps(notify)
+        def notify_join_context(joinable: Any) -> Any:
+            work = notify(joinable)
+            if work and isinstance(joinable, kind) and (route := routes.get(joinable)):
+                route.hook.plain.active_ranks = None if joinable._divide_by_initial_world_size else work
+            return work
+
+        Join.notify_join_context = staticmethod(not_traced(notify_join_context))  # type: ignore[method-assign]
 
     @functools.wraps(register)
     def register_comm_hook(self: Any, state: object, hook: Callable[..., Any]) -> None:
+        if self in resized and self not in routes:
+            restore_buckets(self)
         if (route := routes.get(self)) is None:
             return register(self, state, hook)
         self._check_comm_hook(hook)
@@ -94,13 +131,20 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
 
     kind.__init__, kind._pre_forward = construct_with_buckets, not_compiled(hook_and_forward)
     kind.register_comm_hook, dist._broadcast_coalesced = register_comm_hook, not_compiled(broadcast_state)
+    kind.join_hook = join_hook
+
+
+def _group_of(arguments: dict[str, Any]) -> Any:
+    if (mesh := arguments.get("device_mesh")) is not None:
+        return mesh.get_group() if mesh.ndim == 1 else None
+    return arguments.get("process_group") or dist.group.WORLD
 
 
 def _leaves_buckets_open(arguments: dict[str, Any]) -> bool:
     module = arguments.get("module")
     if not isinstance(module, torch.nn.Module) or not dist.is_initialized():
         return False  # DDP will say what is wrong.
-    return not ("bucket_cap_mb" in arguments or arguments.get("bucket_cap_mb_list") or _has_sparse_gradients(module))
+    return not ("bucket_cap_mb" in arguments or any(map(arguments.get, _KEEP_BUCKETS)) or _has_sparse_gradients(module))
 
 
 def _has_sparse_gradients(module: torch.nn.Module) -> bool:

@@ -42,7 +42,7 @@ def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
     try:
         known = [ref() for ref in sys.modules["torch.distributed._composable_state"]._module_state_mapping.keyrefs()]
         modules = [module for module in known if hasattr(type(module), "_get_fsdp_state")]
-        groups = {group: module for module in modules for group in _groups_of(module._get_fsdp_state()) if group}
+        groups = {group: module for module in modules for group in param_groups_of(module._get_fsdp_state())}
         return [(module, p.sharded_param, p._orig_size) for group, module in groups.items() for p in group.fsdp_params]
     except (AttributeError, KeyError):
         warn_unsupported(
@@ -51,5 +51,7 @@ def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
         return []
 
 
-def _groups_of(state: Any) -> list[Any]:
-    return state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+def param_groups_of(state: Any) -> list[Any]:
+    """The FSDPParamGroups of one call of fully_shard. A module without parameters has none."""
+    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+    return [group for group in groups if group is not None]

@@ -8,21 +8,34 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch.distributed import _composable_state
 
 from . import warn_unsupported
-from .codec_option import UseWatch
+from .codec_option import Option, UseWatch
 from .dynamo import not_traced
+from .fsdp import param_groups_of
 
 _MODULE = "torch.distributed.fsdp._fully_shard._fsdp_state"
 
 
-def install(compress: Callable[[Any], None], watch: UseWatch) -> None:
-    """To be called once. compress: gets each root module in its first backward pass.
+def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
+    """To be called once. load: returns the module pycoll.torch.fsdp.default_fsdp.
 
-    That is collective, while one replica may run a forward pass by itself.
+    A model is set up in a backward pass in which all its ranks meet, since one replica may run other passes by itself.
     """
-    insert, seen = _composable_state._insert_module_state, weakref.WeakSet[Any]()
+    insert, done = _composable_state._insert_module_state, weakref.WeakSet[Any]()
+    connections: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
+
+    def set_up(states: list[Any]) -> bool:
+        """Returns whether nothing is left to do for this root and the modules below it."""
+        groups, root = [group for state in states for group in param_groups_of(state)], states[0]
+        if not any(map(_meets_all_ranks, groups)):
+            return not groups
+        if not hasattr(root, "_pycoll_setup"):
+            model = root._modules[0] if len(root._modules) == 1 else torch.nn.ModuleList(root._modules)
+            root._pycoll_setup = load().Setup(model, option, connections)
+        return bool(root._pycoll_setup.begin_pass())
 
     @functools.cache
     def patch(kind: Any) -> None:
@@ -32,9 +45,10 @@ def install(compress: Callable[[Any], None], watch: UseWatch) -> None:
         @functools.wraps(plain)
         def pre_backward(self: Any, *given: Any) -> Any:
             watch.note_model()
-            if (root := self._state_ctx.all_states[0]) not in seen:
-                seen.add(root)
-                compress(root._modules[0])
+            context = self._state_ctx
+            # The first module of a pass queues that callback.
+            if context not in done and not context.post_backward_final_callback_queued and set_up(context.all_states):
+                done.add(context)
             return plain(self, *given)
 
         kind._pre_backward = not_traced(pre_backward)
@@ -49,3 +63,8 @@ def install(compress: Callable[[Any], None], watch: UseWatch) -> None:
         patch(sys.modules[_MODULE].FSDPState)
     else:
         _composable_state._insert_module_state = insert_and_patch
+
+
+def _meets_all_ranks(group: Any) -> bool:
+    has_replicas = hasattr(group.mesh_info, "replicate_process_group")
+    return bool(group.reduce_grads and (group.all_reduce_grads or not has_replicas))

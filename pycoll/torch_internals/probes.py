@@ -112,6 +112,7 @@ def _ddp() -> None:
     _require(seen, "forward() bypasses the patch")
     _require_names("nn/parallel/distributed.py", "_module_parameters", "_compute_bucket_assignment_by_size")
     _require_names("nn/parallel/distributed.py", "_register_comm_hook", "_check_comm_hook", "_comm_hooks")
+    _require_names("nn/parallel/distributed.py", "join_hook", "notify_join_context", "_divide_by_initial_world_size")
     for file in "nn/parallel/distributed.py", "distributed/utils.py":
         _require_names(file, "_broadcast_coalesced")
     _require_names("distributed/distributed_c10d.py", "_update_default_pg")
@@ -123,6 +124,8 @@ def _fsdp() -> None:
     _require_names(f"{folder}/_fully_shard.py", "_get_fsdp_state")
     _require_names(f"{folder}/_fsdp_state.py", "_insert_module_state", "_fsdp_param_group", "fsdp_params")
     _require_names(f"{folder}/_fsdp_state.py", "FSDPState", "_pre_backward", "_state_ctx", "all_states", "_modules")
+    _require_names(f"{folder}/_fsdp_state.py", "post_backward_final_callback_queued")
+    _require_names(f"{folder}/_fsdp_param_group.py", "reduce_grads", "all_reduce_grads")
     _require_names(f"{folder}/_fsdp_param.py", "_orig_size", "sharded_param", "_sharded_local_tensor", "_module_info")
     if _uses(f"{folder}/_fully_shard.py", "set_custom_reduce_scatter"):  # Otherwise compress_fsdp refuses this torch.
         variables = [code.co_varnames + code.co_cellvars for code in _code_in(f"{folder}/_fsdp_collectives.py")]

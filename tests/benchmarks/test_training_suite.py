@@ -15,7 +15,7 @@ from training.suite.report import DEFAULT, SHORT_ROUNDS, Report
 from training.suite.tasks import ORDINARY_TASKS as TASKS
 
 from pycoll.cli.advise import evidence
-from pycoll.gradients.candidates import EXTRA_STEPS
+from pycoll.gradients.candidates import EXTRA_STEPS, MUON_EXTRA_STEPS
 
 STORED = BENCH / "results/2027-01-02-training-suite.json"
 
@@ -44,6 +44,7 @@ def test_auto_counts_the_further_steps_that_were_measured():
     for codec, extra in list(EXTRA_STEPS.items())[1:]:
         mean = sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)
         assert max(round(mean), 0) / 100 == extra  # Only noise lets a codec need fewer steps than exact gradients.
+        assert max(round(report.extra_steps("muon", f"dense codec={codec}")), 0) / 100 == MUON_EXTRA_STEPS[codec]
 
 
 @pytest.mark.parametrize("codec", list(EXTRA_STEPS)[1:])

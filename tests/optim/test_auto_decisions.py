@@ -12,6 +12,7 @@ from support.links import link
 from pycoll import Elias, Int4
 from pycoll.gradients import auto_codec, step_timer
 from pycoll.gradients.auto_codec import AutoCodec
+from pycoll.gradients.candidates import is_muon
 from pycoll.gradients.link_probe import Link, Workload, without_noise
 
 COMM = SimpleNamespace(rank=0, size=2, transport="tcp", allreduce=lambda x, op: x)
@@ -20,6 +21,8 @@ EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
 
 class Simulation:
     """Buckets get ready at equal distances in the last 60 % of the computation."""
+
+    has_muon = False
 
     def __init__(self, monkeypatch):
         self.now, self.probes, self.choices, self.random = 0.0, 0, [], random.Random(0)
@@ -44,7 +47,7 @@ class Simulation:
         delay: the seconds that each bucket waits for a processor, which no probe shows either.
         """
         self.link, self.noise, auto = link(rate, latency), noise, self.auto
-        work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset)
+        work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon)
         for _ in range(steps):
             codec, seconds = auto.choice.codec, compute * self.jitter()
             ready = done = self.now + 0.4 * seconds
@@ -191,3 +194,16 @@ def test_noise_causes_no_flapping(simulation, exponent):
 def test_error_reset_hides_a_link_that_two_bits_do_not(simulation, rate, compute, wanted):
     assert simulation.train(20, rate, compute, error_reset=True) == wanted
     assert simulation.auto.choice.error_reset == wanted.startswith("tiles")
+
+
+@pytest.mark.parametrize(("has_muon", "wanted"), [(False, "elias:3"), (True, "int8")])
+def test_muon_needs_too_many_steps_for_a_small_gain(simulation, has_muon, wanted):
+    """The last bucket takes 3.25 s with int8 and 1.2 s with three bits, which saves 9 % of the step."""
+    simulation.has_muon = has_muon
+    assert simulation.train(20, 1e7, 20.0, LARGE_LAST) == wanted
+
+
+def test_muon_is_known_by_its_name_or_its_groups():
+    derived = type("Mine", (type("SingleDeviceMuon", (), {}),), {})
+    assert is_muon(derived()) and is_muon(SimpleNamespace(param_groups=[{"use_muon": False}, {"use_muon": True}]))
+    assert not is_muon(SimpleNamespace(param_groups=[{"lr": 1.0}]))

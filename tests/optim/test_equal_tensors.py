@@ -29,7 +29,7 @@ def test_it_compares_only_where_that_is_faster(sending, sends, digests, monkeypa
     x, sent, hashed, equal = torch.empty(40 << 20, dtype=torch.uint8), [], [], EqualTensors()
     clock = SimpleNamespace(perf_counter=lambda: sending * sum(sent) + sum(hashed))
     monkeypatch.setattr(equal_tensors, "time", clock)
-    monkeypatch.setattr(equal_tensors, "_digest", lambda tensor: hashed.append(len(tensor)) or 0)
+    monkeypatch.setattr(equal_tensors, "digest_of", lambda tensor: hashed.append(len(tensor)) or 0)
     for _ in range(40):
         equal.broadcast(SimpleNamespace(allreduce=lambda x, op: x), [x], lambda some: sent.extend(map(len, some)))
     assert (sent.count(len(x)), hashed.count(len(x))) == (sends, digests)

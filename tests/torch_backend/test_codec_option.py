@@ -2,9 +2,11 @@
 
 import contextlib
 import copy
+import functools
 import io
 import os
 import time
+from unittest import mock
 
 import pytest
 
@@ -14,12 +16,15 @@ import torch.distributed as dist  # noqa: E402
 from support.links import pretend_rate  # noqa: E402
 from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 import _pycoll_torch  # noqa: E402
 import pycoll.torch  # noqa: E402
+from pycoll.gradients import auto_codec  # noqa: E402
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 WIDTH = 512
@@ -248,3 +253,109 @@ def test_a_long_first_forward_pass_keeps_the_first_step_exact():
         assert torch.equal(*gradients)
 
     run((0, 1), body, rate="none", PYCOLL_CODEC="auto")
+
+
+@pytest.mark.parametrize(("places", "line"), [((0, 0, 0), "on one host"), ((0, 0, 1), "compresses its gradients")])
+def test_join_divides_by_the_ranks_that_have_inputs(places, line):
+    def body(rank):
+        model = DistributedDataParallel(nn.Linear(64, 64))
+        with model.join(divide_by_initial_world_size=False):
+            for _ in range([3, 0, 1][rank]):
+                model.zero_grad()
+                model(torch.ones(64)).sum().backward()
+                assert all(torch.allclose(each.grad, torch.ones(())) for each in model.parameters())
+
+    run(places, body, line, rate="none", PYCOLL_CODEC="int8")
+
+
+@pytest.mark.parametrize("has_copies", [True, False])
+@pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])
+def test_a_part_of_the_ranks_compresses_unless_others_train_copies(wrapper, has_copies):
+    def body(rank):
+        mesh = dist.device_mesh.init_device_mesh("cpu", (2, 1, 2), mesh_dim_names=("replicate", "shard", "other"))
+        exact, batches = nn.Linear(WIDTH, 16), [0, 0, 1, 1] if has_copies else range(4)
+        net = copy.deepcopy(exact)
+        if wrapper == "ddp":
+            model = DistributedDataParallel(net, process_group=mesh.get_group("replicate"))
+        else:
+            model = fully_shard(net, mesh=mesh["replicate", "shard"])
+        with contextlib.redirect_stderr(io.StringIO()) as text:
+            for _ in range(2):
+                model.zero_grad()
+                backward(model, batches[rank])
+                dist.barrier()
+        assert text.getvalue().count("copies of its layers" if has_copies else "compresses its") == (rank < 2)
+        for batch in batches[rank % 2 :: 2]:
+            backward(exact, batch)
+        mean = net.weight.grad if wrapper == "ddp" else net.weight.grad.to_local()
+        assert mean.equal(exact.weight.grad / 2) == has_copies
+
+    run((0, 0, 1, 1), body, rate="none", PYCOLL_CODEC="elias:2")
+
+
+def test_compress_fsdp_keeps_the_layers_outside_a_tensor_parallel_plan_equal():
+    def body(rank):
+        mesh = dist.device_mesh.init_device_mesh("cpu", (2, 1, 2), mesh_dim_names=("replicate", "shard", "tensor"))
+        net = nn.Sequential(nn.Linear(WIDTH, 40), nn.Linear(40, 200), nn.Linear(200, 40))
+        parallelize_module(net, mesh["tensor"], {"1": ColwiseParallel(), "2": RowwiseParallel()})
+        state = pycoll.torch.compress_fsdp(fully_shard(net, mesh=mesh["replicate", "shard"]), "topk:0.1", None)
+        backward(net, rank // 2)
+        dist.all_reduce(most := net[0].weight.grad.to_local().clone(), dist.ReduceOp.MAX)
+        assert most.equal(net[0].weight.grad.to_local())
+        assert list(state.state_dict()["shard_residuals"]) == ["1.weight", "2.weight"]
+
+    run((0, 0, 1, 1), body, rate="none")
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])
+def test_auto_makes_one_choice_for_all_models_of_a_step(wrapper):
+    def body(rank):
+        mesh = dist.device_mesh.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+        wrap = DistributedDataParallel if wrapper == "ddp" else functools.partial(fully_shard, mesh=mesh)
+        model = nn.Sequential(*(wrap(nn.Linear(width, 32)) for width in [WIDTH, *[32] * 11]))
+        optimizer = torch.optim.Muon([each for each in model.parameters() if each.ndim == 2], 0.0, ns_steps=1)
+        with pretend_rate(1e4), mock.patch.object(auto_codec, "choose", wraps=auto_codec.choose) as choose:
+            train(model, 3, optimizer)
+        (_, step, work, present), _ = choose.call_args
+        assert choose.call_count == 2 and sum(work.sizes) == 32 * (WIDTH + 11 * 32)
+        assert present.codec == "elias:2" and step.extra_steps["elias:2"] == 0.29
+
+    run((0, 1), body, rate="none", PYCOLL_CODEC="auto")
+
+
+def test_replicas_may_have_different_numbers_of_micro_batches():
+    def body(rank):
+        model, parts = sharded(nn.Linear(64, 64), 2, 2), 1 + 2 * (rank // 2)
+        with pretend_rate(1e4):
+            for _ in range(4):
+                model.zero_grad()
+                for remaining in reversed(range(parts)):
+                    model.set_requires_all_reduce(not remaining)
+                    model(torch.ones(64)).sum().backward()
+        assert model.bias.grad.to_local().eq(2).all()
+        assert {state_of(model).state_dict()[key]["codec"] for key in ("auto", "replica_auto")} == {"int4", "elias:2"}
+
+    run((0, 1, 2, 3), body, "weights between hosts uncompressed", rate="none", PYCOLL_CODEC="auto")
+
+
+def test_a_hook_of_the_script_gets_the_buckets_of_plain_ddp():
+    def body(rank):
+        sizes = [], []
+        for seen, options in zip(sizes, [{"bucket_cap_mb": None}, {}], strict=True):
+            model = DistributedDataParallel(nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(6))), **options)
+            model.register_comm_hook(seen, lambda seen, bucket: noop_hook(seen.append(len(bucket.buffer())), bucket))
+            train(model, 2)
+        assert sizes[0] == sizes[1] and len(sizes[0]) == 3
+
+    run((0, 1), body, "a hook of its own", rate="none", PYCOLL_CODEC="int8")
+
+
+def test_a_complex_parameter_stays_exact_beside_compressed_ones():
+    def body(rank):
+        net = nn.Linear(64, 64)
+        net.phase = nn.Parameter(torch.ones(64, dtype=torch.cfloat))
+        net.register_forward_hook(lambda net, _, y: y + ((rank + 1j) * net.phase).real)
+        (model := DistributedDataParallel(net))(torch.ones(64)).sum().backward()
+        assert model.module.phase.grad.eq(0.5 - 1j).all()
+
+    run((0, 1), body, "compresses its gradients", rate="none", PYCOLL_CODEC="int8")

@@ -156,3 +156,27 @@ def memory_grows_by_one_residual():
         if RANK == 0:
             print(f"{codec}, {dtype}: {more:.1f} bytes a parameter more")
         assert more <= 5, more
+
+
+@case
+def messages_reuse_their_buffers():
+    """All that a message has used stays allocated here, as it does under NCCL while the host runs ahead."""
+    held, totals, hook, post = {}, [], default_hook("int8"), dist.batch_isend_irecv
+
+    def hold(messages):
+        held.update({each.tensor.untyped_storage().data_ptr(): each.tensor.untyped_storage() for each in messages})
+        return post(messages)
+
+    def counted(bucket):
+        future = hook(bucket)
+        held.pop(bucket.buffer().untyped_storage().data_ptr(), None)
+        if bucket.is_last():
+            totals.append(sum(map(len, held.values())))
+            if len(totals) == 3:  # DDP has rebuilt its buckets, and the buffers have grown to fit all of them.
+                held.clear()
+        return future
+
+    with patch.object(dist, "batch_isend_irecv", hold), patch.object(group_mean, "_SLICE_ELEMENTS", 4096 * SIZE):
+        train(Tensors(3), counted, 6)
+    # Each of two slices has its neighbours' terms in float32, and less than two bytes of payloads for each element.
+    assert 0 < totals[-1] <= 2 * 6 * 4096 * SIZE, totals

@@ -41,7 +41,7 @@ def slices_and_every_kind_of_codec_lose_nothing():
     ):
         net, how = Tensors(1, dtype).cuda(), pycoll.Compression(codec, residual=residual)
         state = pycoll.torch.state(how, named_parameters=net.named_parameters(), process_group=other_backend())
-        with patch.object(group_mean, "_SLICE", 30_000):
+        with patch.object(group_mean, "_SLICE_ELEMENTS", 30_000):
             totals = train(net, functools.partial(pycoll.torch.compress_hook, state), 3)
         left = state.state_dict()["residuals"]
         for (name, _), total, wanted in zip(net.named_parameters(), totals, exact(net, 3), strict=True):
@@ -97,25 +97,28 @@ def warnings_of_pycoll():
         logging.getLogger("pycoll").removeHandler(handler)
 
 
-def stays_dense_or_raises(circumstance, error, words):
+def stays_dense(circumstance, codec, words):
     wanted = train(Tensors(1), None, 3)
     with circumstance, pretend_rate(3e3):
         with warnings_of_pycoll() as lines:
-            assert all(map(torch.allclose, train(Tensors(1), default_hook("auto"), 3), wanted))
+            assert all(map(torch.allclose, train(Tensors(1), default_hook(codec), 3), wanted))
         assert len(lines) == (RANK == 0) and all(words in line for line in lines), lines
-        raises(error, words, lambda: train(Tensors(1), default_hook("int8"), 1))
 
 
 @case
 def one_rank_lacks_kernels():
     words = f"rank {SIZE - 1} has no CUDA kernels for its GPU; `PYCOLL_CUDA=pypi pip install .`"
-    stays_dense_or_raises(patch.object(kernel_check, "can_reach", lambda _: RANK < SIZE - 1), pycoll.DeviceError, words)
+    lacking = patch.object(kernel_check, "can_reach", lambda _: RANK < SIZE - 1)
+    stays_dense(lacking, "auto", words)
+    with lacking:
+        raises(pycoll.DeviceError, words, lambda: train(Tensors(1), default_hook("int8"), 1))
 
 
 @case
 def a_graph_is_being_captured():
     capture = patch.object(torch.cuda, "is_current_stream_capturing", lambda: True)
-    stays_dense_or_raises(capture, pycoll.InvalidArgument, "a CUDA graph")
+    for codec in "auto", "int8":
+        stays_dense(capture, codec, "a CUDA graph")
 
 
 @case

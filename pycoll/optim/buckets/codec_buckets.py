@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
+from ...gradients.bucket_size import small_buckets_pay, small_wrapper_bytes
 from ...gradients.compression import Compression, clip_
 from ...gradients.compressor import Compressor
 from ...gradients.link_probe import latency_of
@@ -23,9 +24,6 @@ from ..parameters.parameter_set import ParameterSet
 from . import Named, is_frozen, plan
 from .compressed import CompressedBucket, UsedParameters
 from .dense import Bucket, dense_bucket
-
-_BUCKETS, _LEAST_BUCKET = 8, 1 << 20  # With "auto", all but the last of so many buckets overlap the backward pass.
-_FAR = 2e-3  # From this latency on, further buckets cost more than their overlap saves.
 
 
 class CodecBuckets:
@@ -48,9 +46,9 @@ class CodecBuckets:
         how = self.how
         if self.compressor.auto:
             total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
-            small = max(total // _BUCKETS, _LEAST_BUCKET)
+            small = small_wrapper_bytes(total)
             # A rank that joins later must arrive at the same buckets without measuring.
-            if small < min(size, total) and (self._continues or latency_of(comm) < _FAR):
+            if small < min(size, total) and (self._continues or small_buckets_pay(small, latency_of(comm))):
                 size = small
         buckets: list[Bucket | CompressedBucket] = []
         unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
@@ -98,7 +96,7 @@ class CodecBuckets:
     def count_dense_round(self) -> None:
         """Other buckets have this round. A checkpoint is to be the same as if these had averaged without a codec."""
         for view in self.store.views:
-            view.step += 1
+            self.compressor.count_step(view)
         if self._used:
             self._used.note_gradients()
 

@@ -53,7 +53,7 @@ class CompressedBucket(BucketBase):
             with CodecSpan("encode", self._how.codec):
                 self._correct_momentum(self._state.velocity)
         self._work = self.mean.start(self._comm, self._memory, self._matrices, self._state.step)
-        self._state.step += 1
+        self._compressor.count_step(self._state)
 
     def _correct_momentum(self, velocity: torch.Tensor) -> None:
         velocity.mul_(self._how.momentum).add_(self._memory)

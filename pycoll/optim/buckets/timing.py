@@ -12,22 +12,21 @@ from .base import BucketBase
 
 class BucketTiming:
     def __init__(self, compressor: Compressor) -> None:
-        assert compressor.auto
-        self._compressor, self._auto = compressor, compressor.auto
+        self.compressor = compressor
         self._contents: weakref.WeakKeyDictionary[BucketBase, tuple[int, bool]] = weakref.WeakKeyDictionary()
         self._has_split = False
 
     def after_launch(self, bucket: BucketBase) -> None:
         like, (elements, is_mixed) = bucket.entries[0].parameter, self._content(bucket)
         # Under a codec, all small parameters share one further bucket.
-        note_end = self._auto.timer.note_bucket(like, elements, splits=is_mixed and not self._has_split)
+        note_end = self.compressor.time_bucket(like, elements, splits=is_mixed and not self._has_split)
         self._has_split |= is_mixed
         if not like.is_cuda:  # The host does not see when a GPU's collective ends.
             bucket.when_done(note_end)
 
     def after_round(self) -> None:
         self._has_split = False
-        self._auto.timer.end_step()
+        self.compressor.end_round()
 
     def workload(self, buckets: Iterable[BucketBase]) -> Workload:
         sizes = {bucket: self._content(bucket)[0] for bucket in buckets}
@@ -38,6 +37,6 @@ class BucketTiming:
         """The elements that a codec would take, and whether there are others among them."""
         if bucket not in self._contents:
             parameters = [entry.parameter for entry in bucket.entries]
-            elements = self._compressor.elements_of(parameters)
+            elements = self.compressor.elements_of(parameters)
             self._contents[bucket] = elements, 0 < elements < sum(parameter.numel() for parameter in parameters)
         return self._contents[bucket]

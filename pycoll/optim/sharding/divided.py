@@ -204,8 +204,8 @@ class DividedOptimizer(DataParallelOptimizer):
         self._buckets.is_averaged = False
         self._group.end_step(self._parameters.trained)
         self._forget()
-        self._codecs.store.step += 1
         compressor = self._codecs.compressor
+        compressor.count_step()
         compressor.end_step()
         if compressor.auto:
             compressor.use(compressor.next_choice(self._describe, self._group.repeat))

@@ -5,12 +5,12 @@ once, and DDP waits for all of them at the end of that pass.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 
-from ...comm import Communicator
 from ...gradients.compressor import Compressor
 from ...gradients.link_probe import Workload
 from ...gradients.loss_scaling import all_finite
@@ -20,11 +20,18 @@ from .carriers import Carrier, Gradients
 from .saved_buckets import BucketPlaces, SavedBuckets
 
 
+def gradients_in(buffer: torch.Tensor, parameters: list[torch.Tensor]) -> tuple[torch.Tensor, ...]:
+    """Flat views of a bucket, which has two real numbers for each complex one."""
+    width = 2 if parameters[0].is_complex() and not buffer.is_complex() else 1
+    return tuple(buffer.split([width * parameter.numel() for parameter in parameters]))
+
+
 class HookAveraging:
     """The step of the compressor's store counts backward passes. begin: the first step began no earlier."""
 
     def __init__(self, compressor: Compressor, carrier: Carrier, layout: SavedBuckets, begin: float) -> None:
         self._compressor, self._carrier, self._layout, self._begin = compressor, carrier, layout, begin
+        self.start_dense: Callable[[torch.Tensor], Any] = carrier.start_dense  # It serves while "auto" has no codec.
         self._places = BucketPlaces()
         self._means: dict[int, tuple[list[int], Any]] = {}  # by the number of DDP's bucket, with its parameters' ids
         self._index, self._is_last = math.inf, False  # of the last bucket that came
@@ -59,12 +66,11 @@ class HookAveraging:
     def _begin_pass(self, bucket: Any, has_one_bucket: bool) -> None:
         compressor = self._compressor
         compressor.end_pass()  # The last one may have raised before its end.
-        if compressor.auto:
-            compressor.auto.timer.end_step()
-        if compressor.auto and self._buckets:
-            compressor.use(compressor.next_choice(lambda: self._describe(self._buckets.values())))
-        elif compressor.auto and has_one_bucket:  # DDP's first pass has one, so nothing would hide a dense all-reduce.
-            compressor.use(compressor.auto.first_choice(*self._describe([bucket.parameters()]), self._begin))
+        if auto := compressor.auto:
+            link = partial(self._carrier.link, bucket.buffer().device)
+            compressor.adapt(link)
+            if has_one_bucket and not self._buckets:  # In DDP's first pass, nothing would hide a dense all-reduce.
+                compressor.use(auto.first_choice(link(), self._workload(bucket.parameters()), self._begin))
         self._layout.begin_pass(self._carrier.all_have, has_one_bucket)
         if self._buckets:  # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
             self._carrier.overlap_buckets(bucket.buffer())
@@ -72,20 +78,18 @@ class HookAveraging:
         compressor.note_gradient()
         compressor.begin_pass()
 
-    def _describe(self, buckets: Collection[list[torch.Tensor]]) -> tuple[Communicator, Workload]:
-        elements_of = self._compressor.elements_of
-        like = max(buckets, key=elements_of)[0].detach()
-        return self._carrier.link(like.device), Workload(list(map(elements_of, buckets)), like)
+    def _workload(self, parameters: list[torch.Tensor]) -> Workload:
+        return Workload([self._compressor.elements_of(parameters)], parameters[0].detach())
 
     def _note_bucket(self, index: int, buffer: torch.Tensor) -> Callable[[], None] | None:
-        if not (auto := self._compressor.auto):
+        if not self._compressor.auto:
             return None
-        elements = self._compressor.elements_of(self._buckets[index])
-        return auto.timer.note_bucket(buffer, elements, splits=0 < elements < buffer.numel())
+        self._compressor.note_sent(part := self._workload(self._buckets[index]))
+        return self._compressor.time_bucket(buffer, part.sizes[0], splits=0 < part.sizes[0] < buffer.numel())
 
     def _end_pass(self) -> None:
         """An overflow in one bucket may take back what all have left in the residuals. Only then does it wait."""
-        self._compressor.store.step += 1
+        self._compressor.count_step()
         unchecked, self._unchecked, has_overflowed = self._unchecked, [], True
         try:
             for work, _ in unchecked:
@@ -103,10 +107,10 @@ class HookAveraging:
         parameters, carrier = self._buckets[index], self._carrier
         parts = self._layout.cut(index, is_last, parameters)
         if self._compressor.is_idle:
-            return carrier.start_dense(buffer)
+            return self.start_dense(buffer)
         self._compressor.prepare(buffer)
         is_late = bool(self._unsent)
-        self._unsent.update(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
+        self._unsent.update(zip(parameters, gradients_in(buffer, parameters), strict=True))
         works = [work for number, members in parts.items() for work in self._start_part(number, members)]
         work = carrier.work_for(works, buffer)
         if is_late:  # DDP takes the buckets before this one for finished, and reads them once this call returns.

@@ -22,6 +22,7 @@ from ...gradients.rotated_mean import mean_for
 from ...messages.agreement import agreement
 from ..backend import RoutedGroup
 from ..group import ProcessGroup, make_group
+from ..payloads.buffers import BufferPool
 from ..payloads.group_mean import GroupMean, as_one, start_as_ddp
 from ..payloads.link import GroupLink
 from ..work import Done, Work
@@ -48,8 +49,6 @@ class CommunicatorCarrier:
 
     parse: returns the meaning of the argument `codec`, which must be the same on all ranks.
     """
-
-    dense_group: Any = None  # If it is set, this process group has the buckets while "auto" uses no codec.
 
     def __init__(
         self,
@@ -95,8 +94,6 @@ class CommunicatorCarrier:
         return [*works, work]
 
     def start_dense(self, buffer: torch.Tensor) -> Any:
-        if self.dense_group is not None:
-            return start_as_ddp(buffer, self.dense_group)
         return BucketWork([self.communicator.allreduce(buffer, op="avg", wait=False)], buffer)
 
     def work_for(self, works: list[Any], buffer: torch.Tensor) -> Work:
@@ -131,6 +128,7 @@ class GroupCarrier:
     ) -> None:
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
         self._group, self._parameters, self._side = group, parameters[:1], SideStreams()
+        self._pool = BufferPool()
         self.how, error = None, ""
         try:
             self.how = parse()
@@ -162,7 +160,8 @@ class GroupCarrier:
 
     def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
         view = compressor.store.view(RowMajorLayout.among(parameters, compressor.takes))
-        return GroupMean(compressor, view, self._group, self._hosts)
+        self._pool.clear()  # The buckets that DDP rebuilds are smaller than its first one.
+        return GroupMean(compressor, view, self._group, self._hosts, self._pool)
 
     def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
         parts = list(gradients.values())

@@ -124,17 +124,12 @@ class HookState(ModelFeedback):
         return HookAveraging(compressor, carrier, self._layout, self._made_at)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
-        """A graph would replay one step's choices and random numbers. Raises unless "auto" may leave it dense."""
-        how, auto = self._compressor.how, self._compressor.auto
+        """A graph would replay one step's choices and random numbers, so its gradients stay dense."""
+        how = self._compressor.how
         if not (how and buffer.is_cuda and torch.cuda.is_current_stream_capturing()):
             return False
-        if not auto:
-            raise InvalidArgument(
-                f"compress_hook: rank {dist.get_rank()} got a backward pass that a CUDA graph captures, wanted an "
-                f"ordinary one, since {how.codec!r} needs the host in every step; capture only parts of the model"
-            )
         if not self._was_captured and dist.get_rank(self._group) == 0:
-            log.warning('%s: codec="auto" leaves gradients uncompressed inside a CUDA graph', auto.who)
+            log.warning("compress_hook: codec=%r leaves gradients uncompressed inside a CUDA graph", how.codec)
         self._was_captured = True
         return True
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import MutableMapping, Sequence
 from typing import Any, cast
 
 import numpy as np
@@ -12,73 +12,123 @@ import torch
 
 from ...comm import Communicator
 from ...environment.settings import CODEC
+from ...gradients.bucket_size import MIB, SMALL_DDP_BYTES, small_buckets_pay
 from ...gradients.link_probe import latency_of
 from ...rank_states.equal_tensors import EqualTensors, Send
-from ...torch_internals.codec_option import Option
+from ...torch_internals.codec_option import Option, stepped_optimizers
 from ..group import ProcessGroup
-from ..payloads.group_mean import start_as_ddp
-from ..payloads.link import GroupLink, spans_hosts, timeout_of
+from ..payloads import copies
+from ..payloads.link import GroupLink, is_known_on_one_host, on_any_rank, spans_hosts, timeout_of
+from .averaging import HookAveraging, gradients_in
 from .bucket_work import bucket_future
-from .carriers import CommunicatorCarrier
+from .carriers import Carrier
 from .compression_hook import HookState
+from .plain_mean import PlainMean
 
-_SMALL_MIB, _LARGE_MIB = 4, 25  # DDP's 25 would start most of a small model's communication after the backward pass.
-_FAR = 0.008  # From this latency on, further buckets cost more than their overlap saves.
-_SAMPLE, _FAST, _SURELY_SLOW = 1 << 16, 7e-4, 0.01  # So many floats take less than these seconds, or more.
-_COUNTED = (5, 9)  # The bytes between these compressed passes are compared with those that the script sends.
+_LARGE_MIB = 25  # That is DDP's own size, but without its small first bucket.
+# A link is fast if it averages the sample within the first time. After the second, no further try is needed.
+_SAMPLE_ELEMENTS, _FAST_SECONDS, _SURELY_SLOW_SECONDS = 1 << 16, 7e-4, 0.01
+_COUNTED_PASSES = (5, 9)  # The bytes between these compressed passes are compared with those that the script sends.
+_ONE_HOST = "all ranks are on one host"
 
 _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDictionary()
 
 
 class _ImposedState(HookState):
+    """carrier: another model's, with its connections and its "auto"."""
+
     _is_imposed = True
 
-    def __init__(self, codec: str, group: Any, device: torch.device, made_at: float) -> None:
-        self._device = device
-        super().__init__(codec, process_group=group, timeout=timeout_of(group))
-        self._made_at = made_at
+    def __init__(self, option: Option, plain: PlainMean, device: torch.device, carrier: Carrier | None) -> None:
+        self._option, self._plain, self._device, self._shared = option, plain, device, carrier
+        super().__init__(option.codec, process_group=plain.group, timeout=timeout_of(plain.group))
+
+    def _connect(self, group: Any) -> Carrier:
+        return self._shared or super()._connect(group)
+
+    def _begin(self, device: torch.device) -> HookAveraging:
+        averaging = super()._begin(device)
+        if self._option.variable == CODEC:
+            averaging.start_dense = self._plain.start
+        return averaging
 
 
 class DefaultHook:
-    """It starts with the first bucket, since that is collective, and a single rank may run a forward pass."""
+    """It starts with the first bucket, since that is collective, and a single rank may run a forward pass.
 
-    def __init__(self, group: Any, option: Option) -> None:
+    carriers: those of the script's other models, by process group and kind of device.
+    """
+
+    def __init__(self, group: Any, option: Option, carriers: MutableMapping[Any, Carrier] | None = None) -> None:
         self._group, self._option, self._made_at = group, option, time.perf_counter()
+        self._carriers = {} if carriers is None else carriers
+        self.plain = PlainMean(group)
         self._state: HookState | None = None
+        self._search = copies.CopySearch([group]) if copies.may_have_copies(group.size()) else None
+        self._searched: set[torch.Tensor] = set()  # A pass is over when one of these parameters comes again.
+        self._obstacle = ""
         self._passes, self._sent, self._is_new = 0, np.zeros(2), True
 
     def __call__(self, bucket: Any) -> Any:
+        if self._state is None and not self._obstacle:
+            self._set_up(bucket)
         if self._state is None:
-            if self._option.variable == CODEC and not spans_hosts(self._group, bucket.buffer().device):
-                self._say("stays as it is, since all ranks are on one host")
-                return bucket_future(start_as_ddp(bucket.buffer(), self._group))
-            self._state = self._make_state(bucket.buffer().device)
-        if self._passes < _COUNTED[-1] and bucket.index() == 0:
+            return self._start_plain(bucket)
+        if self._passes < _COUNTED_PASSES[-1] and bucket.index() == 0:
             self._count_bytes(self._state)
-        future = self._state._start(bucket)
+        future = self.plain.rescaled(self._state._start, bucket)
         if self._is_new and not self._state._compressor.auto:  # The first bucket has shown that it can.
             self._say("compresses its gradients")
         self._is_new = False
         return future
 
+    def _set_up(self, bucket: Any) -> None:
+        """Makes the state, or finds an obstacle, unless the search for copies needs this pass. Collective."""
+        device = bucket.buffer().device
+        is_on_one_host = not spans_hosts(self._group, device)
+        if self._search:
+            if self._searched.isdisjoint(bucket.parameters()):
+                return
+            self._searched.clear()
+            if (has_copies := self._search.result(device)) is None:
+                return
+            self._search, self._obstacle = None, copies.REASON * has_copies
+        if self._option.variable == CODEC and is_on_one_host:
+            self._obstacle = _ONE_HOST
+        if self._obstacle:
+            self._say(f"stays as it is, since {self._obstacle}")
+        else:
+            self._state = self._make_state(device)
+
+    def _start_plain(self, bucket: Any) -> Any:
+        future = bucket_future(self.plain.start(bucket.buffer()))
+        if self._search:
+            parameters = bucket.parameters()
+            self._searched.update(parameters)
+            for gradient in gradients_in(future.wait(), parameters):
+                self._search.publish(gradient)
+        return future
+
     def _make_state(self, device: torch.device) -> HookState:
-        variable, codec = self._option
-        state = _ImposedState(codec, self._group, device, self._made_at)
+        carrier = self._carriers.get(key := (self._group, device.type))
+        if on_any_rank([carrier is None], [self._group], device)[0]:  # Ranks collect a dead model at different times.
+            carrier = None
+        state = _ImposedState(self._option, self.plain, device, carrier)
+        self._carriers[key], state._made_at = state._carrier, self._made_at
         if auto := state._compressor.auto:
-            auto.who = f"DistributedDataParallel under {variable}"
-        if variable == CODEC and isinstance(state._carrier, CommunicatorCarrier):
-            state._carrier.dense_group = self._group
+            auto.who, auto.optimizers = f"DistributedDataParallel under {self._option.variable}", stepped_optimizers
+            auto.add_model()
         return state
 
     def _count_bytes(self, state: HookState) -> None:
         """Only pycoll's own process groups count what the script sends."""
         self._passes = 0 if state._compressor.is_idle else self._passes + 1
-        if self._passes not in _COUNTED or not isinstance(self._group, ProcessGroup) or not state.communicator:
+        if self._passes not in _COUNTED_PASSES or not isinstance(self._group, ProcessGroup) or not state.communicator:
             return
         before, counters = self._sent, (state._carrier, self._group.communicator)
         self._sent = np.array([each.stats()["wire_bytes"] for each in counters])
         gradients, others = self._sent - before
-        if self._passes == _COUNTED[-1] and others > gradients > 0:
+        if self._passes == _COUNTED_PASSES[-1] and others > gradients > 0:
             self._option.say_of_dense_bytes(
                 self._group.rank(),
                 f"{others / (others + gradients):.0%} of a step's bytes are not DDP's gradients, and travel "
@@ -90,27 +140,39 @@ class DefaultHook:
             self._option.say(f"DistributedDataParallel {result}")
 
 
-def bucket_mib(group: Any, codec: str, trained: Sequence[torch.Tensor], *, may_measure: bool) -> int | None:
-    """None leaves DDP's own buckets, with which a model that gets no codec has its usual bits. Collective."""
+def known_obstacle(group: Any, option: Option) -> str:
+    """Why a model needs no hook at all, as far as that is known without communicating."""
+    is_known = option.variable == CODEC and is_known_on_one_host(group) and not copies.may_have_copies(group.size())
+    return _ONE_HOST * is_known
+
+
+def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, may_measure: bool) -> int | None:
+    """None leaves DDP's own buckets, with which a model that gets no codec has its usual bits.
+
+    It is collective if may_measure.
+    """
     if not all(parameter.is_cpu for parameter in trained):
         return None  # A GPU's backward pass is too quick for the Python of many buckets.
-    if codec != "auto" or not may_measure:
-        return _SMALL_MIB
-    if not spans_hosts(group, cpu := torch.device("cpu")):
+    if copies.may_have_copies(group.size()):
         return None
+    is_certain, cpu = option.variable != CODEC and option.codec != "auto", torch.device("cpu")
+    if not (is_certain or (may_measure and spans_hosts(group, cpu))):
+        return None
+    if option.codec != "auto":
+        return SMALL_DDP_BYTES // MIB
     link = GroupLink(group, (), cpu)
-    if (latency := latency_of(cast("Communicator", link))) > _FAR:
+    if not small_buckets_pay(SMALL_DDP_BYTES, latency := latency_of(cast("Communicator", link))):
         return _LARGE_MIB
-    if sum(parameter.nbytes for parameter in trained) <= _SMALL_MIB << 20:
+    if sum(parameter.nbytes for parameter in trained) <= SMALL_DDP_BYTES:
         return None
-    sample = torch.from_numpy(np.random.default_rng(link.rank).standard_normal(_SAMPLE, np.float32))
+    sample = torch.from_numpy(np.random.default_rng(link.rank).standard_normal(_SAMPLE_ELEMENTS, np.float32))
     for _ in range(8):  # Noise only ever adds time.
         begin = time.perf_counter()
         link.allreduce(sample, "avg")
         seconds = link.allreduce(np.array([time.perf_counter() - begin]), "avg")[0] - latency
-        if not _FAST < seconds < _SURELY_SLOW:
+        if not _FAST_SECONDS < seconds < _SURELY_SLOW_SECONDS:
             break
-    return None if seconds <= _FAST else _SMALL_MIB
+    return None if seconds <= _FAST_SECONDS else SMALL_DDP_BYTES // MIB
 
 
 def broadcast_state(group: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:

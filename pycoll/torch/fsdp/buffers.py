@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +12,6 @@ import torch
 
 from ...comm import Communicator
 from ...gradients.argument import block_of
-from ...gradients.auto_codec import AutoCodec
 from ...gradients.compression import Compression
 
 
@@ -30,11 +29,16 @@ class Packing:
     """Divides rows into an array of floats for the codec, and one that travels as it is.
 
     A shard that is encoded begins with a block of its own. dtypes: of each parameter in the buffer, whose own is
-    `dtype`.
+    `dtype`. exact: parameters that are not encoded, whatever their size.
     """
 
     def __init__(
-        self, how: Compression, parameters: Sequence[Any], dtypes: Sequence[torch.dtype], dtype: torch.dtype
+        self,
+        how: Compression,
+        parameters: Sequence[Any],
+        dtypes: Sequence[torch.dtype],
+        dtype: torch.dtype,
+        exact: Container[Any] = (),
     ) -> None:
         self.lossy: list[Span] = []
         self.exact: list[Span] = []
@@ -44,7 +48,7 @@ class Packing:
             count = parameter.padded_sharded_param_size.numel()
             length = count * own.itemsize // dtype.itemsize
             columns, self.width = slice(self.width, self.width + length), self.width + length
-            if how.takes(parameter.sharded_param) and count >= block and not _would_diverge(how, parameter):
+            if how.takes(parameter.sharded_param) and count >= block and parameter not in exact:
                 self.lossy.append(Span(parameter, own, columns, slice(self.lossy_width, self.lossy_width + count)))
                 self.lossy_width += -(-count // block) * block
             else:
@@ -77,10 +81,12 @@ class Packing:
                 lossy[..., span.packed.stop : begin] = 0
 
 
-def _would_diverge(how: Compression, parameter: Any) -> bool:
-    """The ranks of tensor parallelism choose apart under "auto", so they must not round what they replicate."""
-    others = parameter.sharded_param.placements[parameter.mesh_info.mesh.ndim :]
-    return isinstance(how.codec, AutoCodec) and any(not hasattr(placement, "dim") for placement in others)
+def copied_parameters(parameters: Sequence[Any]) -> set[Any]:
+    """Those of a model's FSDPParams that tensor parallelism replicates, or that its plan leaves out."""
+    further = {each: each.sharded_param.placements[each.mesh_info.mesh.ndim :] for each in parameters}
+    if not any(each.sharded_param.device_mesh.size() > each.mesh_info.mesh.size() for each in parameters):
+        return set()
+    return {each for each, own in further.items() if not own or not all(hasattr(one, "dim") for one in own)}
 
 
 class SymmetricBuffers:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from ...comm import Communicator
+from ...gradients.auto_codec import AutoCodec
 from ...gradients.compression import Compression
 from ...torch_internals.fsdp import has_own_all_gather, reduced_parameters
 from ..reduce_op import operator_of
@@ -137,8 +138,9 @@ class ReduceScatter:
         packing = gradient_packing(self._group, self._how, output_tensor)
         step = self._passes.count
         self._has_input, self._passes.count = False, step + 1
-        with self.auto.timing(self._group, packing, input_tensor) if self.auto else nullcontext():
-            packing = None if self._residuals.compressor.is_idle else packing
+        compressor, is_partial = self._residuals.compressor, not self._group.all_reduce_grads
+        with self.auto.timing(compressor, packing, input_tensor, is_partial=is_partial) if self.auto else nullcontext():
+            packing = None if compressor.is_idle else packing
             if packing is None and self.plain:
                 self.plain(output_tensor, input_tensor, group, op)
             else:
@@ -168,8 +170,16 @@ def gradient_packing(group: Any, how: Compression | None, row: torch.Tensor) -> 
     if how is None:
         return None
     parameters = reduced_parameters() or [p for p in group.fsdp_params if p.sharded_param.requires_grad]
-    packing = Packing(how, parameters, [row.dtype] * len(parameters), row.dtype)
+    packing = Packing(how, parameters, [row.dtype] * len(parameters), row.dtype, _would_drift(group, how))
     return packing if packing.lossy and packing.width == row.numel() else None
+
+
+def _would_drift(group: Any, how: Compression) -> Container[Any]:
+    """The parameters with copies on the other ranks of tensor parallelism, if those could round them differently.
+
+    Each mesh chooses by itself under "auto", and a residual also depends on the gradients beside it.
+    """
+    return group._pycoll_copied if how.feedback or isinstance(how.codec, AutoCodec) else ()
 
 
 def _rows(

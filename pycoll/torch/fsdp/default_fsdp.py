@@ -2,51 +2,120 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import functools
+import math
+from collections.abc import Iterable, MutableMapping
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
+from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
 from ...errors import DeviceError
 from ...gradients.argument import without_residual
 from ...gradients.compression import Compression
-from ...torch_internals.codec_option import Option
+from ...torch_internals.codec_option import Option, stepped_optimizers
+from ...torch_internals.ddp import remove_hooks
+from ..payloads import copies
 from ..payloads.kernel_check import why_no_kernels
-from ..payloads.link import GroupLink, spans_hosts, timeout_of
+from ..payloads.link import GroupLink, on_any_rank, spans_hosts, timeout_of
+from .collectives import AllGather, ReduceScatter
+from .connections import Connections
 from .state import FSDPState, groups_of, process_groups_of
+
+Shared = MutableMapping[Any, Connections]  # These are the connections of the script's models, by their meshes.
+_Default: Any = getattr(_fsdp_collectives, "DefaultReduceScatter", object)  # It is new in torch 2.9.
+
+
+class _Replaceable(_Default):
+    """FSDP's setters refuse to replace a reduce-scatter unless it has this class."""
+
+    def __init__(self, scatter: ReduceScatter) -> None:
+        self._scatter = scatter
+
+    def allocate(self, *given: Any, **named: Any) -> torch.Tensor:
+        return self._scatter.allocate(*given, **named)
+
+    def __call__(self, *given: Any, **named: Any) -> Any:
+        return self._scatter(*given, **named)
 
 
 class _ImposedState(FSDPState):
     _is_imposed = True
 
+    def __init__(self, connections: Connections | None, *given: Any, who: str) -> None:
+        self._shared = connections
+        super().__init__(*given, who=who)
+
+    def _connect(self, timeout: float) -> Connections:
+        return self._shared or Connections(timeout, replaces_gloo=True)
+
+    def _replace_collectives(self, module: Any, group: Any, gather: AllGather, scatter: ReduceScatter) -> None:
+        scatter.plain, group._reduce_scatter_comm = group._reduce_scatter_comm, _Replaceable(scatter)
+
     def _attach(self, parts: Iterable[Any]) -> None:
         """A snapshot is restored before the first backward pass has made this state, so it must not contain it."""
 
 
-def compress(model: torch.nn.Module, option: Option) -> None:
+class Setup:
+    """Compresses a root module from its first pass on, or from the second if it has to search for copies."""
+
+    def __init__(self, model: torch.nn.Module, option: Option, shared: Shared) -> None:
+        self._model, self._option, self._shared = model, option, shared
+        self._groups = [group for _, group in groups_of(model)]
+        self._search: copies.CopySearch | None = None
+        self._handles: list[Any] = []
+
+    def begin_pass(self) -> bool:
+        """Returns whether it is done. Collective over the model's meshes."""
+        meshes, device = _meshes_of(self._groups), self._groups[0].device
+        ranks = max(math.prod(group.size() for group in _dimensions([mesh])) for mesh in meshes)
+        if self._search is None and copies.may_have_copies(ranks):
+            self._search = search = copies.CopySearch(_dimensions(meshes))
+            for group in _dimensions(meshes):
+                spans_hosts(group, device)  # It names a rank that lacks the option.
+            trained = [
+                p.sharded_param for each in self._groups for p in each.fsdp_params if p.sharded_param.requires_grad
+            ]
+            for parameter in trained:
+                hook = parameter.register_post_accumulate_grad_hook(lambda p: search.publish(p.grad.to_local()))
+                self._handles.append(hook)
+            return False
+        if (has_copies := self._search.result(device) if self._search else False) is None:
+            return False
+        remove_hooks(self._handles)
+        if has_copies:
+            _say(self._option, meshes, f"stays as it is, since {copies.REASON}")
+        else:
+            compress(self._model, self._option, self._shared)
+        return True
+
+
+def compress(model: torch.nn.Module, option: Option, shared: Shared | None = None) -> None:
     """Collective over the model's meshes."""
-    groups = [group for _, group in groups_of(model)]
-
-    def say(sentence: str) -> None:
-        if dist.get_rank() == 0:
-            option.say(f"FSDP2 {sentence}")
-
+    groups, shared = [group for _, group in groups_of(model)], {} if shared is None else shared
+    meshes, device = _meshes_of(groups), groups[0].device
+    say, dimensions = functools.partial(_say, option, meshes), _dimensions(meshes)
     if any(hasattr(each, "_pycoll_state") or _has_own_reduce_scatter(each) for each in groups):
         return say("stays as it is, since the script has replaced its collectives")
-    meshes = list(dict.fromkeys(tuple(process_groups_of(each)[::2]) for each in groups))
-    shards, replicas = _crossings(meshes, groups[0].device)
+    spans = [[group is not None and spans_hosts(group, device) for group in mesh] for mesh in meshes]
+    connections = shared.get(key := (*meshes, device.type))
+    # Ranks collect a dead model, and with it its connections, at different times.
+    facts = [*map(any, zip(*spans, strict=True)), connections is None]
+    shards, replicas, is_first = on_any_rank(facts, dimensions, device)
     if not (shards or replicas):
         return say("stays as it is, since its ranks are on one host")
     who = f"FSDP2 under {option.variable}"
-    if why := why_no_kernels(groups[0].device, _links(meshes, groups[0].device)):
+    if why := why_no_kernels(device, [GroupLink(group, (), device) for group in dimensions]):
         if option.codec != "auto":
             raise DeviceError(f"{who}: rank {dist.get_rank()} got {option.codec}, but {why}")
         return say(f"stays as it is, since {why}")
     how: Compression | None = without_residual(who, option.codec) if shards else None
-    timeout = timeout_of(next(group for mesh in meshes for group in mesh if group is not None))
-    _ImposedState(model, how, None, timeout, option.codec if replicas else None, who=who)
+    arguments = model, how, None, timeout_of(dimensions[0]), option.codec if replicas else None
+    shared[key] = connections = _ImposedState(None if is_first else connections, *arguments, who=who)._connections
+    for _, auto in connections.auto_codecs():
+        auto.optimizers = stepped_optimizers
+        auto.add_model()
     if option.codec != "auto":
         say("compresses its gradients between hosts" + (f", those of shards with {how.codec!r}" if how else ""))
     if shards:
@@ -57,18 +126,20 @@ def compress(model: torch.nn.Module, option: Option) -> None:
     return None
 
 
-def _crossings(meshes: list[tuple[Any, ...]], device: torch.device) -> list[int]:
-    """Whether any rank's shards, and any rank's replicas, are on several hosts."""
-    found = np.array([[group is not None and spans_hosts(group, device) for group in mesh] for mesh in meshes])
-    crossings: Any = found.any(0).astype(np.int64)
-    for link in _links(meshes, device):
-        crossings = link.allreduce(crossings, "max")
-    return list(crossings)
+def _say(option: Option, meshes: list[tuple[Any, ...]], sentence: str) -> None:
+    """The model's first rank speaks, which need not be the job's."""
+    if not any(group.rank() for group in _dimensions(meshes) or [dist.group.WORLD]):
+        option.say(f"FSDP2 {sentence}")
 
 
-def _links(meshes: list[tuple[Any, ...]], device: torch.device) -> list[GroupLink]:
-    """What passes over these in turn reaches all ranks of the model."""
-    return [GroupLink(group, (), device) for mesh in meshes for group in mesh if group is not None and group.size() > 1]
+def _meshes_of(groups: list[Any]) -> list[tuple[Any, ...]]:
+    """Each has the process group over shards and the one over replicas, of which either may be None."""
+    return list(dict.fromkeys(tuple(process_groups_of(each)[::2]) for each in groups))
+
+
+def _dimensions(meshes: list[tuple[Any, ...]]) -> list[Any]:
+    """What passes over these process groups in turn reaches all ranks of the model."""
+    return [group for mesh in meshes for group in mesh if group is not None and group.size() > 1]
 
 
 def _has_own_reduce_scatter(group: Any) -> bool:

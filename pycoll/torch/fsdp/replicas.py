@@ -38,7 +38,7 @@ class AllReduce:
     """
 
     auto: AutoReductions | None = None
-    counts_passes = False  # It does where no reduce-scatter of pycoll's comes before it.
+    counts_passes = False  # It does unless it shares the count of a reduce-scatter.
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class AllReduce:
         # Without a codec only its sizes matter, and making it anew would show in a short step.
         if not (was_idle and self._packing and self._packing.width == shards.numel()):
             self._packing = gradient_packing(self._group, self._how, shards)
-        with self.auto.timing(self._group, self._packing, shards) if self.auto else nullcontext():
+        with self.auto.timing(self._residuals.compressor, self._packing, shards) if self.auto else nullcontext():
             if self._residuals.compressor.is_idle:
                 dist.all_reduce(shards, options.reduceOp, self.process_group)
             else:

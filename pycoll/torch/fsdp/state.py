@@ -8,20 +8,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 
 from ...arguments import check_number
 from ...codec import Codec
-from ...comm import Communicator
 from ...errors import Error, InvalidArgument, MismatchError
 from ...gradients.argument import check_keeps_weights, replica_compression, scatter_compression, shard_compression
 from ...gradients.attached import ModelFeedback
-from ...gradients.auto_codec import AutoCodec, read_choice
+from ...gradients.auto_codec import read_choice
 from ...gradients.compression import Compression
 from ...gradients.saved import header, inherited, read_hook_states
 from ...gradients.warnings import warn_if_sparse
@@ -29,10 +27,11 @@ from ...messages.agreement import agreement
 from ...messages.state_dicts import Entries
 from ...rank_states.checkpoint import check_residuals, entries_of, full_state
 from ...torch_internals.checkpoint_planners import per_rank
+from ...torch_internals.fsdp import param_groups_of
 from ...trace.journal import journal
-from ..group import make_group
-from .auto import AutoReductions
-from .collectives import AllGather, Link, Passes, ReduceScatter
+from .buffers import copied_parameters
+from .collectives import AllGather, Passes, ReduceScatter
+from .connections import Connections
 from .replicas import AllReduce, replicas_of, set_all_reduce
 from .residuals import Residuals
 from .saved_shards import shard_of, with_own_shards
@@ -69,40 +68,39 @@ class FSDPState(ModelFeedback):
     ) -> None:
         found = groups_of(model)
         self._rank, self._ranks = dist.get_rank(), dist.get_world_size()
-        self._timeout = check_number(_WHO, "timeout", timeout, above=0)
-        self._links: dict[Any, Link] = {}  # by process group
-        self._duplicates: dict[Link, Communicator] = {}  # for the exact gradients between replicas
-        self._autos: dict[tuple[str, Link, Link | None], AutoReductions] = {}  # by their entry in a state, and mesh
+        self._connections = connections = self._connect(check_number(_WHO, "timeout", timeout, above=0))
         self._who = who
         self._follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
-        links = [[self._link(each) for each in process_groups_of(group)] for _, group in found]
+        links = [[connections.link(each) for each in process_groups_of(group)] for _, group in found]
         try:
             how, weights, between = self._agree(codec, weight_codec, codec if self._follows_codec else replica_codec)
         except Error:
             self.close()
             raise
         modules = {module: name for name, module in model.named_modules()}
+        copied = copied_parameters([parameter for _, group in found for parameter in group.fsdp_params])
         self._groups: list[_Group] = []
         for (module, group), (link, after_forward, replicas) in zip(found, links, strict=True):
             if link is None and replicas is None:  # FSDP calls no collective.
                 continue
             names = {parameter: _name_of(parameter, modules) for parameter in group.fsdp_params}
-            scatters, scattering = self._for_mesh("auto", how, link, replicas)
-            sums, summing = self._for_mesh("replica_auto", between, replicas, link)
+            scatters, scattering = connections.for_mesh("auto", how, link, replicas)
+            sums, summing = connections.for_mesh("replica_auto", between, replicas, link)
             ours = _Group(group, names, Passes(), Residuals(scattering, names), Residuals(summing, names))
             scatter = None
             if link and (how or not self._is_imposed):
                 scatter = ReduceScatter(group, scattering, ours.passes, link, ours.residuals)
                 scatter.auto = scatters
-                if self._is_imposed:
-                    scatter.plain, group._reduce_scatter_comm = group._reduce_scatter_comm, scatter
-                else:
-                    _install(module, group, AllGather(group, weights, ours.passes, link, after_forward), scatter)
+                gather = AllGather(group, weights, ours.passes, link, after_forward)
+                self._replace_collectives(module, group, gather, scatter)
             if replicas and summing:
-                ours.all_reduce = self._all_reduce(ours, summing, replicas, sums)
-                ours.all_reduce.counts_passes = scatter is None
+                # Replicas may run different numbers of reduce-scatters, but checkpoints have one count for both.
+                passes = Passes() if self._is_imposed else ours.passes
+                comms = replicas.comm, connections.duplicate(replicas)
+                ours.all_reduce = AllReduce(group, summing, passes, comms, ours.shard_residuals)
+                ours.all_reduce.auto, ours.all_reduce.counts_passes = sums, scatter is None or self._is_imposed
             self._groups.append(ours)
-            group._pycoll_state = self  # The caller need not keep it.
+            group._pycoll_state, group._pycoll_copied = self, copied  # The caller need not keep the state.
         if self._groups and (how or between):
             self._attach(module for module, _ in found)
         self._set_all_reduces(dense=False)
@@ -113,7 +111,7 @@ class FSDPState(ModelFeedback):
     def stats(self) -> dict[str, Any]:
         """This rank's ``comm.stats``, summed over all replaced collectives.
         ``"buckets"`` has the ``residual_norm`` of each parameter group, with error feedback."""
-        counts = [comm.stats() for comm in self._comms()]
+        counts = [comm.stats() for comm in self._connections.communicators()]
         names = ("operations", "wire_bytes", "saved_bytes", "failures")
         totals = {key: sum(each[key] for each in counts) for key in names}
         pairs = [(group.residuals, group.shard_residuals) for group in self._groups]
@@ -135,7 +133,7 @@ class FSDPState(ModelFeedback):
                 state["shards"] |= {name: shard_of(parameter) for parameter, name in group.names.items()}
                 state["shard_scales"] |= dict.fromkeys(names, group.shard_residuals.scale)
                 state["shard_residuals"] |= shards
-        for key, auto in self._auto_codecs():
+        for key, auto in self._connections.auto_codecs():
             state.setdefault(key, auto.state_dict())
         return per_rank(state)
 
@@ -161,7 +159,7 @@ class FSDPState(ModelFeedback):
         progress = [_progress(first, next(iter(group.names.values()))) for group in self._groups]
         mine = [with_own_shards(each, rank, named, whole, sharded) for each in saved if each["rank"] % ranks == rank]
         residuals, shards = (inherited(rank, ranks, mine, key) for key in ("residuals", "shard_residuals"))
-        for auto, choice in [(auto, read_choice(first, key)) for key, auto in self._auto_codecs()]:
+        for auto, choice in [(auto, read_choice(first, key)) for key, auto in self._connections.auto_codecs()]:
             auto.resume_averaging(choice)
         for group, (count, scale, shard_scale) in zip(self._groups, progress, strict=True):
             group.passes.count = count
@@ -172,54 +170,23 @@ class FSDPState(ModelFeedback):
 
     def close(self) -> None:
         """Closes the communicators, after which the model cannot gather its parameters for a pass."""
-        for comm in self._comms():
+        for comm in self._connections.communicators():
             comm.close()
 
-    def _comms(self) -> list[Communicator]:
-        return [*self._duplicates.values(), *(link.comm for link in self._links.values())]
+    def _connect(self, timeout: float) -> Connections:
+        return Connections(timeout, replaces_gloo=False)
 
-    def _for_mesh(
-        self, key: str, how: Compression | None, link: Link | None, across: Link | None
-    ) -> tuple[AutoReductions | None, Compression | None]:
-        """What the reductions over `link` use. Under "auto", each mesh makes a choice of its own."""
-        if not (how and link and isinstance(how.codec, AutoCodec)):
-            return None, how if link else None
-        if (key, link, across) not in self._autos:
-            own, other = replace(how, codec=how.codec.fresh()), across.comm if across else None
-            self._autos[key, link, across] = AutoReductions(own, link.comm, other, scatters=key == "auto")
-        auto = self._autos[key, link, across]
-        return auto, auto.how
-
-    def _auto_codecs(self) -> list[tuple[str, AutoCodec]]:
-        return [(key, each.compressor.auto) for (key, *_), each in self._autos.items() if each.compressor.auto]
-
-    def _all_reduce(self, group: _Group, how: Compression, replicas: Link, auto: AutoReductions | None) -> AllReduce:
-        if replicas not in self._duplicates:
-            self._duplicates[replicas] = replicas.comm.dup()
-        comms = replicas.comm, self._duplicates[replicas]
-        made = AllReduce(group.fsdp, how, group.passes, comms, group.shard_residuals)
-        if auto:
-            made.auto = auto
-            auto.followers.append(group.shard_residuals.compressor)
-        return made
+    def _replace_collectives(self, module: Any, group: Any, gather: AllGather, scatter: ReduceScatter) -> None:
+        if len(param_groups_of(module._get_fsdp_state())) > 1:  # The setters refuse a mesh for each.
+            group._all_gather_comm, group._reduce_scatter_comm = gather, scatter
+        else:
+            module.set_custom_all_gather(gather)
+            module.set_custom_reduce_scatter(scatter)
 
     def _set_all_reduces(self, *, dense: bool) -> None:
-        self._dense_replicas = dense and bool(self._duplicates)
+        self._dense_replicas = dense and any(group.all_reduce for group in self._groups)
         for group in self._groups:
             set_all_reduce(group.fsdp, None if dense else group.all_reduce)
-
-    def _link(self, group: Any) -> Link | None:
-        """Between the ranks of a process group; None unless there are several. Collective over these."""
-        if group is None or group.size() == 1:
-            return None
-        if group not in self._links:
-            store = dist.PrefixStore("pycoll.fsdp", c10d._get_process_group_store(group))
-            members = dist.get_process_group_ranks(group)
-            made = make_group(
-                store, group.rank(), group.size(), self._timeout, "fsdp", members, replaces_gloo=self._is_imposed
-            )
-            self._links[group] = Link(made.communicator)
-        return self._links[group]
 
     def _agree(self, codec: Any, weight_codec: Any, replica_codec: Any) -> list[Compression | None]:
         """What the arguments mean, if they are the same on all ranks of the mesh. Collective."""
@@ -235,7 +202,7 @@ class FSDPState(ModelFeedback):
             return found
 
         refusal = None
-        for link in self._links.values():
+        for link in self._connections.links.values():
             try:
                 with agreement(link.comm, _WHO) as facts:
                     if refusal:  # The other replicas have to learn of it too.
@@ -263,9 +230,7 @@ def groups_of(model: Any) -> list[tuple[Any, Any]]:
             continue
         if not hasattr(module, "set_custom_all_gather"):
             raise Error(f"{_WHO} needs a torch whose FSDP2 has set_custom_all_gather, got {torch.__version__}")
-        state = module._get_fsdp_state()
-        groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-        found.update({group: module for group in groups if group is not None})  # Modules may share one.
+        found.update(dict.fromkeys(param_groups_of(module._get_fsdp_state()), module))  # Modules may share one.
     if not found:
         rank = dist.get_rank() if dist.is_initialized() else 0
         raise InvalidArgument(
@@ -273,14 +238,6 @@ def groups_of(model: Any) -> list[tuple[Any, Any]]:
             "fully_shard(model)"
         )
     return [(module, group) for group, module in found.items()]
-
-
-def _install(module: Any, group: Any, gather: AllGather, scatter: ReduceScatter) -> None:
-    if len(getattr(module._get_fsdp_state(), "_fsdp_param_groups", ())) > 1:  # The setters refuse a mesh for each.
-        group._all_gather_comm, group._reduce_scatter_comm = gather, scatter
-    else:
-        module.set_custom_all_gather(gather)
-        module.set_custom_reduce_scatter(scatter)
 
 
 def _name_of(parameter: Any, modules: dict[torch.nn.Module, str]) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate
 
-_ALIGNMENT = 256  # Long chunks begin at multiples of so many elements, since kernels then load whole vectors.
+_ALIGNMENT_ELEMENTS = 256  # Long chunks begin at multiples of so many elements, since kernels then load whole vectors.
 
 
 class Chunks:
@@ -27,7 +27,7 @@ class Chunks:
             rank: Fraction(2 * place + 1, 2 * len(ranks)) for ranks in self.hosts for place, rank in enumerate(ranks)
         }
         order = sorted(self._places, key=lambda rank: (self._places[rank], rank))
-        unit = _ALIGNMENT if count >= 64 * _ALIGNMENT * len(order) else 1
+        unit = _ALIGNMENT_ELEMENTS if count >= 64 * _ALIGNMENT_ELEMENTS * len(order) else 1
         base, more = divmod(count // unit, len(order))
         counts = [unit * (base + (position < more)) for position in range(len(order))]
         counts[-1] += count % unit

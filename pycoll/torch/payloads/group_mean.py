@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -18,11 +18,12 @@ from ...codec import Codec, decode, encode, most_bytes
 from ...gradients.compressor import Compressor
 from ...gradients.layout import FlatLayout
 from ...gradients.store import View
+from .buffers import BufferPool, Buffers
 from .chunks import Chunks
 from .transfers import Steps, all_gather, all_to_all, exchange, finish, run_in_pairs
 
 # A slice has at most so many elements. Shorter ones would take less memory, but each costs the link's latency twice.
-_SLICE = 4 << 20
+_SLICE_ELEMENTS = 4 << 20
 _NO_RANK = (1 << 32) - 1  # stream of random numbers for sums, which are no rank's
 
 
@@ -54,16 +55,24 @@ class GroupMean:
     codec finds zeros in their place. Sparse payloads go to all ranks at once, since sums of them would be longer.
 
     group: None is the default one. hosts: of each rank. By default each has its own.
+    pool: is shared with the other buckets that are averaged on the same stream.
     """
 
-    def __init__(self, compressor: Compressor, view: View, group: Any = None, hosts: Sequence[Hashable] = ()) -> None:
+    def __init__(
+        self,
+        compressor: Compressor,
+        view: View,
+        group: Any = None,
+        hosts: Sequence[Hashable] = (),
+        pool: BufferPool | None = None,
+    ) -> None:
         how, layout = compressor.how, cast("FlatLayout", view.layout)
         assert how
         self._how, self._compressor, self.view, self._group = how, compressor, view, group or dist.group.WORLD
-        self._ranks, self._gaps = self._group.size(), layout.gaps()
+        self._ranks, self._gaps, self._pool = self._group.size(), layout.gaps(), pool or BufferPool()
         hosts = hosts if 1 < len(set(hosts)) < self._ranks and not how.intra_node else range(self._ranks)
         # Slices are about equally long, and all but the last consist of whole blocks of any codec.
-        length = -(-layout.count // -(-layout.count // _SLICE))
+        length = -(-layout.count // -(-layout.count // _SLICE_ELEMENTS))
         length += -length % (4096 * self._ranks)
         self._slices = [slice(begin, min(begin + length, layout.count)) for begin in range(0, layout.count, length)]
         counts = {each.stop - each.start for each in self._slices}
@@ -99,8 +108,13 @@ class GroupMean:
     def _average_slice(self, core: Any, whole: torch.Tensor, part: slice, step: int) -> Steps:
         payloads, kept = _core.Payloads(whole), None if self.view.residual is None else self.view.residual[part]
         shots, rule = self._shots[part.stop - part.start], self._compressor.rule_at(step)
-        with _in_float32(whole[part], unless=payloads.takes_halves(core)) as x, _in_float32(kept) as residual:
-            yield from shots.average(payloads, core, x, residual, (step, part.start), rule)
+        with self._pool.borrow(whole.device) as buffers, _in_float32(kept) as residual:
+            x = whole[part]
+            if x.dtype != torch.float32 and not payloads.takes_halves(core):
+                x = buffers.take("float32", len(x), torch.float32).copy_(x)
+            yield from shots.average(_Encoding(payloads, core, step, part.start, rule), x, residual, buffers)
+            if x.dtype != whole.dtype:
+                whole[part].copy_(x)
 
     def _spread(self, codec: Codec, x: torch.Tensor, residual: torch.Tensor | None, step: int) -> None:
         """Overwrites `x` with the mean of everybody's payloads."""
@@ -120,6 +134,16 @@ class GroupMean:
         x.div_(self._ranks)
 
 
+class _Encoding(NamedTuple):
+    """How a slice is encoded. begin: the index of its first element in the bucket."""
+
+    payloads: _core.Payloads
+    core: Any
+    step: int
+    begin: int
+    rule: tuple[float, float]
+
+
 class _TwoShots:
     """Each rank owns a chunk of an array, adds up what the others send it, and sends the sum to all.
 
@@ -135,17 +159,9 @@ class _TwoShots:
         self._spans = {rank: chunks.span(owners) for rank, owners in self._owners.items()}
         self._agents = sorted(chunks.agent(self._rank, host) for host in chunks.hosts)
 
-    def average(
-        self,
-        payloads: _core.Payloads,
-        core: Any,
-        x: torch.Tensor,
-        residual: torch.Tensor | None,
-        moment: tuple[int, int],
-        rule: tuple[float, float],
-    ) -> Steps:
-        """moment: the step, and the index of the first element in its bucket."""
-        rank, chunks, span, (step, index) = self._rank, self._chunks, self._spans[self._rank], moment
+    def average(self, encoding: _Encoding, x: torch.Tensor, residual: torch.Tensor | None, buffers: Buffers) -> Steps:
+        payloads, core, step, index, rule = encoding
+        rank, chunks, span = self._rank, self._chunks, self._spans[self._rank]
         lengths = {count: payloads.bytes(core, count) for count in set(chunks.counts.values())}
         sizes = {owner: lengths[count] for owner, count in chunks.counts.items()}
         # A host's sum is divided at once, or float16 payloads would overflow where DDP does not. Only a residual with a
@@ -154,22 +170,20 @@ class _TwoShots:
         terms = x[span]
         if self._has_levels:
             terms = _wide_like(terms)
-            yield from self._sum_in_host(payloads, terms, x, early)
+            yield from self._sum_in_host(payloads, terms, x, early, buffers)
 
         sent = {owner: sizes[owner] for owner in self._owners[rank] if owner != rank}
         parts = self._parts(_offsets(sent), span.start)
-        outgoing, kept = _bytes(sum(sent.values()), x), None if residual is None else residual[span]
+        outgoing, kept = buffers.take("sent", sum(sent.values())), None if residual is None else residual[span]
         payloads.encode(core, terms, kept, parts, outgoing, step, rank, index + span.start, early, rule)
         received = {agent: sizes[rank] for agent in self._agents if agent != rank}
-        incoming = _bytes(sum(received.values()), x)
+        incoming = buffers.take("received", sum(received.values()))
         yield from self._send_to_owners(incoming, received, outgoing, sent)
 
         begin, count, offsets = chunks.begins[rank], chunks.counts[rank], _offsets(received)
         own, kept = terms[begin - span.start :][:count], None if residual is None else residual[begin:][:count]
-        mean, added = (
-            _wide_like(own),
-            None if rule[0] else kept,
-        )  # Under a bound, the encoder judges it against the sum.
+        # Under a bound, the encoder judges the residual against the sum.
+        mean, added = _wide_like(own), None if rule[0] else kept
         payloads.sum(core, mean, own, added, [offsets.get(agent) for agent in self._agents], incoming, late)
         del outgoing, incoming, terms, own
 
@@ -177,8 +191,8 @@ class _TwoShots:
         room = {
             o: sizes[o] if self._has_levels else max(sizes.values()) for each in self._owners.values() for o in each
         }
-        wires = _bytes(sum(room.values()), x)
-        result = _split(wires, room)[rank] if self._has_levels else _bytes(room[rank], x)
+        wires = buffers.take("received", sum(room.values()))
+        result = _split(wires, room)[rank] if self._has_levels else buffers.take("sent", room[rank])
         payloads.encode(core, mean, kept, [(0, count, 0)], result, step, _NO_RANK, index + begin, self._ranks, rule)
         del mean
         yield from self._share(wires, room) if self._has_levels else all_gather(wires, result, self._group)
@@ -187,11 +201,13 @@ class _TwoShots:
     def _parts(self, offsets: dict[int, int], first: int) -> list[tuple[int, int, int]]:
         return [(self._chunks.begins[o] - first, self._chunks.counts[o], at) for o, at in offsets.items()]
 
-    def _sum_in_host(self, payloads: _core.Payloads, out: torch.Tensor, x: torch.Tensor, divisor: int) -> Steps:
+    def _sum_in_host(
+        self, payloads: _core.Payloads, out: torch.Tensor, x: torch.Tensor, divisor: int, buffers: Buffers
+    ) -> Steps:
         """Of the chunks whose agent this rank is."""
         spans = {rank: x[span] for rank, span in self._spans.items()}
         own = spans.pop(self._rank)
-        terms = {rank: torch.empty_like(own) for rank in spans}
+        terms = {rank: buffers.take(rank, len(own), own.dtype) for rank in spans}
         yield from exchange(terms, spans, self._group)
         payloads.sum_arrays(out, [terms.get(rank, own) for rank in self._spans], divisor)
 
@@ -217,8 +233,8 @@ class _TwoShots:
 
 
 @contextmanager
-def _in_float32(x: torch.Tensor | None, *, unless: bool = False) -> Iterator[Any]:
-    wide = x if x is None or unless else x.float()
+def _in_float32(x: torch.Tensor | None) -> Iterator[Any]:
+    wide = x if x is None else x.float()
     yield wide
     if x is not None and wide is not None and wide is not x:
         x.copy_(wide)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -64,6 +64,19 @@ def spans_hosts(group: Any, device: torch.device) -> bool:
         host = int.from_bytes(hashlib.sha256(bootstrap.node_key().encode()).digest()[:7], "big")
         _spans_hosts[group] = bool(GroupLink(group, (), device).allreduce(np.array([host, -host]), "max").sum())
     return _spans_hosts.get(group, False)
+
+
+def is_known_on_one_host(group: Any) -> bool:
+    """What an earlier spans_hosts() has found. It does not communicate."""
+    return _spans_hosts.get(group) is False
+
+
+def on_any_rank(facts: Sequence[bool], groups: Iterable[Any], device: torch.device) -> list[bool]:
+    """Which facts hold on some rank of a mesh, whose dimensions have these groups. Collective."""
+    found = np.array(facts, np.int64)
+    for group in groups:
+        found = GroupLink(group, (), device).allreduce(found, "max")
+    return list(map(bool, found))
 
 
 def _await_option(group: Any) -> None:

@@ -1,0 +1,36 @@
+"""The average that DDP takes by itself. Once it has a hook, it leaves the division to that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+
+class PlainMean:
+    def __init__(self, group: Any) -> None:
+        self.group = group
+        #: Under join(divide_by_initial_world_size=False), this Work counts the ranks that still have inputs.
+        self.active_ranks: Any = None
+        self._has_divided = False
+
+    def start(self, buffer: torch.Tensor) -> Any:
+        """Starts to average a bucket in place, and returns the Work."""
+        self._has_divided = True
+        return dist.all_reduce(buffer.mul_(1 / self._divisor()), group=self.group, async_op=True)
+
+    def rescaled(self, hook: Callable[[Any], Any], bucket: Any) -> Any:
+        """Runs a hook that either calls start(), or divides by the number of all ranks. Returns its future."""
+        self._has_divided = False
+        future = hook(bucket)
+        if self._has_divided or (factor := self.group.size() / self._divisor()) == 1:
+            return future
+        return future.then(lambda done: done.value().mul_(factor))
+
+    def _divisor(self) -> int:
+        if self.active_ranks is None:
+            return int(self.group.size())
+        self.active_ranks.wait()
+        return int(self.active_ranks.result()[0].item())

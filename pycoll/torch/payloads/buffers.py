@@ -1,0 +1,46 @@
+"""The memory that a slice's exchanges send from and receive into.
+
+torch records NCCL's stream on every buffer of a message, and its allocator does not hand such memory out again until
+the GPU has caught up. The host runs far ahead of that, so temporary buffers would add up to the size of the model.
+These are reused at once instead. That is safe on one stream, which waits for each exchange.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+
+import torch
+
+
+class Buffers:
+    """One buffer for each purpose, which grows to the largest request."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._memory: dict[Hashable, torch.Tensor] = {}
+
+    def take(self, purpose: Hashable, count: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
+        """Memory of any content. It is valid until the next request for the same purpose."""
+        nbytes = count * dtype.itemsize
+        if purpose not in self._memory or len(self._memory[purpose]) < nbytes:
+            self._memory[purpose] = torch.empty(nbytes, dtype=torch.uint8, device=self._device)
+        return self._memory[purpose][:nbytes].view(dtype)
+
+
+class BufferPool:
+    """Has as many sets of buffers as slices have been under way at once."""
+
+    def __init__(self) -> None:
+        self._free: dict[torch.device, list[Buffers]] = {}
+
+    @contextmanager
+    def borrow(self, device: torch.device) -> Iterator[Buffers]:
+        """After an error the buffers do not return, since an exchange may still write to them."""
+        free = self._free.setdefault(device, [])
+        buffers = free.pop() if free else Buffers(device)
+        yield buffers
+        free.append(buffers)
+
+    def clear(self) -> None:
+        self._free = {}
