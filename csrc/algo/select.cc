@@ -30,8 +30,11 @@ constexpr double kTreeRoundTrip = 300e-6;
 // From so many bytes on, a slow link between sites costs more than the further rounds of two levels.
 constexpr size_t kLongForSites = 64 << 10;
 // A leader copies each array once for each of its ranks. That takes less time than barriers and a further round trip if
-// all copies together have at most kMostCopied bytes. An invariant sum has no such alternative.
-constexpr size_t kMostCopied = 256 << 10, kMostInvariantForLeaders = 64 << 10;
+// all copies together have at most kMostCopied bytes.
+constexpr size_t kMostCopied = 256 << 10;
+// An invariant sum has no such alternative, and a sum that names "multilevel" must keep its bits between releases. They
+// go through leaders up to so many bytes on hosts of any size.
+constexpr size_t kMostFixedForLeaders = 64 << 10;
 // A longer chunk takes more time to copy than its own message does to send.
 constexpr size_t kMostOnRails = 32 << 10;
 // Chunks are combined between hosts as long as a leader holds at most so many bytes. Short ones gain the most, because
@@ -41,6 +44,10 @@ constexpr size_t most_combined(size_t chunk) {
 }
 // So many bytes of 16-bit floats fit one packet even as float32.
 constexpr size_t kAlwaysWidened = 512;
+
+Algo named_algorithm(const SelectionInput& q) {
+  return q.asked == Algo::automatic ? q.setting : q.asked;
+}
 
 bool shares_links(const SelectionInput& q) {
   return can_be_multilevel(q) && (q.has_levels() || q.has_sites());
@@ -173,7 +180,7 @@ bool prefers_one_shot(const SelectionInput& q) {
 Algo preferred(const SelectionInput& q, const Table& tuned) {
   if (q.nccl_failed) return instead_of_nccl(q);
   if (q.asked == Algo::direct || q.captured) return Algo::direct;
-  const Algo wish = q.asked == Algo::automatic ? q.setting : q.asked;
+  const Algo wish = named_algorithm(q);
   const bool is_short = q.is_invariant ? leaders_follow_tree(q) : goes_through_leaders(q) && !q.is_alltoallv;
   if ((wish == Algo::automatic || wish == Algo::multilevel) && is_short) return Algo::multilevel;
   if (wish == Algo::automatic && prefers_one_shot(q)) return Algo::direct;
@@ -202,7 +209,7 @@ bool dense_sums_pay_inside_sites(const SelectionInput& q) {
 
 bool works_between_sites(const SelectionInput& q) {
   if (!q.has_sites() || q.medium == Medium::shared || !row_between_sites(q.kind, Algo::hierarchical)) return false;
-  const Algo wish = q.asked == Algo::automatic ? q.setting : q.asked;
+  const Algo wish = named_algorithm(q);
   const bool is_named = wish == Algo::hierarchical;
   if (!is_named && wish != Algo::automatic && wish != Algo::multilevel) return false;
   if (q.bytes < (is_named || !q.codec ? kLongForSites : kSmall)) return false;
@@ -295,7 +302,8 @@ bool goes_through_leaders(const SelectionInput& q) {
   const bool has_shares = q.kind == Kind::allgather || q.kind == Kind::reduce_scatter;
   const bool are_equal = !has_site_leaders && !q.has_counts && q.largest_node * q.nodes == q.ranks;
   if ((has_shares && !are_equal && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
-  const size_t most = has_site_leaders ? 0 : std::max(q.is_invariant ? kMostInvariantForLeaders : 0, most_copied);
+  const bool has_fixed_order = q.is_invariant || (reduces(q.kind) && named_algorithm(q) == Algo::multilevel);
+  const size_t most = has_site_leaders ? 0 : std::max(has_fixed_order ? kMostFixedForLeaders : 0, most_copied);
   return q.bytes <= std::max(most, bytes_sent_in(q.round_trip) / (ranks - 1));
 }
 

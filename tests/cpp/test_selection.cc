@@ -2,6 +2,8 @@
 //
 // The bits are those of release 479b7b6. Tuning changes plans and messages: SHOW_CHOICES=1 prints a line for each call,
 // so that two builds can be compared with diff.
+#include <map>
+
 #include "../../tools/recording.h"
 #include "algo/local.h"
 #include "check.h"
@@ -267,6 +269,48 @@ TEST("selection: bits are those of the release") {
       });
     }
   });
+}
+
+// Releases 3037211 and f6b2a94 both gave these digests, but for multilevel's, which is that of the first.
+TEST("selection: named algorithms keep their bits on hosts of many ranks") {
+  const std::pair<Algo, uint64_t> stored[] = {{ring, 0xac24c2a6a9738f12},         {tree, 0x43fe12af02b3d2e8},
+                                              {doubling, 0x3d2d7e9965c8cb37},     {halving, 0xa74afb8ed7ab22f8},
+                                              {circulant, 0x7f9dba916afc1b0a},    {pairwise, 0xe38d8d2f983f25af},
+                                              {hierarchical, 0xa41664f0f17c97d1}, {multilevel, 0xc69931523763b02e}};
+  std::map<Algo, Digest> digests;
+  for (const threads::Shape& shape : {threads::Shape{15, {5, 5, 5}}, {24, {8, 8, 8}}, {27, {17, 6, 3, 1}}}) {
+    const auto comms = threads::make(shape);
+    threads::run(shape.ranks, [&](int rank) {
+      for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::reduce})
+        // As float32 or bfloat16, these lie on both sides of 16 and 64 KiB.
+        for (const size_t count : {4000, 16'320, 16'384, 16'385, 33'000})
+          for (Call call : calls_of({kind, {}, 0, 0, 0}, count, rank, shape.ranks))
+            for (const auto& [name, _] : stored) {
+              if (call.compression.codec || !algo::find_algorithm(kind, name)) continue;
+              call.algo = name, call.op = count == 16'320 ? ReduceOp::avg : ReduceOp::sum;
+              const uint64_t bits = bits_of(*comms[size_t(rank)], call);
+              if (rank == 0) note(digests[name], call, shape.ranks, int(shape.nodes.size()), bits);
+            }
+    });
+  }
+  std::string changed;
+  for (const auto& [name, bits] : stored)
+    if (digests[name].value != bits) changed += concat(" ", name_of(name), "=", digests[name].value);
+  CHECK(changed.empty(), "other digests:", changed);
+}
+
+TEST("selection: on large hosts, only a sum that names multilevel takes 64 KiB through leaders") {
+  const auto path = [](Kind kind, Algo asked, Algo setting) {
+    Planning planning{16, 2, Medium::messages, setting, {}};
+    planning.largest_node = 8;
+    Call call = calls_of({kind, {}, 0, 0, 0}, 16'384, 0, 16)[0];
+    call.algo = asked;
+    return plan_of(call, planning).path;
+  };
+  CHECK(path(Kind::allreduce, multilevel, automatic) == Path::leaders);
+  CHECK(path(Kind::allreduce, automatic, multilevel) == Path::leaders);
+  CHECK(path(Kind::allreduce, automatic, automatic) == Path::algorithm);
+  CHECK(path(Kind::allgather, multilevel, automatic) == Path::algorithm);
 }
 
 TEST("selection: the name of a choice is accepted, and sends the same messages") {
