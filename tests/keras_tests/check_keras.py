@@ -24,7 +24,9 @@ MODES = ("compiled", "uncompiled", "eager")
 CODECS = ("dense", "int8", "auto", "reset", "auto_reset")
 LOOPS = ("fit", "accumulation", "loss_scale", "all_with_fewer_batches")
 TABLE = [
-    *itertools.product(BACKENDS, MODES, CODECS, LOOPS),
+    *itertools.product(BACKENDS[:2], MODES, CODECS, LOOPS),
+    *itertools.product(["torch"], MODES[1:], CODECS, LOOPS),
+    *itertools.product(["torch"], ["compiled"], CODECS, LOOPS[-1:]),  # It takes long to compile a model.
     *itertools.product(BACKENDS, ("compiled", "eager"), CODECS, ["own_loop"]),
     *itertools.product(BACKENDS[:2], ["compiled"], CODECS, ["own_branch"]),
     *itertools.product(BACKENDS, ["compiled"], ["dense"], ["fit_after_eager_step"]),
