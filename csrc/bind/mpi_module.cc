@@ -57,7 +57,10 @@ void complete(MPI_Request request, const char* what, double seconds, bool sleeps
 MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> silence) {
   auto* const made = new MPI_Comm;  // It stays if the wait raises, because MPI may still write to it.
   MPI_Request request;
-  PYCOLL_MPI(MPI_Comm_idup(comm_of(handle), made, &request));
+  {
+    const py::gil_scoped_release unlocked;  // MPI's main thread may call Python to copy an attribute.
+    PYCOLL_MPI(MPI_Comm_idup(comm_of(handle), made, &request));
+  }
   complete(request, "MPI_Comm_idup", seconds);
   const MPI_Comm copy = *made;
   delete made;
@@ -201,8 +204,8 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def_property_readonly("handle", [](const MpiLink& link) { return handle_of(link.comm()); })
       .def_property_readonly("rank", &MpiLink::rank)
       .def_property_readonly("size", &MpiLink::size)
-      .def_property_readonly("claims_devices", [](const MpiLink&) { return claims_devices(); })
-      .def_property_readonly("survives_deaths", [](const MpiLink&) { return survives_deaths(); })
+      .def_property_readonly("claims_devices", [](const MpiLink&) { return funneled(claims_devices); })
+      .def_property_readonly("survives_deaths", [](const MpiLink&) { return funneled(survives_deaths); })
       .def_readwrite("is_fast", &MpiLink::is_fast)
       .def_readonly("rate", &MpiLink::rate)
       .def_readwrite("has_low_latency", &MpiLink::has_low_latency)

@@ -46,7 +46,7 @@ class Roster:
         if self.link and not self.link.has_threads:
             return (
                 "MPI runs below MPI_THREAD_MULTIPLE, which heartbeats and asynchronous calls need; call pycoll.init() "
-                "or import mpi4py.MPI before the library that initializes MPI"
+                "or import mpi4py.MPI before the library that initializes MPI, or use an MPI that has that level"
             )
         return ""
 

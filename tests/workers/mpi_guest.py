@@ -56,6 +56,31 @@ def levels(level, hosts):
             comm.allreduce(np.ones(1), algo="mpi")
 
 
+def late_mpi4py(level):
+    comm = pycoll.init(30)
+    from mpi4py import MPI
+
+    assert MPI.Query_thread() == int(level)
+    for wait in (True, False):
+        exchange_halo(comm, MPI.COMM_WORLD, wait)
+    with comm.split(0, -RANK) as reverse, pycoll.Communicator.from_mpi(reverse.mpi, 30) as again:
+        assert again.allgather_object(RANK) == [1, 0]
+
+
+def error_handler(first):
+    mpi4py.rc.errors = "default"  # Otherwise mpi4py would set a handler too.
+    if first == "pycoll":
+        pycoll.init(30)
+    from mpi4py import MPI
+
+    if first == "pycoll":
+        assert MPI.COMM_WORLD.Get_errhandler() == MPI.ERRORS_RETURN
+        MPI.COMM_WORLD.Set_errhandler(MPI.ERRORS_ARE_FATAL)
+    pycoll.init(30).mpi.Barrier()
+    pycoll.Communicator.from_mpi(MPI.COMM_WORLD, 30, "mpi").barrier()
+    assert MPI.COMM_WORLD.Get_errhandler() == MPI.ERRORS_ARE_FATAL
+
+
 def communicators():
     from mpi4py import MPI
 

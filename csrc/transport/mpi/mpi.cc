@@ -38,7 +38,7 @@ constexpr Tuning kTunings[] = {
 constexpr uint32_t kPostsPerCollection = 64;  // between two looks at abandoned requests
 
 // Error classes of User-Level Failure Mitigation, where this MPI has them.
-#if defined(MPIX_ERR_PROC_FAILED)
+#if defined(MPIX_ERR_PROC_FAILED) && defined(MPIX_ERR_REVOKED)
 constexpr int kProcFailed = MPIX_ERR_PROC_FAILED, kRevoked = MPIX_ERR_REVOKED;
 #else
 constexpr int kProcFailed = -1, kRevoked = -1;

@@ -33,7 +33,7 @@ thread_local bool is_listener = false;
 // MPI_Comm_rank or MPI_Comm_size.
 int number_of(MPI_Comm comm, int (*query)(MPI_Comm, int*)) {
   int number = 0;
-  check_mpi(query(comm, &number), "mpi");
+  check_mpi(funneled([&] { return query(comm, &number); }), "mpi");
   return number;
 }
 
@@ -53,7 +53,7 @@ void check_mpi(int code, const char* call) {
   if (code == MPI_SUCCESS) return;
   char text[MPI_MAX_ERROR_STRING];
   int length = 0;
-  MPI_Error_string(code, text, &length);
+  funneled([&] { return MPI_Error_string(code, text, &length); });
   throw TransportError(
       concat(std::string(call).substr(0, std::string(call).find('(')), ": ", std::string(text, size_t(length))));
 }

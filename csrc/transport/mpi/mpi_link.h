@@ -14,12 +14,14 @@
 #include "transport/link.h"
 #include "transport/mpi/mpi_buffers.h"
 #include "transport/mpi/mpi_tags.h"
+#include "transport/mpi/mpi_thread.h"
 
 namespace pycoll {
 
 // An MPI error code as an exception: TransportError("MPI_Isend: ... MPI's own sentence").
 void check_mpi(int code, const char* call);
-#define PYCOLL_MPI(call) ::pycoll::check_mpi((call), #call)
+// Set-up runs at every thread level, so it calls MPI through this. Data move only under MPI_THREAD_MULTIPLE.
+#define PYCOLL_MPI(call) ::pycoll::check_mpi(::pycoll::funneled([&] { return (call); }), #call)
 
 // The number of a group's inbox gives the tags of its messages. So groups are made without any call of MPI, which would
 // wait for ranks that have died, or die of them.

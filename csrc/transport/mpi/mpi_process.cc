@@ -1,5 +1,6 @@
 #include "transport/mpi/mpi_process.h"
 
+#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -22,9 +23,8 @@ struct MpiProcess {
   std::mutex mutex;  // of `links`
   std::vector<MpiLink*> links;
   std::atomic<MpiLink*> first{nullptr};
-  std::atomic<int> making{0};  // groups, by threads of create_group()
-  std::promise<void> finalize;
-  std::future<void> finalized;  // valid if pycoll has initialized MPI
+  std::atomic<int> making{0};         // groups, by threads of create_group()
+  std::atomic<bool> owns_mpi{false};  // pycoll has initialized it
   double seconds = 0;
   bool waits = true, warns = true;
 };
@@ -38,10 +38,6 @@ MpiProcess& process() {
 std::vector<MpiLink*> links() {
   const std::lock_guard lock(process().mutex);
   return process().links;
-}
-
-void stop_links() {
-  for (MpiLink* const link : links()) link->stop();
 }
 
 template <class Work>
@@ -62,29 +58,40 @@ void finalize(bool all_came) {
   for (const Deadline moment = Deadline::after(0.3); state.making != 0 && !moment.passed(); std::this_thread::yield()) {
   }
   if (state.making != 0) return;  // It would wait for a group that is never made.
-  state.finalize.set_value();
-  if (!all_came) return state.finalized.wait();
-  if (state.finalized.wait_for(Deadline::Seconds(state.seconds)) == std::future_status::ready) return;
+  const std::future<void> finalized = post_to_mpi_thread([] { MPI_Finalize(); });
+  if (!all_came) return finalized.wait();
+  if (finalized.wait_for(Deadline::Seconds(state.seconds)) == std::future_status::ready) return;
   std::fprintf(stderr, "pycoll: MPI_Finalize has not returned for %g s; this process ends without it\n", state.seconds);
   std::fflush(nullptr);
   _exit(1);
 }
 
-// The links end in the order in which MPI_Finalize would end them.
-void end_mpi() {
-  MpiProcess& state = process();
-  if (state.birth.in_fork() || mpi_state().is_finalized) return;
-  if (!state.waits) return stop_links();
+// They end in the order in which MPI_Finalize would end them. True if all their ranks have come.
+bool end_links() {
+  const MpiProcess& state = process();
   const std::vector<MpiLink*> all = links();
-  for (auto link = all.rbegin(); link != all.rend(); ++link) {
-    const std::string obstacle = (*link)->end();
-    if (obstacle.empty()) continue;
-    if (state.warns) std::fprintf(stderr, "pycoll: %s, so MPI_Finalize is skipped\n", obstacle.c_str());
-    return stop_links();
-  }
+  std::string obstacle;
+  for (auto link = all.rbegin(); state.waits && obstacle.empty() && link != all.rend(); ++link)
+    obstacle = (*link)->end();
+  if (state.warns && !obstacle.empty())
+    std::fprintf(stderr, "pycoll: %s, so MPI_Finalize is skipped\n", obstacle.c_str());
+  for (MpiLink* const link : all) link->stop();
+  return state.waits && obstacle.empty();
+}
+
+void end_mpi() {
+  if (process().birth.in_fork() || mpi_state().is_finalized) return;
+  if (!funneled(end_links) || !process().owns_mpi) return;
   int ranks = 0;
-  MPI_Comm_size(MPI_COMM_WORLD, &ranks);
-  if (state.finalized.valid()) finalize(std::ranges::any_of(all, [&](MpiLink* link) { return link->size() == ranks; }));
+  funneled([&] { return MPI_Comm_size(MPI_COMM_WORLD, &ranks); });
+  finalize(std::ranges::any_of(links(), [&](MpiLink* link) { return link->size() == ranks; }));
+}
+
+// A program that ignores the thread level calls MPI on its first thread, so a funneled poll is safe while that waits.
+void poll_mpi() {
+  const auto poll = [] { process().first.load()->make_progress(); };
+  if (!must_funnel()) return poll();
+  if (syscall(SYS_gettid) == getpid()) post_to_mpi_thread(poll).get();
 }
 
 }  // namespace
@@ -105,20 +112,16 @@ void initialize_mpi() {
   static std::mutex initializing;
   const std::lock_guard lock(initializing);
   if (mpi_state().is_initialized) return;
-  const auto initialized = std::make_shared<std::promise<int>>();
-  std::future<int> code = initialized->get_future();
-  std::future<void> finalized = run_detached("MPI_Init_thread", [initialized, &state, gpu = CudaContext()] {
+  const auto initialize = [gpu = CudaContext()] {
     gpu.enter();  // Some MPIs bind to the GPU that is selected when they start.
     int level = 0;
-    const int outcome = MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &level);
-    if (outcome == MPI_SUCCESS) MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);
-    initialized->set_value(outcome);
-    if (outcome != MPI_SUCCESS) return;
-    state.finalize.get_future().wait();
-    MPI_Finalize();
-  });
-  check_mpi(code.get(), "MPI_Init_thread");
-  state.finalized = std::move(finalized);
+    PYCOLL_MPI(MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &level));
+    if (level < MPI_THREAD_SERIALIZED) funnel_mpi_calls();
+    // Duplicating this communicator is to raise, not abort. MPI 3 also reports the errors of calls without one here.
+    MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);
+  };
+  post_to_mpi_thread(initialize).get();
+  state.owns_mpi = true;
 }
 
 MpiLink* add_link(MPI_Comm comm, liveness::Timeouts timeouts) {
@@ -126,7 +129,7 @@ MpiLink* add_link(MPI_Comm comm, liveness::Timeouts timeouts) {
   const std::lock_guard lock(process().mutex);
   process().links.push_back(link);
   process().first = process().links.front();
-  set_mpi_progress_hook([] { process().first.load()->make_progress(); });
+  set_mpi_progress_hook(poll_mpi);
   return link;
 }
 

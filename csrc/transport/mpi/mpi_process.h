@@ -12,7 +12,7 @@ namespace pycoll {
 struct MpiState {
   bool is_initialized = false, is_finalized = false;
   bool has_threads = false;  // Any thread may call MPI at any time.
-  bool may_call = false;     // This thread may.
+  bool may_call = false;     // This thread may, through PYCOLL_MPI.
 };
 MpiState mpi_state();
 // Initializes MPI unless the program has.
