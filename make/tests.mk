@@ -30,17 +30,28 @@ mpich-test: $(OPENMPI)/build $(OPENMPI)/test
 # pycoll's MPI modules are linked to no MPI, so these environments share the one build. Their Python is conda-forge's,
 # because MVAPICH needs a newer OpenSSL than the system's Python may have loaded.
 MPIS := $(patsubst requirements/mpis/%.txt,.venvs/mpis/%/pycoll.stamp,$(wildcard requirements/mpis/*.txt))
-INTEL_MPI := impi-rt==2021.19.0
+INTEL_MPI := impi-rt==2021.19.0 impi-devel==2021.19.0
 .venvs/mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup
 	@command -v micromamba >/dev/null || { echo "make mpi-test needs micromamba in PATH" >&2; exit 1; }
 	rm -rf $(@D)
 	micromamba create -qy -p "$(CURDIR)/$(@D)" --override-channels -c conda-forge -f $< \
 	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
-	$(if $(filter intel,$*),$(call INSTALL,$(@D)) --no-deps --root-user-action ignore $(INTEL_MPI))
+	$(if $(filter intel%,$*),$(call INSTALL,$(@D)) --no-deps --root-user-action ignore $(INTEL_MPI))
 	$(call layer_on_venv,$(@D))
 	touch $@
 
-mpi-test: $(MPIS) $(OPENMPI)/build $(OPENMPI)/test
+# This one has an installation of its own, built as on a cluster: pip finds Intel's mpicc, and compiles against its header.
+# A plain path to .venv's packages leaves out the import hook of the editable installation.
+INTEL_BUILD := .venvs/mpis/intel-build
+$(INTEL_BUILD)/build.stamp: $(INTEL_BUILD)/pycoll.stamp $(SOURCES) $(shell find pycoll -name '*.py') | $(OPENMPI)/build
+	echo "$(call site_packages,.venv)" >"$(call site_packages,$(@D))/venv.pth"
+	@$(call step,intel-mpi,Compiling the Python modules for Intel MPI, \
+	  I_MPI_ROOT="$(CURDIR)/$(@D)" PATH="$(CURDIR)/$(@D)/bin:$$PATH:$(CURDIR)/.venv/bin" $(call INSTALL,$(@D)) -vv --no-deps \
+	  --no-build-isolation --ignore-installed -C build-dir=build/intel-mpi -C cmake.define.PYCOLL_CUDA=OFF \
+	  -C cmake.define.PYCOLL_WERROR=$(WERROR) -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" .)
+	touch $@
+
+mpi-test: $(MPIS) $(INTEL_BUILD)/build.stamp $(OPENMPI)/build $(OPENMPI)/test
 	.venv/bin/pytest tests/other_mpis.py $(PYTEST_ARGS)
 
 slurm-test: $(addprefix $(OPENMPI)/,build demo test slurm)

@@ -1,6 +1,6 @@
 """pycoll on the MPIs of clusters. `make mpi-test` installs them and runs this file, which CI does not collect.
 
-Each environment of .venvs/mpis has an MPI and a Python of its own, and takes pycoll from .venv.
+Each environment of .venvs/mpis has an MPI and a Python of its own, and all but intel-build take pycoll from .venv.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+from support import mpi_levels
 from support.starts import RUN_CASES
 
 from pycoll.cli.run.mpirun import AS_ROOT
@@ -45,12 +46,12 @@ class Site:
         return ROOT / self.folder
 
     def run(self, program: str, *words: str | Path, **more: str) -> subprocess.CompletedProcess[str]:
-        """A program of the environment, which is not activated."""
+        """A program of the environment, which is not activated. In the checkout, it would import that pycoll."""
         env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
         env |= AS_ROOT | LOOPBACK | {"PYCOLL_TEST_QUICK": "1"} | self.env | more
         line = [self.prefix / "bin" / program, *words]
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        with subprocess.Popen(line, env=env, text=True, start_new_session=True, **pipes) as process:
+        with subprocess.Popen(line, cwd=self.prefix, env=env, text=True, start_new_session=True, **pipes) as process:
             try:
                 said = process.communicate(timeout=SECONDS)
             except subprocess.TimeoutExpired:
@@ -71,6 +72,7 @@ SITES = {
     "openmpi4-ucx": Site(".venvs/mpis/openmpi4", r"Open MPI 4\.1\.\d+, ucx", UCX),
     "openmpi5-ob1": Site(".venv", r"Open MPI 5\S+ ob1 over tcp$", {"OMPI_MCA_btl": "tcp,self"}),
     "openmpi5-ucx": Site(".venv", r"Open MPI 5\S+ ucx", UCX),
+    "mpich3": Site(".venvs/mpis/mpich3", r"MPICH 3\.4\S+ ch"),
     "mpich4-ucx": Site(".venvs/mpis/mpich4", r"MPICH 4\S+ ch4:ucx"),
     "mpich4-ofi": Site(".venvs/mpis/mpich4", r"MPICH 4\S+ ch4:ofi over tcp$", OFI),
     "mpich5-ucx": Site(".venv-mpich", r"MPICH 5\S+ ch4:ucx"),
@@ -78,6 +80,8 @@ SITES = {
     "mvapich-ucx": Site(".venvs/mpis/mvapich", r"MVAPICH 4\S+ ch4:ucx"),
     "intel-shm": Site(".venvs/mpis/intel", r"Intel MPI 2021\S+ shm$"),
     "intel-ofi": Site(".venvs/mpis/intel", r"Intel MPI 2021\S+ ofi over tcp$", OFI),
+    "intel-build-shm": Site(".venvs/mpis/intel-build", r"Intel MPI 2021\S+ shm$"),
+    "intel-build-ofi": Site(".venvs/mpis/intel-build", r"Intel MPI 2021\S+ ofi over tcp$", OFI),
 }
 on_every_mpi = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
 
@@ -111,6 +115,22 @@ def test_the_doctor_names_the_network(site: Site) -> None:
     checks = {check["name"]: check for check in json.loads(done.stdout)}
     assert re.match(site.network, checks["MPI network"]["found"]), checks
     assert all(checks[name]["status"] == "ok" for name in ("MPI", "MPI transport", "MPI ranks", "pycoll run")), checks
+
+
+@pytest.mark.parametrize("level", range(3), ids=mpi_levels.LEVELS[:3])
+@pytest.mark.parametrize("name", ["openmpi4-ucx", "mpich3", "mpich4-ofi", "mvapich-ucx", "intel-build-ofi"])
+def test_a_low_thread_level(name: str, level: int, tmp_path: Path) -> None:
+    profiler = mpi_levels.build_profiler(tmp_path)
+    done = SITES[name].mpiexec(mpi_levels.WORKER, profiler, str(level), "2", PYCOLL_INTERFACE="lo")
+    assert (done.returncode, done.stdout) == (0, "done\ndone\n"), done
+
+
+def test_the_intel_build_runs_a_module_made_of_intels_header() -> None:
+    site = SITES["intel-build-shm"]
+    code = "from pycoll.environment.mpi_library import *; print(built_for(), load(None)[0].__file__)"
+    version = re.search(r'MPICH_VERSION +"([\d.]+)', (site.prefix / "include/mpi.h").read_text())[1]
+    done = site.run("python", "-c", code)
+    assert done.stdout.startswith(f"{ {'MPICH': version} } {site.prefix}/"), done
 
 
 def test_intel_mpi_places_ranks_as_told(tmp_path: Path) -> None:

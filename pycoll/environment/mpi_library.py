@@ -38,6 +38,8 @@ _KINDS = (
     ("CRAY MPICH", "Cray MPICH", MPICH),
     ("MPICH", MPICH, MPICH),
 )
+# A derivative may name no ancestor. Each ABI's header refers to one of these symbols, so its libraries must have it.
+_ABI_SYMBOLS = {"ompi_mpi_comm_world": OPEN_MPI, "MPIR_Dup_fn": MPICH}
 
 
 class Library(NamedTuple):
@@ -211,7 +213,9 @@ def _probe(file: str) -> Library:
     calls, text, length = ctypes.CDLL(file, os.RTLD_LOCAL), ctypes.create_string_buffer(1 << 14), ctypes.c_int()
     calls.MPI_Get_library_version(text, ctypes.byref(length))
     said = text.value.decode(errors="replace")
-    name, vendor = next((kind[1:] for kind in _KINDS if kind[0] in said), ("", ""))
+    kinds = [kind[1:] for kind in _KINDS if kind[0] in said]
+    kinds += [(f"a derivative of {abi}", abi) for symbol, abi in _ABI_SYMBOLS.items() if hasattr(calls, symbol)]
+    name, vendor = kinds[0] if kinds else ("", "")
     major, minor = ctypes.c_int(), ctypes.c_int()
     if hasattr(calls, "MPI_Abi_get_version"):  # A library with its vendor's own ABI answers -1.
         calls.MPI_Abi_get_version(ctypes.byref(major), ctypes.byref(minor))

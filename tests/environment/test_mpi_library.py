@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from support.launch import available, check_command, mpi_kind, run_ranks
 
+from pycoll.cli.doctor import check_mpi
+from pycoll.cli.run.mpirun import Mpi
 from pycoll.environment import mpi_network
 
 pytestmark = pytest.mark.cold("pycoll")
@@ -30,10 +32,10 @@ from pycoll.environment.mpi_network import describe_mpi
 CRAY = "MPI VERSION    : CRAY MPICH version 8.1.25 (ANL base 3.4a2)"
 
 
-def mock(file: Path, version: str, abi: int = -1) -> str:
+def mock(file: Path, version: str, abi: int = -1, more: str = "") -> str:
     file.parent.mkdir(exist_ok=True)
     line = [shutil.which("c++"), "-shared", "-fPIC", f'-DVERSION="{version}"', f"-DABI={abi}", "-o", file, "-xc++", "-"]
-    check_command(line, input=MOCK)
+    check_command(line, input=MOCK + more)
     return str(file)
 
 
@@ -57,6 +59,17 @@ def test_a_library_beside_mpirun_may_have_another_name(name, tmp_path):
     (tmp_path / "bin/mpirun").touch(0o755)
     code = f"sys.prefix = {str(tmp_path)!r}; found = mpi_library._find(['MPICH']); print(found.file, found)"
     assert output_of(code) == f"{file} MVAPICH 4.1"
+
+
+@pytest.mark.parametrize(("symbol", "abi"), [("MPIR_Dup_fn", "MPICH"), ("ompi_mpi_comm_world", "Open MPI"), ("x", "")])
+def test_a_library_that_names_no_ancestor_is_judged_by_its_symbols(symbol, abi, tmp_path):
+    file = mock(tmp_path / "libmpi.so", "The site's MPI 1.2", more=f"int {symbol};")
+    assert output_of(f"print(mpi_library._probe({file!r}).vendor)") == abi
+
+
+def test_the_doctor_accepts_the_launcher_of_an_old_ancestor():
+    assert check_mpi.launcher(Mpi("mpirun", "MPICH", (3, 2, 1))).status == "ok"
+    assert check_mpi.launcher(Mpi("mpirun", "unknown", ())).status == "warn"
 
 
 @pytest.mark.parametrize("way", ["ctypes.CDLL({!r})", "os.environ['PYCOLL_LIBMPI'] = {!r}"])
