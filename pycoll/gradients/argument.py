@@ -26,9 +26,9 @@ def compression_of(codec: Any) -> Compression | None:
 
 
 class OptimizerCodec(NamedTuple):
-    """how: compresses gradients. always_resets: every step takes error reset, which sends with `reset_codec`."""
+    """compression: is for gradients. always_resets: every step takes error reset, which sends with `reset_codec`."""
 
-    how: Compression | None
+    compression: Compression | None
     always_resets: bool = False
     reset_codec: Codec | None = None
 
@@ -37,31 +37,31 @@ def optimizer_codec(who: str, codec: Any, *, error_reset: bool) -> OptimizerCode
     """Of a DistributedOptimizer, for torch or for Keras."""
     if is_auto(codec):
         return OptimizerCodec(Compression(AutoCodec(who, error_reset=error_reset)))
-    how = compression_of(codec)
+    compression = compression_of(codec)
     if not error_reset:
-        return OptimizerCodec(how)
-    if isinstance(codec, Compression) or (how and how.codec.needs_matrices):
+        return OptimizerCodec(compression)
+    if isinstance(codec, Compression) or (compression and compression.codec.needs_matrices):
         raise InvalidArgument(f"{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD")
-    return OptimizerCodec(None, True, how.codec if how else None)
+    return OptimizerCodec(None, True, compression.codec if compression else None)
 
 
-def unless_useless(how: Compression | None, comm: Communicator) -> Compression | None:
+def drop_auto_in_shared_memory(compression: Compression | None, comm: Communicator) -> Compression | None:
     """None for "auto" where all ranks share memory, so that no codec can pay. The user is told."""
-    if how and isinstance(how.codec, AutoCodec) and not is_networked(comm):
-        how.codec.announce(comm.rank, AVERAGING[0], "all ranks share memory")
+    if compression and isinstance(compression.codec, AutoCodec) and not is_networked(comm):
+        compression.codec.announce(comm.rank, AVERAGING[0], "all ranks share memory")
         return None
-    return how
+    return compression
 
 
 def hook_compression(codec: Any) -> Compression:
     """Of the DDP hook, where None is refused."""
-    how = optimizer_codec("compress_hook", codec, error_reset=False).how
-    if how is None or how.momentum or how.clip_norm:
+    compression = optimizer_codec("compress_hook", codec, error_reset=False).compression
+    if compression is None or compression.momentum or compression.clip_norm:
         raise InvalidArgument(
             f"state: codec is {codec!r}, wanted a codec, or a Compression without momentum and clip_norm: a hook sees "
             "one bucket at a time"
         )
-    return how
+    return compression
 
 
 def hook_compression_or_none(codec: Any) -> Compression | None:
@@ -72,16 +72,16 @@ def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compres
     """Of ShardedOptimizer and FSDP2, whose chunks must be able to travel by it."""
     got = f"{who}: rank {rank} got {argument}={codec!r}"
     try:
-        how = compression_of(codec)
+        compression = compression_of(codec)
     except InvalidArgument as error:
         raise InvalidArgument(f"{who}: rank {rank} got an invalid {argument}: {error}") from None
-    if how and not how.codec.encodes_alone:
+    if compression and not compression.codec.encodes_alone:
         raise InvalidArgument(
             f"{got}, wanted a codec that encodes an array by itself: any but PowerSGD and SharedScale"
         )
-    if how and (how.momentum or how.clip_norm):
+    if compression and (compression.momentum or compression.clip_norm):
         raise InvalidArgument(f"{got}, wanted a Compression without momentum and clip_norm, which need whole gradients")
-    return how
+    return compression
 
 
 def scatter_compression(who: str, rank: int, codec: Any) -> Compression | None:
@@ -103,15 +103,15 @@ def without_residual(who: str, name: str) -> Compression:
     return Compression(STOCHASTIC.get("int4" if name.startswith("elias") else name) or named(name), feedback=False)
 
 
-def check_keeps_weights(who: str, rank: int, how: Compression | None) -> None:
+def check_keeps_weights(who: str, rank: int, compression: Compression | None) -> None:
     """Raises InvalidArgument for a codec that would leave nothing of most weights."""
-    if how and not how.codec.keeps_every_element:
+    if compression and not compression.codec.keeps_every_element:
         raise InvalidArgument(
-            f"{who}: rank {rank} got weight_codec={how.codec!r}, wanted one that rounds every weight: Int8, Int4, Fp8, "
-            "Cast or Identity"
+            f"{who}: rank {rank} got weight_codec={compression.codec!r}, wanted one that rounds every weight: Int8, "
+            "Int4, Fp8, Cast or Identity"
         )
 
 
-def block_of(how: Compression | None) -> int:
+def block_of(compression: Compression | None) -> int:
     """Elements that share a scale. Parameters begin at multiples of it, or a large one would round a small one away."""
-    return int(getattr(how.codec, "block", 1)) if how else 1
+    return int(getattr(compression.codec, "block", 1)) if compression else 1

@@ -15,7 +15,7 @@ from ..logger import log
 from ..messages.state_dicts import Entries
 from .bucket_size import HIGH_LATENCY_SECONDS
 from .candidates import AVERAGING, CHOICES, EXACT_WORTH, NONE, Choice, cost_of
-from .link_probe import Link, Workload, probe
+from .link_probe import LinkEstimate, Workload, probe
 from .step_model import Step, choose, shared_step, unseen_step
 from .step_timer import StepTimer
 
@@ -49,7 +49,7 @@ class _Change(NamedTuple):
 class Measured(NamedTuple):
     """is_new: the link is not the one of the last decision. since: when measuring began, by this rank's clock."""
 
-    link: Link | None
+    link: LinkEstimate | None
     step: Step
     is_probed: bool
     is_new: bool
@@ -106,7 +106,7 @@ class AutoCodec(Codec):
     def restart(self) -> None:
         """Forgets all measurements. All ranks call it at the same step, so that new ones count as the others do."""
         self._steps, self._due, self._probed = 0, 1, 0  # The last two are the steps of a decision and of a probe.
-        self._link: Link | None = None
+        self._link: LinkEstimate | None = None
         self.timer = StepTimer()
         self._forget_link()
 
@@ -141,7 +141,7 @@ class AutoCodec(Codec):
         link, is_new = self._probe(comm, work, is_stale=is_stale)
         return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since)
 
-    def _probe(self, comm: Communicator, work: Workload, *, is_stale: bool) -> tuple[Link, bool]:
+    def _probe(self, comm: Communicator, work: Workload, *, is_stale: bool) -> tuple[LinkEstimate, bool]:
         """The link, and whether it is another than that of the last decision. Collective."""
         old = self._link
         link, is_new = probe(comm, work, self._codecs, None if is_stale else old), True
@@ -219,7 +219,7 @@ class AutoCodec(Codec):
         if measured.is_probed:
             self._link, self._probed = measured.link, self._steps
 
-    def _next_decision(self, link: Link | None, step: Step) -> int:
+    def _next_decision(self, link: LinkEstimate | None, step: Step) -> int:
         """The step that it follows. A decision costs a round trip, so decisions are rarer at high latency."""
         intervals = 1
         if link and link.latency > HIGH_LATENCY_SECONDS:
@@ -317,7 +317,7 @@ def _obstacle(comm: Communicator, work: Workload) -> str:
     return "invariant sums take no codec" if variables.flag("PYCOLL_INVARIANT") else ""
 
 
-def _cause(link: Link | None, step: Step, choice: Choice) -> str:
+def _cause(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
     if link is None:
         return f"gradients travel for only {_duration(step.sending)} of a step of {_duration(step.seconds)}"
     if not link.is_slow:

@@ -35,11 +35,11 @@ class Compressor:
     can_roll_back: there is memory for a second residual. Without it, a step that overflows clears the first.
     """
 
-    def __init__(self, how: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
-        self.how, self.store, self.feed = how, FeedbackStore(how, is_numpy=is_numpy), FEED
-        self.auto = how.codec if how and isinstance(how.codec, AutoCodec) else None
+    def __init__(self, compression: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
+        self.compression, self.store, self.feed = compression, FeedbackStore(compression, is_numpy=is_numpy), FEED
+        self.auto = compression.codec if compression and isinstance(compression.codec, AutoCodec) else None
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
-        self.holds_gradients = how is not None and (bool(how.momentum) or holds_back(how.codec))
+        self.holds_gradients = compression is not None and (bool(compression.momentum) or holds_back(compression.codec))
         #: A GradScaler has multiplied the gradients of the last pass by this. It is a tensor if the GPU follows it.
         self.scale: float | torch.Tensor | None = None
         self._rolls_back = self.holds_gradients and can_roll_back
@@ -47,14 +47,14 @@ class Compressor:
         self._token = object()  # The shared "auto" knows this compressor by it, and so keeps no residual alive.
         self._undo: Callable[[], None] | None = None
         self._scaling = None
-        if how and not is_numpy:
+        if compression and not is_numpy:
             from .loss_scaling import LossScaling
 
             self._scaling = LossScaling()
 
     def takes(self, parameter: Any) -> bool:
         """True if the parameter's gradient is compressed."""
-        return self.how is not None and self.how.takes(parameter)
+        return self.compression is not None and self.compression.takes(parameter)
 
     def elements_of(self, parameters: Iterable[Any]) -> int:
         """How many of theirs are compressed."""
@@ -106,17 +106,17 @@ class Compressor:
 
     def rule_at(self, step: int) -> FeedbackRule:
         """For a front end that encodes by itself."""
-        codec = self.how.codec.at(step) if self.how else None
+        codec = self.compression.codec.at(step) if self.compression else None
         return rule_for(codec, self.feed) if codec else FeedbackRule()
 
     def options(self, feedback: Feedback | None, step: int) -> dict[str, Any]:
         """The arguments that make a collective compress. No other may be using `feedback`."""
-        codec = self.how.codec.at(step) if self.how else None
-        if not (self.how and codec):
+        codec = self.compression.codec.at(step) if self.compression else None
+        if not (self.compression and codec):
             return {}
         if feedback is not None:
             feedback._set_rule(*rule_for(codec, self.feed))
-        return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.how.intra_node}
+        return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.compression.intra_node}
 
     @property
     def checks_overflow(self) -> bool:
@@ -144,7 +144,7 @@ class Compressor:
 
     def discard_step(self) -> None:
         """The script has dropped the means of the last pass. Only a user's codec can ask to forget them."""
-        if self.how and self.how.codec.forgets_skipped_steps and not self._is_rolled_back:
+        if self.compression and self.compression.codec.forgets_skipped_steps and not self._is_rolled_back:
             self.store.zero_residuals()
 
     def follow_scale(self, scale: float) -> float:

@@ -52,7 +52,7 @@ class Workload(NamedTuple):
         return bool(getattr(self.like, "is_cuda", False))
 
 
-class Link(NamedTuple):
+class LinkEstimate(NamedTuple):
     """seconds: by codec, what each element adds to a collective. processor: what of that a rank's processor works.
 
     latency: of an empty collective. cost: the seconds that the probe took. itemsize: of a dense element.
@@ -80,11 +80,11 @@ class Link(NamedTuple):
         """Whether so many seconds for each dense element are of this link, but for noise."""
         return self.seconds[NONE] / _CHANGE_FACTOR <= dense <= self.seconds[NONE] * _CHANGE_FACTOR
 
-    def best(self, later: Link) -> Link:
+    def best(self, later: LinkEstimate) -> LinkEstimate:
         """Of two probes of the same link. Noise only ever adds time."""
         pairs = (self.seconds, later.seconds), (self.processor, later.processor)
         seconds, processor = ({codec: min(old[codec], new[codec]) for codec in old} for old, new in pairs)
-        return Link(seconds, processor, min(self.latency, later.latency), later.cost, self.itemsize)
+        return LinkEstimate(seconds, processor, min(self.latency, later.latency), later.cost, self.itemsize)
 
 
 def reduced(comm: Communicator, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
@@ -99,7 +99,9 @@ def latency_of(comm: Communicator, across: Communicator | None = None) -> float:
     return float(reduced(comm, across, times, "avg").min())
 
 
-def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None], known: Link | None) -> Link:
+def probe(
+    comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None], known: LinkEstimate | None
+) -> LinkEstimate:
     """The result is the same on all ranks. Collective. known: is returned at once if its rate still holds.
 
     Times are means over the ranks, since a late rank finds its data waiting, and an early one waits as much longer.
@@ -129,7 +131,7 @@ def probe(comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None]
     seconds = without_noise(np.maximum(whole - latency, 0) / counts, widths, list(map(type, codecs.values())))
     processor = np.minimum(coding / counts + widths * _NETWORK_SECONDS_PER_BYTE, seconds) * (not work.is_cuda)
     by_codec = [dict(zip(codecs, each.tolist(), strict=True)) for each in (seconds, processor)]
-    return Link(by_codec[0], by_codec[1], latency, float(shared[-1]), 2 if work.like.itemsize == 2 else 4)
+    return LinkEstimate(by_codec[0], by_codec[1], latency, float(shared[-1]), 2 if work.like.itemsize == 2 else 4)
 
 
 def without_noise(seconds: np.ndarray, widths: np.ndarray, kinds: Sequence[type]) -> np.ndarray:

@@ -19,9 +19,9 @@ from .compression import Compression
 class BucketOverlap:
     """Owns that duplicate. continues: ranks may be lost or join, which is followed on one communicator only."""
 
-    def __init__(self, how: Compression | None, *, continues: bool) -> None:
+    def __init__(self, compression: Compression | None, *, continues: bool) -> None:
         # PowerSGD encodes on the caller's stream, which no transfer holds up.
-        self._may_open = how is not None and not how.codec.needs_matrices and not continues
+        self._may_open = compression is not None and not compression.codec.needs_matrices and not continues
         self._duplicate: Communicator | None = None
 
     def open(self, comm: Communicator, gradients: torch.Tensor) -> None:

@@ -33,8 +33,8 @@ class RotatedMean(CompressedMean):
         self._rotations: dict[int, Rotation] = {}
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> RotatedWork:
-        assert self._compressor.how
-        codec, given, learns = self._compressor.how.codec, matrices, _learns(step)
+        assert self._compressor.compression
+        codec, given, learns = self._compressor.compression.codec, matrices, _learns(step)
         with CodecSpan("encode", codec):
             if given[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
                 flat = torch.cat([matrix.view(-1) for matrix in given]).float()
@@ -126,7 +126,7 @@ class RotatedMean(CompressedMean):
 
 def mean_for(compressor: Compressor, view: View, overlap: BucketOverlap, number: int) -> CompressedMean:
     """The kind that suits the codec."""
-    rotates = compressor.how is not None and compressor.how.codec.wants_rotation
+    rotates = compressor.compression is not None and compressor.compression.codec.wants_rotation
     return (RotatedMean if rotates else CompressedMean)(compressor, view, overlap, number)
 
 

@@ -11,7 +11,7 @@ from ..codec.parse import named
 from ..comm import Communicator
 from .candidates import EXTRA_STEPS, MUON_EXTRA_STEPS, NONE, RESETTING, Choice, best_of, cost_of
 from .fragments import FRAGMENTS, codec_of_fragment
-from .link_probe import Link, Workload, reduced
+from .link_probe import LinkEstimate, Workload, reduced
 from .step_timer import StepTime
 
 _MOST_SLOWER = 2.0  # A bucket that takes still longer than the probe is taken to have waited for a straggler.
@@ -40,7 +40,9 @@ class Step(NamedTuple):
     extra_steps: Mapping[str, float] = EXTRA_STEPS
 
 
-def shared_step(comm: Communicator, work: Workload, steps: Sequence[StepTime], link: Link | None, of: Choice) -> Step:
+def shared_step(
+    comm: Communicator, work: Workload, steps: Sequence[StepTime], link: LinkEstimate | None, of: Choice
+) -> Step:
     """The same on all ranks. Collective. of: the choice under which the steps ran."""
     # The longest step may have allocated, or have paused for an evaluation.
     usual = sorted(steps, key=lambda step: step.seconds)[: max(len(steps) - 1, 1)] or [StepTime(0.0, 0.0, [])]
@@ -58,7 +60,7 @@ def shared_step(comm: Communicator, work: Workload, steps: Sequence[StepTime], l
     return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)), extra_steps)
 
 
-def unseen_step(comm: Communicator, work: Workload, link: Link, compute: float) -> Step:
+def unseen_step(comm: Communicator, work: Workload, link: LinkEstimate, compute: float) -> Step:
     """Bounds for a step that computes for at most so many seconds. The same on all ranks. Collective.
 
     They favour dense gradients: those overlap all of the computation, and a codec's overlap none of it.
@@ -70,14 +72,14 @@ def unseen_step(comm: Communicator, work: Workload, link: Link, compute: float) 
     return Step(dense, dense, compute, sending[NONE], compute, predicted if link.is_slow else {})
 
 
-def replay(step: StepTime, link: Link, work: Workload, of: Choice, codec: str) -> float:
+def replay(step: StepTime, link: LinkEstimate, work: Workload, of: Choice, codec: str) -> float:
     """The seconds that a step, which ran under the choice `of`, would have taken with `codec`."""
     if of.error_reset:  # It has no buckets, so none is known to overlap the backward pass.
         return step.seconds - step.waited + link.latency + sum(work.sizes) * link.seconds[codec]
     return step.seconds + _end(step, link, work, of.codec, codec) - _end(step, link, work, of.codec, of.codec)
 
 
-def _end(step: StepTime, link: Link, work: Workload, present: str, codec: str) -> float:
+def _end(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec: str) -> float:
     """When the last collective would end. They run in turn, and what they compute delays the later gradients."""
     ready = done = delay = 0.0
     more_latency = link.latency * ((codec != NONE) - (present != NONE))
@@ -94,7 +96,7 @@ def _end(step: StepTime, link: Link, work: Workload, present: str, codec: str) -
     return done
 
 
-def choose(link: Link | None, step: Step, work: Workload, present: Choice) -> Choice:
+def choose(link: LinkEstimate | None, step: Step, work: Workload, present: Choice) -> Choice:
     """A pure function of numbers that all ranks share, so that all decide alike. link: None if no codec could pay."""
     must_reset = work.is_compiled and present.error_reset  # Error reset cannot end within a compiled step.
     if link is None or not link.is_slow:

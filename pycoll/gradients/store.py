@@ -98,13 +98,13 @@ class FeedbackStore:
     which takes no copy.
     """
 
-    def __init__(self, how: Compression | None, *, is_numpy: bool = False) -> None:
+    def __init__(self, compression: Compression | None, *, is_numpy: bool = False) -> None:
         """is_numpy: its layouts make NumPy's arrays. Such a store needs no torch, and does not roll back."""
         self.dtypes: dict[Kind, Any] = {}
-        name = "bfloat16" if how and how.residual == "bf16" else "float32"
-        if how and how.feedback:
+        name = "bfloat16" if compression and compression.residual == "bf16" else "float32"
+        if compression and compression.feedback:
             self.dtypes["residuals"] = np.dtype(name) if is_numpy else getattr(_torch(), name)
-        if how and how.momentum:
+        if compression and compression.momentum:
             self.dtypes["velocities"] = _torch().get_default_dtype()
         self.step = 0  # for users whose views share one counter
         self.clear()

@@ -11,17 +11,19 @@ from ..deprecated import level_of_program
 from .compression import Compression
 
 
-def warn_if_idle(operation: str, how: Compression, parameters: Iterable[Any]) -> None:
+def warn_if_idle(operation: str, compression: Compression, parameters: Iterable[Any]) -> None:
     """Warns if the codec compresses none of these parameters."""
-    codec = how.codec
-    taken = [parameter for parameter in parameters if how.takes(parameter)]
+    codec = compression.codec
+    taken = [parameter for parameter in parameters if compression.takes(parameter)]
     if codec.is_lossless or any(codec.compresses(p.shape) for p in taken):
         return
     if taken:
         cause = "no matrix is larger than its factors"
     else:
-        shape = " with two or more dimensions" if how.dense_vectors else ""
-        cause = f"none is float32, float16 or bfloat16{shape} and has at least dense_below={how.dense_below} bytes"
+        shape = " with two or more dimensions" if compression.dense_vectors else ""
+        cause = (
+            f"none is float32, float16 or bfloat16{shape} and has at least dense_below={compression.dense_below} bytes"
+        )
     warnings.warn(f"{operation}: {codec!r} compresses no parameter, since {cause}", UserWarning, stacklevel=3)
 
 
@@ -31,11 +33,17 @@ def warn_if_sparse(operation: str, rank: int, codec: Codec | Compression | None,
     Error feedback hands the optimizer an element's gradients late and in one sum. Adam divides by their magnitude, so
     that the sum moves the parameter little further than one gradient would. SGD with momentum can diverge.
     """
-    how = codec if isinstance(codec, Compression) or codec is None else Compression(codec)
-    if rank == 0 and how is not None and _holds_back(how.codec) and any(map(how.takes, parameters)):
+    compression = codec if isinstance(codec, Compression) or codec is None else Compression(codec)
+    if (
+        rank == 0
+        and compression is not None
+        and _holds_back(compression.codec)
+        and any(map(compression.takes, parameters))
+    ):
         warnings.warn(
-            f"{operation}: {how.codec!r} of raw gradients can end at a clearly higher loss, or diverge; use the codec "
-            '"int8" or "int4" instead, or DistributedOptimizer(error_reset=True), which sends the largest updates',
+            f"{operation}: {compression.codec!r} of raw gradients can end at a clearly higher loss, or diverge; "
+            'use the codec "int8" or "int4" instead, or DistributedOptimizer(error_reset=True), which sends the '
+            "largest updates",
             UserWarning,
             level_of_program(),
         )

@@ -11,7 +11,7 @@ import numpy as np
 from ..codec import Codec
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..gradients.argument import optimizer_codec, unless_useless
+from ..gradients.argument import drop_auto_in_shared_memory, optimizer_codec
 from ..gradients.auto_codec import AutoCodec
 from ..gradients.compression import Compression
 from ..gradients.compressor import Compressor
@@ -59,11 +59,11 @@ class GradientMean:
 
     def connect(self, comm: Communicator) -> None:
         self._comm, self.reset = comm, ErrorReset(comm)
-        self.compressor = Compressor(unless_useless(self.how, comm), is_numpy=True, can_roll_back=False)
+        self.compressor = Compressor(drop_auto_in_shared_memory(self.how, comm), is_numpy=True, can_roll_back=False)
 
     @property
     def how(self) -> Compression | None:
-        return self.compressor.how
+        return self.compressor.compression
 
     @property
     def auto(self) -> AutoCodec | None:
@@ -98,14 +98,14 @@ class GradientMean:
             return
         lossy = [key for key, x in gradients.items() if self.compressor.takes(x)]
         count = sum(means[key].size for key in lossy)
-        note_end = self.auto.timer.note_bucket(None, count) if self.auto else None
+        note_end = self.compressor.time_bucket(None, count)
         if self.reset.shared:
             for key, mean in means.items():
                 mean[...] = gradients[key]
         else:
             self._allreduce(gradients, means, lossy)
-        if self.auto and note_end:
-            note_end()
+        note_end()
+        if self.auto:
             self._adapt(self.auto, count)
 
     def _allreduce(self, gradients: Arrays, means: Arrays, lossy: list[int]) -> None:
@@ -134,7 +134,7 @@ class GradientMean:
             view = next((each for each in self.store.views if each.layout.keys == layout.keys), None)
             mean = CompressedMean(self.compressor, view or self.store.view(layout))
             works.append(mean.start(self._comm, flat, list(matrices.values()), self.store.step))
-        self.store.step += 1
+        self.compressor.count_step()
         try:
             while works:
                 works.pop(0).wait()
@@ -145,7 +145,7 @@ class GradientMean:
             means[key][...] = matrix
 
     def _adapt(self, auto: AutoCodec, count: int) -> None:
-        auto.timer.end_step()
+        self.compressor.end_round()
         like, comm = np.empty(0, np.float32), self._comm
         work = Workload([count], like, senders_of(comm), auto.allows_error_reset, is_compiled=True)
         self.compressor.use(self.compressor.next_choice(lambda: (comm, work)))

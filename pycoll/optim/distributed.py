@@ -15,7 +15,7 @@ from ..arguments import check_flag
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
-from ..gradients.argument import compression_of, optimizer_codec, unless_useless
+from ..gradients.argument import compression_of, drop_auto_in_shared_memory, optimizer_codec
 from ..gradients.auto_codec import is_auto
 from ..gradients.compression import Compression
 from ..gradients.warnings import warn_if_idle, warn_if_sparse
@@ -123,7 +123,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             how, always_resets, reset_codec = optimizer_codec(who, codec, error_reset=error_reset)
             facts["codec"] = f"{'auto' if is_auto(codec) else compression_of(codec)}{' with error_reset' * error_reset}"
             if on_failure != "continue":  # Otherwise ranks of other hosts may join.
-                how = unless_useless(how, comm)
+                how = drop_auto_in_shared_memory(how, comm)
             self._compression = how
             facts.update(self._take(optimizer, named_parameters, bucket_bytes, on_failure))
             if always_resets and (cause := obstacle(optimizer, self._parameters.named())):

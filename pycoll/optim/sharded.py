@@ -12,7 +12,7 @@ from ..arguments import check_name
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
-from ..gradients.argument import scatter_compression, shard_compression, unless_useless
+from ..gradients.argument import drop_auto_in_shared_memory, scatter_compression, shard_compression
 from ..gradients.compression import Compression
 from ..gradients.warnings import warn_if_idle, warn_if_sparse
 from ..messages.agreement import agreement
@@ -110,7 +110,7 @@ class ShardedOptimizer(DividedOptimizer):
             weights = shard_compression("ShardedOptimizer", comm.rank, "weight_codec", weight_codec)
             facts.update(codec=str(gradients), weight_codec=str(weights))
             if on_failure != "continue":  # Otherwise ranks of other hosts may join.
-                gradients = unless_useless(gradients, comm)
+                gradients = drop_auto_in_shared_memory(gradients, comm)
             self._codecs = Codecs(gradients, weights)
             check_name("ShardedOptimizer", "split", split, ("auto", "elements", "parameters"))
             if split == "auto":

@@ -13,7 +13,7 @@ from pycoll import Elias, Int4
 from pycoll.gradients import auto_codec, step_timer
 from pycoll.gradients.auto_codec import AutoCodec
 from pycoll.gradients.candidates import is_muon
-from pycoll.gradients.link_probe import Link, Workload, without_noise
+from pycoll.gradients.link_probe import LinkEstimate, Workload, without_noise
 
 COMM = SimpleNamespace(rank=0, size=2, transport="tcp", allreduce=lambda x, op: x)
 EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
@@ -125,7 +125,7 @@ def test_a_mild_first_choice_does_not_outlast_the_slow_step_that_caused_it(simul
     ("itemsize", "gain", "is_slow"), [(4, 1.9, False), (4, 2.3, True), (2, 1.2, False), (2, 1.6, True)]
 )
 def test_16_bit_gradients_gain_less_on_an_equally_slow_link(itemsize, gain, is_slow):
-    assert Link({"none": gain, "int4": 1.0}, {}, itemsize=itemsize).is_slow == is_slow
+    assert LinkEstimate({"none": gain, "int4": 1.0}, {}, itemsize=itemsize).is_slow == is_slow
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,8 @@ _CLOCK = re.compile(r"monotonic|perf_counter|time\.time|\b(seconds|elapsed|took)
 _MESSAGE = re.compile(
     r" in str\(|\bstr\((\w+\.value|error|caught)\)|\.(stderr|err)\b|\b(caplog|message|sentence|raised)\b"
 )
+#: Private names that have changed, while another module has the former name too.
+_RENAMED = {"pycoll.gradients.link_probe.Link": "LinkEstimate"}
 _SEARCHES = ("search", "match", "fullmatch", "startswith", "endswith")
 
 
@@ -107,6 +109,8 @@ class Rewriter(ast.NodeTransformer):
     def _import(self, module: str, alias: ast.alias) -> ast.stmt:
         if alias.name == "bootstrap":  # Tests patch this former module to fake hosts. Today it is a package.
             return ast.ImportFrom("pycoll.bootstrap", [ast.alias("group", alias.asname or alias.name)], 0)
+        if name := _RENAMED.get(f"{module}.{alias.name}"):
+            return ast.ImportFrom(module, [ast.alias(name, alias.asname or alias.name)], 0)
         is_public = self._names.is_public(f"{module}.{alias.name}")
         return ast.ImportFrom(module if is_public else _home_of(module, alias.name), [alias], 0)
 

@@ -3,14 +3,16 @@
 from unittest import mock
 
 from pycoll.gradients import auto_codec, step_model
-from pycoll.gradients.link_probe import Link
+from pycoll.gradients.link_probe import LinkEstimate
 
 BITS = {"none": 32, "int8": 8.125, "int4": 4.25, "elias:3": 3, "elias:2": 2}
 CODING = {"none": 0, "int8": 2e-9, "int4": 2e-9, "elias:3": 5e-9, "elias:2": 5e-9}  # seconds an element
 
 
 def link(bits_a_second, latency=0.0):
-    return Link({codec: bits / bits_a_second + CODING[codec] for codec, bits in BITS.items()}, CODING, latency, 0.3)
+    return LinkEstimate(
+        {codec: bits / bits_a_second + CODING[codec] for codec, bits in BITS.items()}, CODING, latency, 0.3
+    )
 
 
 def pretend_rate(bits_a_second):

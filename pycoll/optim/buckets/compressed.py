@@ -27,8 +27,8 @@ class CompressedBucket(BucketBase):
         self, comm: Communicator, named: Sequence[Named], compressor: Compressor, overlap: BucketOverlap
     ) -> None:
         super().__init__()
-        assert compressor.how
-        self._comm, self._how, self._compressor, store = comm, compressor.how, compressor, compressor.store
+        assert compressor.compression
+        self._comm, self._how, self._compressor, store = comm, compressor.compression, compressor, compressor.store
         first = named[0][1]
         self._memory = torch.empty(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
         layout = FlatLayout.without_gaps([parameter for _, parameter in named])

@@ -45,8 +45,8 @@ class HookAveraging:
     def start(self, bucket: Any) -> Any:
         """Returns the future that DDP wants."""
         compressor, buffer = self._compressor, bucket.buffer()
-        index, is_last = self._places.of(bucket) if compressor.how else (bucket.index(), bucket.is_last())
-        if index <= self._index and compressor.how:
+        index, is_last = self._places.of(bucket) if compressor.compression else (bucket.index(), bucket.is_last())
+        if index <= self._index and compressor.compression:
             self._begin_pass(bucket, is_last)
         self._index, self._is_last, self._buckets[index] = index, is_last, bucket.parameters()
         note_end = self._note_bucket(index, buffer)

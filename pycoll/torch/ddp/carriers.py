@@ -64,11 +64,11 @@ class CommunicatorCarrier:
         store = dist.PrefixStore("pycoll.hook", c10d._get_process_group_store(group))
         comm = make_group(store, self.rank, self.size, timeout, "hook", replaces_gloo=replaces_gloo).communicator
         with agreement(comm, "state") as facts:
-            self.how = parse()
-            facts.update(codec=str(self.how), on_failure=on_failure)
+            self.compression = parse()
+            facts.update(codec=str(self.compression), on_failure=on_failure)
         continues = on_failure == "continue"
         self.communicator = cast("Communicator", ContinuingCommunicator(comm, on_members)) if continues else comm
-        self._overlap = BucketOverlap(self.how, continues=continues)
+        self._overlap = BucketOverlap(self.compression, continues=continues)
 
     def overlap_buckets(self, buffer: torch.Tensor) -> None:
         """Lets a GPU encode one bucket while another travels. Collective."""
@@ -88,7 +88,7 @@ class CommunicatorCarrier:
             return works
         matrices = [gradient.view(parameter.shape) for parameter, gradient in lossy.items()]
         work = mean.start(self.communicator, list(lossy.values()), matrices, step)
-        if self.how and self.how.codec.needs_matrices:
+        if self.compression and self.compression.codec.needs_matrices:
             work.wait()  # It multiplies between two operations, which all ranks must start in one order.
             return works
         return [*works, work]
@@ -129,15 +129,15 @@ class GroupCarrier:
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
         self._group, self._parameters, self._side = group, parameters[:1], SideStreams()
         self._pool = BufferPool()
-        self.how, error = None, ""
+        self.compression, error = None, ""
         try:
-            self.how = parse()
+            self.compression = parse()
         except InvalidArgument as invalid:
             error = str(invalid)
-        self._refusal = _refusal_of(self.how, on_failure)
+        self._refusal = _refusal_of(self.compression, on_failure)
         every: list[Any] = [None] * self.size
         with self._on_own_device():
-            dist.all_gather_object(every, (error, self._refusal, str(self.how), bootstrap.node_key()), group)
+            dist.all_gather_object(every, (error, self._refusal, str(self.compression), bootstrap.node_key()), group)
         errors, refusals, codecs, self._hosts = zip(*every, strict=True)
         # Settings that this carrier refuses on all ranks may still be meant for a model on the CPU.
         if error := next(filter(None, errors + refusals * (len(set(refusals)) > 1)), ""):
@@ -197,13 +197,13 @@ class GroupCarrier:
         return {}
 
 
-def _refusal_of(how: Compression | None, on_failure: str) -> str:
+def _refusal_of(compression: Compression | None, on_failure: str) -> str:
     if on_failure == "continue":
         return "state: on_failure is 'continue', but the group's own backend has GPU tensors"
-    if how is None or not how.codec.encodes_alone:
+    if compression is None or not compression.codec.encodes_alone:
         return (
-            f"state: codec is {how and how.codec!r}, but a process group of another backend needs a codec that "
-            "encodes an array by itself"
+            f"state: codec is {compression and compression.codec!r}, but a process group of another backend "
+            "needs a codec that encodes an array by itself"
         )
     return ""
 

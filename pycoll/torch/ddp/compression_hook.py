@@ -62,16 +62,16 @@ class HookState(ModelFeedback):
         self._early: Compression | None = None  # A state that is made before the process group has its "auto" already.
         self._made: Carrier | None = None
         if process_group is not None or dist.is_initialized():
-            how = self._carrier.how
+            compression = self._carrier.compression
         else:
             check_name("state", "on_failure", on_failure, ("raise", "continue"))
-            how = self._early = hook_compression_or_none(codec)
-        self._compressor = Compressor(how)
-        self._layout = SavedBuckets([parameter for _, parameter in self._named] if how else [])
+            compression = self._early = hook_compression_or_none(codec)
+        self._compressor = Compressor(compression)
+        self._layout = SavedBuckets([parameter for _, parameter in self._named] if compression else [])
         self._averaging: HookAveraging | None = None
         self._lacks_kernels = self._was_captured = False
-        self._has_names, self._is_checked = bool(self._named), how is None
-        if how:
+        self._has_names, self._is_checked = bool(self._named), compression is None
+        if compression:
             self._attach(parameter for _, parameter in self._named)
         journal().systems.add(self)
 
@@ -112,24 +112,26 @@ class HookState(ModelFeedback):
         """At the first bucket, whose device decides how gradients travel. Collective."""
         self._device, group, compressor = device, self._group or dist.group.WORLD, self._compressor
         if self._made and self._travels_by(group) != isinstance(self._made, GroupCarrier):
-            self._early, self._made = compressor.how, None
+            self._early, self._made = compressor.compression, None
         carrier = self._carrier
         if isinstance(carrier, GroupCarrier):
             carrier.check_settings()
-        if compressor.how and (why := why_no_kernels(device, [carrier.link(device)])):
+        if compressor.compression and (why := why_no_kernels(device, [carrier.link(device)])):
             if not compressor.auto or self._on_failure == "continue":
-                raise DeviceError(f"compress_hook: rank {carrier.rank} got codec={compressor.how.codec!r}, but {why}")
+                raise DeviceError(
+                    f"compress_hook: rank {carrier.rank} got codec={compressor.compression.codec!r}, but {why}"
+                )
             compressor.auto.announce(carrier.rank, AVERAGING[0], why)
             self._lacks_kernels = True
         return HookAveraging(compressor, carrier, self._layout, self._made_at)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
         """A graph would replay one step's choices and random numbers, so its gradients stay dense."""
-        how = self._compressor.how
-        if not (how and buffer.is_cuda and torch.cuda.is_current_stream_capturing()):
+        compression = self._compressor.compression
+        if not (compression and buffer.is_cuda and torch.cuda.is_current_stream_capturing()):
             return False
         if not self._was_captured and dist.get_rank(self._group) == 0:
-            log.warning("compress_hook: codec=%r leaves gradients uncompressed inside a CUDA graph", how.codec)
+            log.warning("compress_hook: codec=%r leaves gradients uncompressed inside a CUDA graph", compression.codec)
         self._was_captured = True
         return True
 
@@ -148,13 +150,13 @@ class HookState(ModelFeedback):
 
     def _check_model(self, parameters: list[torch.Tensor]) -> None:
         """Without names, the parameters are known only after the first pass."""
-        how = self._compressor.how
-        assert how
-        if how.feedback and not self._named:
+        compression = self._compressor.compression
+        assert compression
+        if compression.feedback and not self._named:
             self._attach(parameters)
         if not self._compressor.auto:
-            warn_if_idle("compress_hook", how, parameters)
-        warn_if_sparse("compress_hook", self._carrier.rank, how, parameters)
+            warn_if_idle("compress_hook", compression, parameters)
+        warn_if_sparse("compress_hook", self._carrier.rank, compression, parameters)
 
     def stats(self) -> dict[str, Any]:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
@@ -203,7 +205,7 @@ class HookState(ModelFeedback):
         store.load_factors({by_name[name]: q for name, q in saved[0]["factors"].items()})
         compressor.load_state_dict(saved[0]["feedback"])
         layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
-        self._layout.load(layout if compressor.how else {}, saved[0]["passes"])
+        self._layout.load(layout if compressor.compression else {}, saved[0]["passes"])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "HookState":
         """Itself: the copy of a model (AveragedModel makes one) does not train by it."""

@@ -22,8 +22,10 @@ class AutoReductions:
     comm: carries them. across: is along the mesh's other dimension. Construction is collective over that.
     """
 
-    def __init__(self, how: Compression, comm: Communicator, across: Communicator | None, *, scatters: bool) -> None:
-        self.how = how
+    def __init__(
+        self, compression: Compression, comm: Communicator, across: Communicator | None, *, scatters: bool
+    ) -> None:
+        self.compression = compression
         self._comm, self._scatters = comm, scatters
         crosses = bool(across and across.allreduce(np.array([int(is_networked(comm))]), "max")[0])
         self._work = Workload((), None, blocks=True, scatters=scatters, across=across, is_networked=crosses)

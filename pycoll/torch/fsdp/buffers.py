@@ -34,7 +34,7 @@ class Packing:
 
     def __init__(
         self,
-        how: Compression,
+        compression: Compression,
         parameters: Sequence[Any],
         dtypes: Sequence[torch.dtype],
         dtype: torch.dtype,
@@ -43,12 +43,12 @@ class Packing:
         self.lossy: list[Span] = []
         self.exact: list[Span] = []
         self.width = self.lossy_width = self.exact_width = 0
-        block = block_of(how)
+        block = block_of(compression)
         for parameter, own in zip(parameters, dtypes, strict=True):
             count = parameter.padded_sharded_param_size.numel()
             length = count * own.itemsize // dtype.itemsize
             columns, self.width = slice(self.width, self.width + length), self.width + length
-            if how.takes(parameter.sharded_param) and count >= block and parameter not in exact:
+            if compression.takes(parameter.sharded_param) and count >= block and parameter not in exact:
                 self.lossy.append(Span(parameter, own, columns, slice(self.lossy_width, self.lossy_width + count)))
                 self.lossy_width += -(-count // block) * block
             else:

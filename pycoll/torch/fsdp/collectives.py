@@ -42,9 +42,9 @@ class AllGather:
     """Gathers weights. group: torch's FSDPParamGroup. after_forward: the link of reshard_after_forward=NUMBER."""
 
     def __init__(
-        self, group: Any, how: Compression | None, passes: Passes, link: Link, after_forward: Link | None
+        self, group: Any, compression: Compression | None, passes: Passes, link: Link, after_forward: Link | None
     ) -> None:
-        self._group, self._how, self._passes = group, how, passes
+        self._group, self._compression, self._passes = group, compression, passes
         self._link, self._after_forward = link, after_forward
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -53,17 +53,17 @@ class AllGather:
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, async_op: bool = False
     ) -> dist.Work | None:
-        link, how, packing = self._current(), self._how, self._packing(input_tensor)
+        link, compression, packing = self._current(), self._compression, self._packing(input_tensor)
         comm: Any = link.comm
         async_op = async_op or (output_tensor.is_cuda and self._needs_thread(link))
-        if how is None or packing is None:
+        if compression is None or packing is None:
             link.weights.reserve(output_tensor.nbytes, output_tensor.device)
             work = comm.allgather(input_tensor, output_tensor, wait=not async_op)
             return _Gathering([work], lambda: None) if async_op else None
         lossy, exact = _rows(packing, link, link.weights, output_tensor)
         packing.pack(input_tensor, lossy[comm.rank], exact[comm.rank])
         step = self._passes.count
-        encoding = {"codec": how.codec, "step": step, "intra_node": how.intra_node}
+        encoding = {"codec": compression.codec, "step": step, "intra_node": compression.intra_node}
         works = [comm.allgather(lossy[comm.rank], lossy, wait=not async_op, **encoding)]
         if packing.exact:
             works.append(comm.allgather(exact[comm.rank], exact, wait=not async_op))
@@ -94,9 +94,9 @@ class AllGather:
         parameters = self._group.fsdp_params
         # Shards that were kept of the forward pass are rounded already. A tensor subclass has a format of its own.
         extended = any(map(has_own_all_gather, parameters))
-        if self._how is None or self._group.is_sharded_post_forward or extended:
+        if self._compression is None or self._group.is_sharded_post_forward or extended:
             return None
-        packing = Packing(self._how, parameters, [p.param_dtype or p.orig_dtype for p in parameters], row.dtype)
+        packing = Packing(self._compression, parameters, [p.param_dtype or p.orig_dtype for p in parameters], row.dtype)
         return packing if packing.lossy and packing.width == row.numel() else None
 
 
@@ -121,8 +121,16 @@ class ReduceScatter:
     auto: AutoReductions | None = None
     plain: Any = None  # If it is set, this reduce-scatter of torch's has whatever gets no codec.
 
-    def __init__(self, group: Any, how: Compression | None, passes: Passes, link: Link, residuals: Residuals) -> None:
-        self._group, self._how, self._passes, self._link, self._residuals = group, how, passes, link, residuals
+    def __init__(
+        self, group: Any, compression: Compression | None, passes: Passes, link: Link, residuals: Residuals
+    ) -> None:
+        self._group, self._compression, self._passes, self._link, self._residuals = (
+            group,
+            compression,
+            passes,
+            link,
+            residuals,
+        )
         self._has_input = False
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -135,7 +143,7 @@ class ReduceScatter:
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, op: Any, async_op: bool = False
     ) -> None:
-        packing = gradient_packing(self._group, self._how, output_tensor)
+        packing = gradient_packing(self._group, self._compression, output_tensor)
         step = self._passes.count
         self._has_input, self._passes.count = False, step + 1
         compressor, is_partial = self._residuals.compressor, not self._group.all_reduce_grads
@@ -165,21 +173,23 @@ class ReduceScatter:
         packing.unpack(output_tensor, lossy[rank], exact[rank])
 
 
-def gradient_packing(group: Any, how: Compression | None, row: torch.Tensor) -> Packing | None:
+def gradient_packing(group: Any, compression: Compression | None, row: torch.Tensor) -> Packing | None:
     """Of the gradients that an FSDPParamGroup is reducing; None where nothing is to be encoded."""
-    if how is None:
+    if compression is None:
         return None
     parameters = reduced_parameters() or [p for p in group.fsdp_params if p.sharded_param.requires_grad]
-    packing = Packing(how, parameters, [row.dtype] * len(parameters), row.dtype, _would_drift(group, how))
+    packing = Packing(
+        compression, parameters, [row.dtype] * len(parameters), row.dtype, _would_drift(group, compression)
+    )
     return packing if packing.lossy and packing.width == row.numel() else None
 
 
-def _would_drift(group: Any, how: Compression) -> Container[Any]:
+def _would_drift(group: Any, compression: Compression) -> Container[Any]:
     """The parameters with copies on the other ranks of tensor parallelism, if those could round them differently.
 
     Each mesh chooses by itself under "auto", and a residual also depends on the gradients beside it.
     """
-    return group._pycoll_copied if how.feedback or isinstance(how.codec, AutoCodec) else ()
+    return group._pycoll_copied if compression.feedback or isinstance(compression.codec, AutoCodec) else ()
 
 
 def _rows(

@@ -45,20 +45,20 @@ class Connections:
         return self._duplicates[replicas]
 
     def for_mesh(
-        self, key: str, how: Compression | None, link: Link | None, across: Link | None
+        self, key: str, compression: Compression | None, link: Link | None, across: Link | None
     ) -> tuple[AutoReductions | None, Compression | None]:
         """What the reductions over `link` use. Under "auto", each mesh makes a choice of its own."""
-        if not (how and link and isinstance(how.codec, AutoCodec)):
-            return None, how if link else None
+        if not (compression and link and isinstance(compression.codec, AutoCodec)):
+            return None, compression if link else None
         if (key, link, across) not in self._autos:
-            own, other = replace(how, codec=how.codec.fresh()), across.comm if across else None
+            own, other = replace(compression, codec=compression.codec.fresh()), across.comm if across else None
             self._autos[key, link, across] = AutoReductions(own, link.comm, other, scatters=key == "auto")
         auto = self._autos[key, link, across]
-        return auto, auto.how
+        return auto, auto.compression
 
     def auto_codecs(self) -> list[tuple[str, AutoCodec]]:
         """Each with the name of its entry in a state dict."""
-        codecs = [(key, each.how.codec) for (key, *_), each in self._autos.items()]
+        codecs = [(key, each.compression.codec) for (key, *_), each in self._autos.items()]
         return [(key, codec) for key, codec in codecs if isinstance(codec, AutoCodec)]
 
     def communicators(self) -> list[Communicator]:

@@ -110,14 +110,17 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
         if option.codec != "auto":
             raise DeviceError(f"{who}: rank {dist.get_rank()} got {option.codec}, but {why}")
         return say(f"stays as it is, since {why}")
-    how: Compression | None = without_residual(who, option.codec) if shards else None
-    arguments = model, how, None, timeout_of(dimensions[0]), option.codec if replicas else None
+    compression: Compression | None = without_residual(who, option.codec) if shards else None
+    arguments = model, compression, None, timeout_of(dimensions[0]), option.codec if replicas else None
     shared[key] = connections = _ImposedState(None if is_first else connections, *arguments, who=who)._connections
     for _, auto in connections.auto_codecs():
         auto.optimizers = stepped_optimizers
         auto.add_model()
     if option.codec != "auto":
-        say("compresses its gradients between hosts" + (f", those of shards with {how.codec!r}" if how else ""))
+        say(
+            "compresses its gradients between hosts"
+            + (f", those of shards with {compression.codec!r}" if compression else "")
+        )
     if shards:
         say(
             "gathers its weights between hosts uncompressed, and they are most of the bytes; shard only within hosts "

@@ -43,13 +43,19 @@ class AllReduce:
     def __init__(
         self,
         group: Any,
-        how: Compression,
+        compression: Compression,
         passes: Passes,
         comms: tuple[Communicator, Communicator],
         residuals: Residuals,
     ) -> None:
         self.process_group = replicas_of(group)
-        self._group, self._how, self._passes, self._comms, self._residuals = group, how, passes, comms, residuals
+        self._group, self._compression, self._passes, self._comms, self._residuals = (
+            group,
+            compression,
+            passes,
+            comms,
+            residuals,
+        )
         self._packing: Packing | None = None
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
@@ -59,12 +65,12 @@ class AllReduce:
         was_idle = self._residuals.compressor.is_idle
         # Without a codec only its sizes matter, and making it anew would show in a short step.
         if not (was_idle and self._packing and self._packing.width == shards.numel()):
-            self._packing = gradient_packing(self._group, self._how, shards)
+            self._packing = gradient_packing(self._group, self._compression, shards)
         with self.auto.timing(self._residuals.compressor, self._packing, shards) if self.auto else nullcontext():
             if self._residuals.compressor.is_idle:
                 dist.all_reduce(shards, options.reduceOp, self.process_group)
             else:
-                packing = gradient_packing(self._group, self._how, shards) if was_idle else self._packing
+                packing = gradient_packing(self._group, self._compression, shards) if was_idle else self._packing
                 self._reduce(shards, operator_of("compress_fsdp", options.reduceOp, shards.dtype), packing)
 
     def _reduce(self, shards: torch.Tensor, operator: dict[str, Any], packing: Packing | None) -> None:

@@ -20,9 +20,9 @@ class Residuals:
     names: of torch's FSDPParams. They are the store's keys.
     """
 
-    def __init__(self, how: Compression | None, names: Mapping[Any, str]) -> None:
-        self.compressor = Compressor(how, can_roll_back=False)
-        self.store, self._how, self._names = self.compressor.store, how, names
+    def __init__(self, compression: Compression | None, names: Mapping[Any, str]) -> None:
+        self.compressor = Compressor(compression, can_roll_back=False)
+        self.store, self._compression, self._names = self.compressor.store, compression, names
 
     @property
     def scale(self) -> float:
@@ -36,8 +36,12 @@ class Residuals:
 
     def names_with_feedback(self) -> list[str]:
         """The parameters that get a residual."""
-        how = self._how
-        return [name for p, name in self._names.items() if how and how.feedback and how.takes(p.sharded_param)]
+        compression = self._compression
+        return [
+            name
+            for p, name in self._names.items()
+            if compression and compression.feedback and compression.takes(p.sharded_param)
+        ]
 
     def options_for(self, packing: Packing, rows: torch.Tensor, step: int) -> dict[str, Any]:
         """Of the collective on the encoded rows of a reduce-scatter, or the flat shards of an all-reduce.

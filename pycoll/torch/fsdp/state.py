@@ -73,7 +73,9 @@ class FSDPState(ModelFeedback):
         self._follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
         links = [[connections.link(each) for each in process_groups_of(group)] for _, group in found]
         try:
-            how, weights, between = self._agree(codec, weight_codec, codec if self._follows_codec else replica_codec)
+            compression, weights, between = self._agree(
+                codec, weight_codec, codec if self._follows_codec else replica_codec
+            )
         except Error:
             self.close()
             raise
@@ -84,11 +86,11 @@ class FSDPState(ModelFeedback):
             if link is None and replicas is None:  # FSDP calls no collective.
                 continue
             names = {parameter: _name_of(parameter, modules) for parameter in group.fsdp_params}
-            scatters, scattering = connections.for_mesh("auto", how, link, replicas)
+            scatters, scattering = connections.for_mesh("auto", compression, link, replicas)
             sums, summing = connections.for_mesh("replica_auto", between, replicas, link)
             ours = _Group(group, names, Passes(), Residuals(scattering, names), Residuals(summing, names))
             scatter = None
-            if link and (how or not self._is_imposed):
+            if link and (compression or not self._is_imposed):
                 scatter = ReduceScatter(group, scattering, ours.passes, link, ours.residuals)
                 scatter.auto = scatters
                 gather = AllGather(group, weights, ours.passes, link, after_forward)
@@ -101,10 +103,10 @@ class FSDPState(ModelFeedback):
                 ours.all_reduce.auto, ours.all_reduce.counts_passes = sums, scatter is None or self._is_imposed
             self._groups.append(ours)
             group._pycoll_state, group._pycoll_copied = self, copied  # The caller need not keep the state.
-        if self._groups and (how or between):
+        if self._groups and (compression or between):
             self._attach(module for module, _ in found)
         self._set_all_reduces(dense=False)
-        for each in [how] if between == how else [how, between]:
+        for each in [compression] if between == compression else [compression, between]:
             warn_if_sparse(_WHO, self._rank, each, model.parameters())
         journal().systems.add(self)
 

@@ -66,11 +66,16 @@ class GroupMean:
         hosts: Sequence[Hashable] = (),
         pool: BufferPool | None = None,
     ) -> None:
-        how, layout = compressor.how, cast("FlatLayout", view.layout)
-        assert how
-        self._how, self._compressor, self.view, self._group = how, compressor, view, group or dist.group.WORLD
+        compression, layout = compressor.compression, cast("FlatLayout", view.layout)
+        assert compression
+        self._compression, self._compressor, self.view, self._group = (
+            compression,
+            compressor,
+            view,
+            group or dist.group.WORLD,
+        )
         self._ranks, self._gaps, self._pool = self._group.size(), layout.gaps(), pool or BufferPool()
-        hosts = hosts if 1 < len(set(hosts)) < self._ranks and not how.intra_node else range(self._ranks)
+        hosts = hosts if 1 < len(set(hosts)) < self._ranks and not compression.intra_node else range(self._ranks)
         # Slices are about equally long, and all but the last consist of whole blocks of any codec.
         length = -(-layout.count // -(-layout.count // _SLICE_ELEMENTS))
         length += -length % (4096 * self._ranks)
@@ -96,7 +101,7 @@ class GroupMean:
                 torch._foreach_zero_([residual[gap] for gap in self._gaps])
 
     def _average_encoded(self, whole: torch.Tensor, step: int) -> None:
-        codec = self._how.codec.at(step)
+        codec = self._compression.codec.at(step)
         if not codec.is_sparse:
             run_in_pairs(self._average_slice(codec.core, whole, each, step) for each in self._slices)
             return
