@@ -346,6 +346,7 @@ arm-test: ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-u
 torch-suite: ## PyTorch's own distributed tests over pycoll, and over Gloo
 released-test: ## each release's own examples, snippets and tests against this build; RELEASED="--help" says what it takes
 differential: ## 30,000 random torch.distributed programs over pycoll and Gloo
+option-differential: ## 300 drawn scripts of DDP and FSDP2, on plain Gloo and under --codec; root
 apps-test: ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
 ignite-suite: ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
 optimizers-test: ## every optimizer of timm and pytorch-optimizer through every wrapper; 3 minutes

@@ -1,0 +1,64 @@
+"""What must hold between a script's run on Gloo and its run under the option."""
+
+from itertools import combinations
+
+import torch
+
+#: One rounding's largest error, as a share of the block's largest element. That is a whole step of the grid, since
+#: FSDP2's reduce-scatter rounds stochastically.
+STEPS = {"int8": 1 / 127, "int4": 1 / 7, "bf16": 2**-8, "fp16": 2**-11, "fp8": 2**-4}
+#: Terms and sums are rounded, and each rounding also returns the error of the last step's.
+ROUNDINGS = 4
+
+
+def differences(script, plain, compressed, lines):
+    """Yields a sentence for each. Both runs have each rank's result. lines: what pycoll has said."""
+    wanted, got = ([tensors for tensors, _ in run] for run in (plain, compressed))
+    if [list(each) for each in wanted] != [list(each) for each in got]:
+        yield "other parameters have a gradient"
+        return
+    for first, second in combinations(range(len(got)), 2):
+        for key in wanted[first].keys() & wanted[second].keys():
+            is_equal = wanted[first][key].equal(wanted[second][key]) and wanted[first][key].any()
+            if is_equal and not got[first][key].equal(got[second][key]):
+                yield f"ranks {first} and {second} differ in {key}"
+    is_unchanged = not any(
+        " compresses its" in line or ("trains with" in line and '"none"' not in line) for line in lines
+    )
+    is_exact = is_unchanged and not any("trains with" in line for line in lines)
+    sizes = torch.tensor([size for _, each in plain for size in each] or [(0.0, 0.0)])
+    for rank, (theirs, ours) in enumerate(zip(wanted, got, strict=True)):
+        for key in theirs:
+            if (is_exact or key[0] == "saved") and not theirs[key].equal(ours[key]):
+                yield f"rank {rank} has other bits in {key}"
+        for step in range(script.steps):
+            pairs = {name: (x, ours[when, name]) for (when, name), x in theirs.items() if when == step and x.numel()}
+            for sentence in _errors(script, pairs, *sizes.amax(0).tolist(), is_unchanged):
+                yield f"rank {rank}, step {step}: {sentence}"
+
+
+def _errors(script, pairs, largest, norm, is_unchanged):
+    """largest, norm: no rank's own gradient has had more in any pass."""
+    ranks = len(script.micro_batches)
+    is_sum = any("divide" in name for name in [*script.methods, *(getattr(script, "join", None) or ())])
+    terms = max(script.micro_batches) * (1 + ("tied" in script.parameters)) * (ranks if is_sum else 1)
+    # Without no_sync(), DDP sends the accumulated gradient in every pass.
+    terms *= max(script.micro_batches) if script.kind == "ddp" else 1
+    precisions = script.precision.values() if "mp_policy" in script.arguments else ()
+    unit = ranks * max(torch.finfo(each).eps for each in [script.dtype, *filter(None, precisions)])
+    for name, (theirs, ours) in pairs.items():
+        step = 0 if is_unchanged or theirs.ndim < 2 else STEPS.get(script.codec)
+        error = (ours - theirs).abs().max()
+        if step is not None and not error <= terms * largest * (ROUNDINGS * step + unit):
+            yield f"{name} is off by {error:.3g}, where gradients reach {largest:.3g}"
+    if not (matrices := [pair for pair in pairs.values() if pair[0].ndim > 1]):
+        return
+    theirs, ours = (torch.cat([x.flatten() for x in run]) for run in zip(*matrices, strict=True))
+    # At b bits no source has more error than a Gaussian, 2^-b of its norm. A scalar quantizer loses 1.53 dB against
+    # that. The roundings are independent, so their squares add up.
+    bits = 1 if script.codec == "elias:1" else 2
+    if not (error := (ours - theirs).norm()) <= terms * norm * (ROUNDINGS**0.5 * 1.2 * 2**-bits + unit):
+        yield f"the error's norm is {error:.3g}, where gradients reach {norm:.3g}"
+    # A rounding shortens a gradient by at most the share of its error's square, so a wrong divisor shows along it.
+    if abs((scale := ours.dot(theirs) / theirs.dot(theirs)) - 1) > 2 * (1.2 * 2**-bits) ** 2:
+        yield f"the gradient is {scale:.2f} times Gloo's"
