@@ -15,14 +15,18 @@ def train(case, rank, size, job):
 
     early = pycoll.init() if case["init"] == "before" else None
     dist.init_process_group(case["backend"], f"file://{case['folder']}/{job}", timedelta(seconds=120), size, rank)
-    net = torch.nn.Linear(1, 1, bias=False)
-    torch.nn.init.zeros_(net.weight)
-    optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), net.named_parameters())
-    net(torch.full((1,), rank + 1.0)).backward()
-    optimizer.step()
+    gradient = torch.full((1,), rank + 1.0)
+    if case["tasks"] == 1:
+        net = torch.nn.Linear(1, 1, bias=False)
+        weight = torch.nn.init.zeros_(net.weight)
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), net.named_parameters())
+        net(gradient).backward()
+        optimizer.step()
+    else:  # torch's optimizers import Dynamo, which would double the table's time.
+        weight = -pycoll.init().allreduce(gradient, "avg")
     comm = pycoll.init()
     first = early or comm
-    result = [rank, first.rank, first.size, comm.rank, comm.size, net.weight.item()]
+    result = [rank, first.rank, first.size, comm.rank, comm.size, weight.item()]
     if case["has_mpi"]:
         assert comm.mpi.allgather(rank) == list(range(size))
     os.write(1, f"result {json.dumps(result)}\n".encode())
