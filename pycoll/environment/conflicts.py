@@ -26,7 +26,6 @@ def refuse_shared_rank() -> None:
 def report_launchers(rank: int, size: int) -> None:
     """For a process that has become this rank of so many."""
     job, by_mpi = find_job(), launcher.mpi_launcher()
-    job = job if job and job.launcher == BY_RANK else None
     if size == 1 and launcher.default_group() is None and ancestors.spawn_index() == 1:
         _warn_once(f"each process of torch.multiprocessing.spawn is rank 0 of 1; for one job, {_REMEDY}")
     elif by_mpi and (inner := launcher.inner_launcher()):
@@ -36,8 +35,10 @@ def report_launchers(rank: int, size: int) -> None:
         if rank == 0 and not (is_certain and outer is not None and size >= outer):
             these = f"these {size} ranks" if size > 1 else "this rank alone"
             _warn_once(f"ignoring the environment variables of {by_mpi}, because {inner} started {these}")
-    elif by_mpi and job and (size == job.size or rank == 0):
+    elif by_mpi and job and job.launcher == BY_RANK and (size == job.size or rank == 0):
         _report_difference((rank, size), (job.rank, job.size), f"{BY_RANK} say", f"using the ranks of {by_mpi}")
+    elif not by_mpi and job and rank == 0 and size < job.size and launcher.default_group() is not None:
+        _report_difference((0, size), (0, job.size), "the launcher has started", "using torch's default group")
 
 
 def report_group(rank: int, size: int) -> None:

@@ -54,6 +54,8 @@ def group_is_innermost() -> bool:
     sizes += [mpi_size() or group.size()] if mpi_launcher() else []
     if group.size() > max([mpi4py_size(), *sizes]):
         return True
+    if group.size() == 1 and job and job.launcher == BY_RANK:
+        return False  # Each rank has a private group, as some frameworks need one.
     # torchrun is a Python program too, but its variables say who its ranks are.
     return ancestors.is_child_of_multiprocessing() if by_torchrun() else ancestors.is_child_of_script()
 

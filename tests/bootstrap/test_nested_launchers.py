@@ -120,3 +120,17 @@ torch.distributed.barrier()
     done = run_ranks("-c", 1, "python", [both], env=ENV)
     wanted = "pycoll has 1 rank, but torch's default group has 2; staying alone, since init() came before that group"
     assert warnings_of(done) == [wanted], done
+
+
+@pytest.mark.slow
+def test_a_private_group_in_each_process_does_not_overrule_its_variables():
+    program = f"""
+import os, torch.distributed as dist, torch.multiprocessing as mp
+def main(rank):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    os.environ.update(RANK=str(rank), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT="{free_port()}")
+    exec({PLACE + "; comm.close()"!r})
+mp.start_processes(main, nprocs=2, start_method="fork")
+"""
+    done = run_ranks("-c", 1, "python", [program], env=ENV)
+    assert done.ok and sorted(done.stdout.splitlines()) == ["0 of 2", "1 of 2"], done
