@@ -36,6 +36,7 @@ class HookAveraging:
         self._means: dict[int, tuple[list[int], Any]] = {}  # by the number of DDP's bucket, with its parameters' ids
         self._index, self._is_last = math.inf, False  # of the last bucket that came
         # These are of the present pass.
+        self._is_first_pass = True
         self._buckets: dict[int, list[torch.Tensor]] = {}
         self._unsent: Gradients = {}
         self._unchecked: list[tuple[Work, torch.Tensor]] = []
@@ -69,7 +70,7 @@ class HookAveraging:
         if auto := compressor.auto:
             link = partial(self._carrier.link, bucket.buffer().device)
             compressor.adapt(link)
-            if has_one_bucket and not self._buckets:  # In DDP's first pass, nothing would hide a dense all-reduce.
+            if has_one_bucket and self._is_first_pass:  # In DDP's first pass, nothing would hide a dense all-reduce.
                 compressor.use(auto.first_choice(link(), self._workload(bucket.parameters()), self._begin))
         self._layout.begin_pass(self._carrier.all_have, has_one_bucket)
         if self._buckets:  # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
@@ -90,6 +91,9 @@ class HookAveraging:
     def _end_pass(self) -> None:
         """An overflow in one bucket may take back what all have left in the residuals. Only then does it wait."""
         self._compressor.count_step()
+        if self._is_first_pass:  # The buckets that DDP rebuilds may need far less than its first one.
+            self._is_first_pass = False
+            self._carrier.free_buffers()
         unchecked, self._unchecked, has_overflowed = self._unchecked, [], True
         try:
             for work, _ in unchecked:

@@ -74,6 +74,9 @@ class CommunicatorCarrier:
         """Lets a GPU encode one bucket while another travels. Collective."""
         self._overlap.open(self.communicator, buffer)
 
+    def free_buffers(self) -> None:
+        """The communicator manages its own."""
+
     def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
         """For the parameters of a bucket, of which the compressor takes some."""
         view = compressor.store.view(RowMajorLayout.without_gaps(list(filter(compressor.takes, parameters))))
@@ -158,9 +161,11 @@ class GroupCarrier:
     def overlap_buckets(self, buffer: torch.Tensor) -> None:
         """The side stream does so already."""
 
+    def free_buffers(self) -> None:
+        self._pool.clear()
+
     def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
         view = compressor.store.view(RowMajorLayout.among(parameters, compressor.takes))
-        self._pool.clear()  # The buckets that DDP rebuilds are smaller than its first one.
         return GroupMean(compressor, view, self._group, self._hosts, self._pool)
 
     def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
