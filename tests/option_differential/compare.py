@@ -14,8 +14,8 @@ ROUNDINGS = 4
 def differences(script, plain, compressed, lines):
     """Yields a sentence for each. Both runs have each rank's result. lines: what pycoll has said."""
     wanted, got = ([tensors for tensors, _ in run] for run in (plain, compressed))
-    if [list(each) for each in wanted] != [list(each) for each in got]:
-        yield "other parameters have a gradient"
+    if any(apart := [theirs.keys() ^ ours.keys() for theirs, ours in zip(wanted, got, strict=True)]):
+        yield f"only one run has these gradients of each rank: {apart}"
         return
     for first, second in combinations(range(len(got)), 2):
         for key in wanted[first].keys() & wanted[second].keys():

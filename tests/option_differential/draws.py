@@ -127,6 +127,8 @@ def _draw_ddp(script, dice, ranks):
         methods.pop("no_sync", None)
     if "register_comm_hook" in methods:
         script.parameters.discard("sparse")
+    if "unused" in script.parameters:  # A rank without any input sends torch's map of used parameters uninitialized.
+        script.inputs = [max(count, 1) for count in script.inputs]
     if ranks == 3 and {"gradient_as_bucket_view", "batched_grad_copy"} & arguments.keys():
         arguments.pop("init_sync", None)  # docs/codec-option.md has this limit.
 

@@ -59,7 +59,7 @@ class Block(nn.Module):
         inner = 30 * WIDTH if "large" in kinds else WIDTH  # That is more than DDP's first bucket.
         self.first, self.up, self.down = Linear(WIDTH, WIDTH), Linear(WIDTH, inner), Linear(inner, WIDTH)
         self.last = Linear(WIDTH, WIDTH)
-        self.table = nn.Embedding(50, WIDTH, sparse=True) if "sparse" in kinds else None
+        self.table = nn.Embedding(WIDTH, WIDTH, sparse=True) if "sparse" in kinds else None
         self.register_buffer("seen", torch.zeros(128, WIDTH))
         self.to(dtype)
         if "tied" in kinds:
