@@ -336,7 +336,7 @@ campaigns: ## every test, with more seeds, ranks and sizes, and the long experim
 device-differential: ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
 mutations: ## what the tests of CUDA find if it is taken away; ONLY="staging lead" for some
 mpich-test: ## the tests that start ranks by MPI or send over it, under MPICH
-mpi-test: ## Open MPI 4 and 5, MPICH 4 and 5, MVAPICH, Intel MPI, and beside PETSc; needs micromamba
+mpi-test: ## Open MPI 4 and 5, MPICH 3 to 5, MVAPICH, Intel MPI and a build for it, and beside PETSc; needs micromamba
 slurm-test: ## sbatch, salloc and srun on a real Slurm of two nodes; root, Debian or Ubuntu
 pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
 tcp-test: ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks

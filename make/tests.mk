@@ -111,6 +111,9 @@ DIFFERENTIAL ?=
 differential: $(OPENMPI)/build $(OPENMPI)/test
 	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) ../.venv/bin/python -m differential $(DIFFERENTIAL)
 
+option-differential: $(OPENMPI)/build $(OPENMPI)/test
+	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m option_differential $(DIFFERENTIAL)
+
 APPS ?=
 apps-test: $(OPENMPI)/build .venvs/apps/.stamps/setup .venvs/oldest-torch/.stamps/setup
 	cd tests && ../.venvs/apps/bin/python -m applications --oldest ../.venvs/oldest-torch/bin/python $(APPS)
