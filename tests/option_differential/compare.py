@@ -43,7 +43,8 @@ def _errors(script, pairs, largest, norm, is_unchanged):
     is_sum = any("divide" in name for name in [*script.methods, *(getattr(script, "join", None) or ())])
     terms = max(script.micro_batches) * (1 + ("tied" in script.parameters)) * (ranks if is_sum else 1)
     # Without no_sync(), DDP sends the accumulated gradient in every pass.
-    terms *= max(script.micro_batches) if script.kind == "ddp" else 1
+    passes = max(script.micro_batches) if script.kind == "ddp" and "no_sync" not in script.methods else 1
+    terms *= passes
     precisions = script.precision.values() if "mp_policy" in script.arguments else ()
     unit = ranks * max(torch.finfo(each).eps for each in [script.dtype, *filter(None, precisions)])
     for name, (theirs, ours) in pairs.items():
@@ -59,6 +60,8 @@ def _errors(script, pairs, largest, norm, is_unchanged):
     bits = 1 if script.codec == "elias:1" else 2
     if not (error := (ours - theirs).norm()) <= terms * norm * (ROUNDINGS**0.5 * 1.2 * 2**-bits + unit):
         yield f"the error's norm is {error:.3g}, where gradients reach {norm:.3g}"
-    # A rounding shortens a gradient by at most the share of its error's square, so a wrong divisor shows along it.
-    if abs((scale := ours.dot(theirs) / theirs.dot(theirs)) - 1) > 2 * (1.2 * 2**-bits) ** 2:
+    # Each of a pass's two roundings shortens a gradient by at most the share of its error's square. So a wrong divisor
+    # shows along the gradient.
+    least = (1 - 2 * (1.2 * 2**-bits) ** 2) ** passes
+    if abs((scale := ours.dot(theirs) / theirs.dot(theirs)) - 1) > 1 - least:
         yield f"the gradient is {scale:.2f} times Gloo's"
