@@ -17,7 +17,7 @@ from support.links import pretend_rate  # noqa: E402
 from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook  # noqa: E402
-from torch.distributed.fsdp import fully_shard  # noqa: E402
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
 from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
@@ -336,6 +336,18 @@ def test_replicas_may_have_different_numbers_of_micro_batches():
         assert {state_of(model).state_dict()[key]["codec"] for key in ("auto", "replica_auto")} == {"int4", "elias:2"}
 
     run((0, 1, 2, 3), body, "weights between hosts uncompressed", rate="none", PYCOLL_CODEC="auto")
+
+
+def test_auto_compresses_gradients_that_are_reduced_in_float64():
+    def body(rank):
+        exact, mesh = nn.Linear(WIDTH, 16), dist.device_mesh.init_device_mesh("cpu", (2,))
+        policy = MixedPrecisionPolicy(reduce_dtype=torch.float64)
+        with pretend_rate(1e4):
+            train(model := fully_shard(copy.deepcopy(exact), mesh=mesh, mp_policy=policy), 2)
+        assert state_of(model).state_dict()["auto"]["codec"] == "int4"
+        check_scale(model, exact)
+
+    run((0, 1), body, "weights between hosts uncompressed", rate="none", PYCOLL_CODEC="auto")
 
 
 def test_a_hook_of_the_script_gets_the_buckets_of_plain_ddp():

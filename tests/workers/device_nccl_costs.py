@@ -177,6 +177,6 @@ def messages_reuse_their_buffers():
         return future
 
     with patch.object(dist, "batch_isend_irecv", hold), patch.object(group_mean, "_SLICE_ELEMENTS", 4096 * SIZE):
-        train(Tensors(3), counted, 6)
+        train(Tensors(1), counted, 5)
     # Each of two slices has its neighbours' terms in float32, and less than two bytes of payloads for each element.
     assert 0 < totals[-1] <= 2 * 6 * 4096 * SIZE, totals

@@ -41,7 +41,8 @@ class AutoReductions:
         elements = packing.lossy_width * (self._comm.size if self._scatters else 1) if packing else 0
         if not (is_partial and self._work.across):
             compressor.adapt(lambda: self._comm)
-            compressor.note_sent(self._work._replace(sizes=[elements], like=like.new_empty(0)))
+            dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.
+            compressor.note_sent(self._work._replace(sizes=[elements], like=like.new_empty(0, dtype=dtype)))
         note_end = compressor.time_bucket(like, elements, splits=bool(self._scatters and packing and packing.exact))
         yield
         note_end()
