@@ -1,5 +1,6 @@
 """Runs one script twice in the same forked ranks: first as it is, and then with the option installed."""
 
+import logging
 import os
 import tempfile
 import time
@@ -37,6 +38,8 @@ def try_script(script, hosts):
 
     def main(rank):
         warnings.simplefilter("ignore")
+        # pytest's handlers would take the lines of "auto".
+        logging.basicConfig(format="%(name)s: %(message)s", force=True)
         os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
         dist.init_process_group("gloo", timeout=timedelta(seconds=DEADLINE))
         torch.save(run(script), Path(folder, f"plain{rank}"))
