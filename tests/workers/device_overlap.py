@@ -110,7 +110,7 @@ def fsdp_only_enqueues() -> None:
         model, mesh = torch.nn.Linear(64, 32).to(device), dist.device_mesh.init_device_mesh(device, (SIZE,))
         fully_shard(model, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
         state = pycoll.torch.compress_fsdp(model)
-        (link,) = state._links.values()
+        (link,) = state._connections.links.values()
         link.spans_machines = spans_machines
         x = (torch.randn(3, 64) + RANK).to(device)
         model(x).square().sum().backward()
