@@ -31,7 +31,7 @@ endfunction()
 # `make tsan` runs the first of these, and `make arm-test` the second.
 pycoll_tests(thread_tests "collectives|choices|device_collectives|meeting_order|messages|tcp|trace")
 pycoll_tests(kernel_tests "reduce|quantize|topk|tiles|elias|delta|codec|sparse_codecs|same_bytes|lossless")
-pycoll_tests(network_tests "data_port|far_tcp|fuzz_[a-z]+|liveness|membership|quorum|redial|sparse_link|tcp_flows")
+pycoll_tests(network_tests "data_port|far_tcp|fuzz_[a-z]+|liveness|membership|quorum|redial|sparse_link|tcp_flows|tcp_wakeups")
 pycoll_tests(device_tests "device|device_(codecs|entries|reduce|sparse|wires)|meeting")
 pycoll_tests(other_tests "[a-z0-9_]+")
 target_link_libraries(other_tests PRIVATE pycoll_records)

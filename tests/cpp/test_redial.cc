@@ -12,6 +12,7 @@
 #include <random>
 
 #include "check.h"
+#include "core/background.h"
 #include "tcp_job.h"
 
 using namespace pycoll;
@@ -244,6 +245,7 @@ TEST("sums are right while a proxy breaks all connections again and again, near 
     const auto comms = job.communicators(round_trip);
     for (Proxy& proxy : proxies) proxy.break_every(700'001);
     threads::run(3, [&](int rank) {
+      if (rank == 1) enter_background();  // Its sockets then have low-water marks.
       for (int i = 0; i < (kQuick ? 1 : 4); ++i)
         for (const size_t count : {1, 1009, 500'003}) sum(*comms[size_t(rank)], count);
     });

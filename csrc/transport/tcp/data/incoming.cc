@@ -4,6 +4,7 @@
 #include <cstring>
 #include <utility>
 
+#include "core/background.h"
 #include "core/error.h"
 #include "kernels/lossless.h"
 
@@ -41,17 +42,26 @@ bool Incoming::broken() const {
 }
 
 void Incoming::read() {
-  for (const auto& stream : streams_)
-    while (stream->connection && advance(*stream)) {
-    }
+  for (const auto& stream : streams_) read(*stream);
 }
 
 void Incoming::try_read() {
   if (!last_ || !ordered_) return;
-  Stream& stream = *last_;
-  stream.readable = true;
+  last_->readable = true;
+  read(*last_);
+}
+
+// Each wakeup of a background thread interrupts the program. Only the rest of a chunk is certain to come: the next one
+// may be compressed, or the peer may need this rank's answer first.
+void Incoming::read(Stream& stream) {
   while (stream.connection && advance(stream)) {
   }
+  const bool was_deferred = std::exchange(stream.is_deferred, false);
+  if (!stream.connection) return;
+  if (in_background() && !stream.held_up)
+    stream.is_deferred = stream.connection->defer_wakeup(stream.within ? stream.rest.size() : 0);
+  else if (was_deferred)
+    stream.connection->wake_for_any_byte();
 }
 
 void Incoming::delay_acknowledgements() {

@@ -35,6 +35,8 @@ class Incoming {
   void read();
   // The same without being told that there is something, of the ordered stream that has brought the last chunk.
   void try_read();
+  // Whether that stream is in a long chunk, and wakes its thread only when the rest has come.
+  bool is_deferred() const { return last_ && last_->is_deferred; }
   // For that stream, if nothing is sent back over it that acknowledgements could travel with.
   void delay_acknowledgements();
 
@@ -54,7 +56,7 @@ class Incoming {
   struct Stream {
     SharedConnection connection;
     uint32_t number;
-    bool readable = true, ending = false, held_up = false;
+    bool readable = true, ending = false, held_up = false, is_deferred = false;
     Frame frame{};
     Bytes rest{};  // of the chunk under way, where it goes
     bool within = false;
@@ -73,6 +75,7 @@ class Incoming {
     std::vector<std::byte> bytes;
   };
 
+  void read(Stream& stream);
   bool advance(Stream& stream);
   bool begin_chunk(Stream& stream);
   void check(const Frame& frame) const;

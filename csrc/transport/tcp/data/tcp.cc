@@ -197,7 +197,8 @@ bool TcpTransport::test(Ticket ticket) {
 void TcpTransport::wait(Ticket ticket, Deadline deadline) {
   const Transfer& transfer = transfers_[ticket];
   const auto done = [&] {
-    for (int i = 0; i < asks_ && transfer.from && !transfer.done; ++i) transfer.from->try_read();
+    for (int i = 0; i < asks_ && transfer.from && !transfer.done && !transfer.from->is_deferred(); ++i)
+      transfer.from->try_read();
     return transfer.done;
   };
   if (!transfer.done) wait_until(done, transfer.peer, deadline);
@@ -215,7 +216,7 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   if (ready()) return;
   spin_.begin();
   double looked = Deadline::now();
-  for (bool sleeps = false;;) {
+  for (bool sleeps = expects_long_wait(peer);;) {
     if (sleeps && node_) node_->set_sleep(PipeSleep::operation, true);
     run_progress_hook();
     release_headers();
@@ -233,8 +234,15 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
       look_around(ready, peer, deadline);
       if (ready()) return;
     }
-    sleeps = !spin_.again(moved);
+    sleeps = expects_long_wait(peer) || !spin_.again(moved);
   }
+}
+
+// To spin for the rest of a long chunk would only take the core from the program.
+bool TcpTransport::expects_long_wait(int peer) const {
+  if (peer == kAnySource || !program_computes()) return false;
+  const auto& channel = channels_[index_of(peer, Traffic::collective)];
+  return channel && channel->incoming.is_deferred();
 }
 
 void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Deadline deadline) {

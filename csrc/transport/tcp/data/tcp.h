@@ -100,6 +100,7 @@ class TcpTransport final : public Transport, private Wakeup {
   void welcome(int peer, const tcp::Description& description, tcp::SharedConnection connection);
   void move(uint64_t name, uint32_t events);
   bool poll(double seconds);
+  bool expects_long_wait(int peer) const;
   RemotePeers::Coming coming(int peer);
   void look_around(const std::function<bool()>& ready, int peer, Deadline deadline);
 

@@ -8,6 +8,11 @@
 #include "liveness/timers.h"
 
 namespace pycoll::tcp {
+namespace {
+
+constexpr size_t kLeastLowWaterMark = 4 << 10;  // Fewer bytes come in three packets at most.
+
+}  // namespace
 
 // ---- For its user
 
@@ -107,6 +112,28 @@ size_t Connection::read_drained(std::span<const iovec> to) {
   return got;
 }
 
+// A mark above the bytes that are due would never be reached. The link's thread needs every byte of a stream that ends.
+bool Connection::defer_wakeup(size_t due) {
+  const std::lock_guard lock(mutex_);
+  if (state_ != State::open || drained_.size() || incoming_total_ || orphaned_)
+    due = 0;
+  else if (socket_.tls())
+    due = socket_.tls()->incoming().bytes_before(due);
+  if (due >= kLeastLowWaterMark && due > highest_mark_)
+    due = std::min(due, highest_mark_ = socket_.highest_low_water_mark());
+  set_low_water_mark(due >= kLeastLowWaterMark ? due : 1);
+  return low_water_mark_ > 1;
+}
+
+void Connection::wake_for_any_byte() {
+  const std::lock_guard lock(mutex_);
+  set_low_water_mark(1);
+}
+
+void Connection::set_low_water_mark(size_t bytes) {
+  if (std::exchange(low_water_mark_, bytes) != bytes) socket_.set_low_water_mark(bytes);
+}
+
 void Connection::watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t name) {
   const std::lock_guard lock(mutex_);
   visits_ = std::move(visits);
@@ -152,6 +179,7 @@ void Connection::release() {
   if (visits_ && socket_) visits_->epoll().drop(socket_.fd());
   visits_.reset();
   drained_ = {};
+  set_low_water_mark(1);
   forget_loans();
   released_ = true;
 }
@@ -253,6 +281,7 @@ uint32_t Connection::advance(bool ending) {
 Connection::Sample Connection::look(double now) {
   const std::lock_guard lock(mutex_);
   const bool has_received = std::exchange(received_at_look_, received_) != received_;
+  if (low_water_mark_ > 1) wake();  // What has come over a very slow link is to count as progress.
   if (has_received || !orphaned_ || moved_ == 0) moved_ = now;
   if (now - moved_ > liveness::timers::kLastBytes) end();
   const bool idle = std::exchange(looked_, written_) == written_;
@@ -336,6 +365,7 @@ void Connection::drain() {
   std::array<std::byte, 16384> buffer;
   const iovec to[] = {{buffer.data(), buffer.size()}};
   const uint64_t before = received_;
+  set_low_water_mark(1);
   try {
     std::optional<size_t> got;
     while ((got = socket_.read(to)) && *got) {
@@ -359,6 +389,7 @@ void Connection::sever() {
   if (parked_ && !suspended_ && state_ == State::open) acknowledge();
   if (visits_) visits_->epoll().drop(socket_.fd());
   socket_.reset();
+  low_water_mark_ = 1, highest_mark_ = 0;
   break_ = Break::none;
   if (state_ != State::ended) state_ = State::down;
 }

@@ -48,6 +48,10 @@ class Connection {
   // As Socket's. They raise Broken only once the stream has ended; read() gives 0 behind an orderly end.
   std::optional<size_t> write(std::span<const iovec> from, Memory memory = Memory::transient);
   std::optional<size_t> read(std::span<const iovec> to);
+  // After a short read: the peer has begun to send so many more bytes, and fewer are of no use. The socket then does
+  // not wake its user for every packet. False if it still does, since so few are not worth a system call.
+  bool defer_wakeup(size_t due);
+  void wake_for_any_byte();
   // Takes back that memory, or all that was lent. What has not arrived of it by now is copied.
   void reclaim(ConstBytes memory);
   void reclaim_all();
@@ -118,6 +122,7 @@ class Connection {
   void end_loans(uint64_t before);
   void forget_loans();
   size_t read_drained(std::span<const iovec> to);
+  void set_low_water_mark(size_t bytes);
   void note_break(int error);
   bool read_preamble();
   void resume();
@@ -149,6 +154,7 @@ class Connection {
   size_t preamble_read_ = 0;  // bytes, with the padding
   bool far_ = false;
   size_t unsent_limit_ = 0;
+  size_t low_water_mark_ = 1, highest_mark_ = 0;  // These are the present socket's.
   std::shared_ptr<Visits> visits_;
   uint32_t events_ = 0;
   uint64_t name_ = 0;

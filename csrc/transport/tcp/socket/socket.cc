@@ -249,6 +249,18 @@ void Socket::limit_unsent(size_t bytes) {
   set(fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, int(bytes));
 }
 
+void Socket::set_low_water_mark(size_t bytes) {
+  set(fd(), SOL_SOCKET, SO_RCVLOWAT, int(bytes));
+}
+
+// Half of the buffer is for the system's bookkeeping. Before Linux 4.18, a mark above the window is never reached.
+size_t Socket::highest_low_water_mark() const {
+  int buffer = 0;
+  socklen_t bytes = sizeof buffer;
+  getsockopt(fd(), SOL_SOCKET, SO_RCVBUF, &buffer, &bytes);
+  return size_t(buffer) / 4;
+}
+
 Address Socket::own_address() const {
   sockaddr_storage raw{};
   socklen_t bytes = sizeof raw;

@@ -106,6 +106,10 @@ class Socket {
   void make_local();
   // It takes no more than so many bytes before it can send them, so that they can go elsewhere. 0: as the system likes.
   void limit_unsent(size_t bytes);
+  // The system reports it as readable only once so many bytes have come, or it has ended. The default is 1.
+  void set_low_water_mark(size_t bytes);
+  // The highest such mark that leaves the sender room to go on. It grows with the receive buffer.
+  size_t highest_low_water_mark() const;
   Address own_address() const;
   Address peer_address() const;
 

@@ -143,6 +143,7 @@ int Tls::pull(char* to, int bytes) {
     dry_ = got < bytes;
   }
   if (got > 0 && !first_byte_) first_byte_ = *to;
+  if (got > 0) incoming_.follow(std::as_bytes(std::span(to, size_t(got))));
   starved_ = got <= 0;
   return starved_ ? -1 : int(got);
 }

@@ -12,6 +12,7 @@
 
 #include "core/bytes.h"
 #include "transport/tcp/socket/tls_context.h"
+#include "transport/tcp/socket/tls_records.h"
 
 namespace pycoll::tcp {
 
@@ -39,6 +40,8 @@ class Tls {
 
   // Whether read() may have something that the socket does not show.
   bool has_buffered() const;
+  // After a short read(), this says how many bytes the socket has yet to bring.
+  const IncomingRecords& incoming() const { return incoming_; }
   // Bytes written that are not in a record which has wholly arrived, as far as this side knows.
   size_t unanswered();
   const PeerCertificate& peer() const { return peer_; }
@@ -65,6 +68,7 @@ class Tls {
   std::string head_;
   PeerCertificate peer_;
   Failure failure_;
+  IncomingRecords incoming_;
   int error_ = 0;  // The system tells an error once, perhaps in a call that has moved bytes before.
   std::optional<char> first_byte_;
   bool shaken_ = false, ended_ = false;

@@ -1,0 +1,35 @@
+// Follows the headers of incoming TLS records (RFC 8446, 5.1), since OpenSSL does not tell how much it has of one.
+#pragma once
+#include <algorithm>
+#include <cstdint>
+
+#include "core/bytes.h"
+
+namespace pycoll::tcp {
+
+class IncomingRecords {
+ public:
+  // Takes the next bytes that were read from the socket.
+  void follow(ConstBytes got) {
+    while (!got.empty()) {
+      const bool in_header = got_ < kHeaderBytes;
+      if (in_header) length_ = uint16_t(length_ << 8 | uint8_t(got.front()));
+      const size_t taken = in_header ? 1 : std::min(got.size(), kHeaderBytes + length_ - got_);
+      got = got.subspan(taken);
+      if ((got_ += taken) == kHeaderBytes + length_) got_ = 0;
+    }
+  }
+
+  // Once all whole records are used up, at least so many bytes must come before any can be decrypted, or `plain` can.
+  size_t bytes_before(size_t plain) const {
+    return std::max(got_ < kHeaderBytes ? got_ : kHeaderBytes + length_, plain) - got_;
+  }
+
+ private:
+  static constexpr size_t kHeaderBytes = 5;
+
+  size_t got_ = 0;       // So many bytes of the present record have come, with its header.
+  uint16_t length_ = 0;  // It is in the last two bytes of that header.
+};
+
+}  // namespace pycoll::tcp
