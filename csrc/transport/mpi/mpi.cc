@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "core/background.h"
 #include "core/device_runtime.h"
 #include "core/memory_owner.h"
 #include "transport/mpi/mpi_wait.h"
@@ -36,6 +37,10 @@ constexpr Tuning kTunings[] = {
     {{256 << 10, 2}, 32 << 10, 256 << 10, 512 << 10, 200},
 };
 constexpr uint32_t kPostsPerCollection = 64;  // between two looks at abandoned requests
+// A shorter sleep takes about as long as the timer's slack. The longest bounds the harm of a rate that was probed too
+// low.
+constexpr double kShortestPause = 100e-6, kLongestPause = 5e-3;  // seconds
+constexpr double kPausesPerWindow = 4, kPausesPerWait = 8;
 
 // Error classes of User-Level Failure Mitigation, where this MPI has them.
 #if defined(MPIX_ERR_PROC_FAILED) && defined(MPIX_ERR_REVOKED)
@@ -232,25 +237,42 @@ void MpiTransport::release(Ticket ticket) {
   free_.push_back(ticket);
 }
 
-void MpiTransport::wait_for(auto&& ready, int peer, Deadline deadline) {
-  uint64_t pieces = pieces_;
+// Over a slow link, the polls of a background thread would take the core from the program. The link stays busy while
+// it sleeps for a part of what is under way. Where little is, a peer is late, and the pause grows with the wait.
+double MpiTransport::pause_for(const MpiQueue* queue, double waited) const {
+  const double rate = std::max(link_.rate, compression_->throughput());
+  const double for_data = queue ? double(queue->wire_bytes_in_flight()) / kPausesPerWindow / rate : 0;
+  const double seconds = std::min({std::max(for_data, waited / kPausesPerWait), kEagerPiece / rate, kLongestPause});
+  return seconds >= kShortestPause ? seconds : 0;
+}
+
+void MpiTransport::wait_for(auto&& ready, int peer, Deadline deadline, const MpiQueue* queue) {
+  uint64_t pieces = pieces_, polled = pieces_;
+  double begin = 0;
+  const auto pause = [&] {
+    if (mode_.network != MpiNetwork::slow || !program_computes()) return 0.0;
+    const double now = Deadline::now();
+    const bool has_moved = std::exchange(polled, pieces_) != pieces_;
+    if (has_moved || begin == 0) begin = now;
+    return has_moved ? 0 : pause_for(queue, now - begin);
+  };
   const auto look_around = [&] {
     const bool has_moved = std::exchange(pieces, pieces_) != pieces_;
     if (has_moved && peer != kAnySource) peers_.heard(peer);
     peers_.check({peer}, ready);
     return has_moved;
   };
-  wait_for_mpi(*this, ready, peer, deadline, kTunings[size_t(mode_.network)].spins, look_around);
+  wait_for_mpi(*this, ready, peer, deadline, kTunings[size_t(mode_.network)].spins, look_around, pause);
 }
 
 void MpiTransport::wait(Ticket ticket, Deadline deadline) {
   Transfer& transfer = transfers_[ticket];
-  wait_for([&] { return complete(transfer); }, transfer.peer, deadline);
+  wait_for([&] { return complete(transfer); }, transfer.peer, deadline, transfer.queue);
   release(ticket);
 }
 
 void MpiTransport::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
-  wait_for(ready, peer, deadline);
+  wait_for(ready, peer, deadline, nullptr);
 }
 
 void MpiTransport::abandon() {

@@ -64,7 +64,8 @@ class MpiTransport final : public Transport, public DeviceMemory {
   void advance(MpiQueue& queue, const Transfer* wanted);
   bool complete(Transfer& transfer);
   void release(Ticket ticket);
-  void wait_for(auto&& ready, int peer, Deadline deadline);
+  void wait_for(auto&& ready, int peer, Deadline deadline, const MpiQueue* queue);
+  double pause_for(const MpiQueue* queue, double waited) const;
   [[noreturn]] void fail(int peer, int code, const char* what);
 
   const Birth birth_;

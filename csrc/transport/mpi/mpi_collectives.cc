@@ -181,10 +181,13 @@ void MpiCollectives::wait(Transport& transport, Deadline deadline) {
     return done || code != MPI_SUCCESS;
   };
   // All ranks have come, and MPI moves a collective only while it is polled, so the wait never rests.
-  wait_for_mpi(transport, has_ended, kAnySource, deadline, kSpins, [&] {
-    check_peers(transport.peers(), has_ended);
-    return true;
-  });
+  wait_for_mpi(
+      transport, has_ended, kAnySource, deadline, kSpins,
+      [&] {
+        check_peers(transport.peers(), has_ended);
+        return true;
+      },
+      [] { return 0.0; });
   for (const Deadline moment = Deadline::after(kDying); code != MPI_SUCCESS && !moment.passed(); rest(1e-3))
     check_peers(transport.peers());
   check_mpi(code, "algo \"mpi\"");

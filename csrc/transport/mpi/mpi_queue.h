@@ -78,6 +78,8 @@ class MpiQueue {
   bool is_deciding() const { return ready_by_ != 0 && has_unstarted() && Deadline::now() < ready_by_; }
   // Whether a piece is under way that has not had a few round trips yet.
   bool has_just_started();
+  // The bytes of the pieces under way, if they are compressed as well as the last one that came.
+  size_t wire_bytes_in_flight() const { return size_t(double(in_flight_) * wire_share_); }
   // An error code of MPI's once no further transfer will complete.
   int error() const { return pieces_.empty() ? error_ : MPI_SUCCESS; }
   // Bytes by which a piece was too short, if that is the error.
@@ -150,6 +152,7 @@ class MpiQueue {
   std::deque<MpiPiece> pieces_;
   size_t unconfirmed_ = 0;              // of them
   size_t in_flight_ = 0, missing_ = 0;  // bytes
+  double wire_share_ = 1;
   int error_ = MPI_SUCCESS;
 };
 

@@ -68,6 +68,7 @@ void MpiQueue::receive_confirmation(MpiPiece& piece) {
 // Puts the piece in its place. False if it is damaged, or belongs to a shorter message.
 bool MpiQueue::unpack(MpiPiece& piece) {
   const bool is_short = piece.received < piece.bytes;
+  wire_share_ = is_short ? double(piece.received) / double(piece.bytes) : 1;
   if (is_short && !decompress(piece)) {
     missing_ = piece.bytes - piece.received;
     fail(MPI_ERR_COUNT);

@@ -13,8 +13,9 @@ inline constexpr double kDying = 1.5;  // seconds that a peer gets to be seen dy
 
 // Polls until ready(), and raises as Transport::wait() does. `peer` is awaited, and may be kAnySource. The first
 // `spins` polls do not yield the core. look_around() raises failures, and says whether data has moved, which ends the
-// rests.
-void wait_for_mpi(Transport& transport, auto&& ready, int peer, Deadline deadline, int spins, auto&& look_around) {
+// rests. pause() gives the seconds for which no poll is needed, or 0.
+void wait_for_mpi(Transport& transport, auto&& ready, int peer, Deadline deadline, int spins, auto&& look_around,
+                  auto&& pause) {
   constexpr int kYields = 6000;   // polls before the first rest
   constexpr int kFewYields = 8;   // between two looks at the clock; on a crowded core each lasts a time slice
   constexpr double kLook = 0.02;  // seconds between two looks for failures
@@ -26,9 +27,14 @@ void wait_for_mpi(Transport& transport, auto&& ready, int peer, Deadline deadlin
   for (int polls = 0; !ready(); polls = std::min(polls + 1, 5 * kYields)) {
     transport.run_progress_hook();
     if (ready()) return;  // Open MPI reports only in the next test what one has received.
-    sched_yield();
-    if (polls > kYields) rest(1e-6 * std::min(200, polls / 150));
-    if ((polls < kYields && polls % kFewYields) || !look.passed()) continue;
+    if (const double seconds = pause(); seconds > 0) {
+      rest(seconds);
+    } else {
+      sched_yield();
+      if (polls > kYields) rest(1e-6 * std::min(200, polls / 150));
+      if (polls < kYields && polls % kFewYields) continue;
+    }
+    if (!look.passed()) continue;
     look = Deadline::after(kLook);
     if (look_around()) polls = 0;
     transport.peers().poll_long_wait();
