@@ -57,6 +57,19 @@ inline std::vector<float> make(Data data, size_t count, uint32_t seed) {
   return x;
 }
 
+// An input and a residual, whose blocks of 4096 elements are zero in both, in one, in neither, or but for one element.
+inline std::pair<std::vector<float>, std::vector<float>> with_zero_blocks() {
+  constexpr size_t kBlock = 4096;
+  std::vector<float> in = make(Data::normal, 8 * kBlock + 77, 1), residual = make(Data::normal, in.size(), 2);
+  for (size_t i = 0; i < in.size(); ++i) {
+    if (i / kBlock != 1 && i / kBlock != 3) in[i] = 0;
+    if (i / kBlock != 1 && i / kBlock != 2) residual[i] = 0;
+  }
+  in[6 * kBlock - 1] = -0.0f, residual[6 * kBlock - 1] = -0.0f;
+  in[8 * kBlock - 1] = 3;
+  return {in, residual};
+}
+
 template <class T>
 bool same(const std::vector<T>& a, const std::vector<T>& b) {
   return a.size() == b.size() && (a.empty() || std::memcmp(a.data(), b.data(), a.size() * sizeof(T)) == 0);

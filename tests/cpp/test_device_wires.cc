@@ -79,6 +79,18 @@ TEST("device: every codec, from its parameters to its wire and back") {
   }
 }
 
+TEST("device: blocks of zeros among others give the CPU's wire and residual") {
+  for (const auto& codec : codecs()) {
+    if (codec->properties().is_sparse) continue;
+    auto [in, residual] = device_test::with_zero_blocks();
+    auto wanted_residual = residual;
+    std::vector<std::byte> wanted(codec->most_bytes(in.size())), got(wanted.size(), kUntouched);
+    codec->encode(in, wanted_residual.data(), {}, wanted);
+    codec::cuda::encode(*codec, in, residual.data(), {}, got, stream(1));
+    CHECK(same(got, wanted) && same(residual, wanted_residual), codec->describe());
+  }
+}
+
 TEST("device: records of every width and of numbers that are not ordinary") {
   std::vector<std::unique_ptr<codec::Codec>> all;
   for (const double bits : {0.5, 1.25, 4.0}) all.push_back(std::make_unique<codec::Elias>(bits));

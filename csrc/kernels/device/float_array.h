@@ -76,7 +76,7 @@ struct FloatSource {
     Packs<float> x;
     PYCOLL_UNROLL
     for (uint32_t i = 0; i < kRows * kPack; ++i) x[i / kPack][i % kPack] = lost[i / kPack][i % kPack] * weight;
-    Floats{residual, in.count}.store(first, x);
+    Floats{residual, in.count}.update(first, x);
   }
 
   // What load_column() is to take of the residual, in a group of spans that one warp has to itself.
@@ -101,7 +101,7 @@ struct FloatSource {
       x[r] += i + r * kWarp < in.count ? kept_of(residual[i + r * kWarp], share) : 0;
   }
   PYCOLL_DEVICE void lose(uint64_t i, float lost) const {
-    if (i < in.count) residual[i] = lost * weight;
+    if (i < in.count && (as<uint32_t>(lost) || as<uint32_t>(residual[i]))) residual[i] = lost * weight;
   }
 };
 

@@ -6,6 +6,7 @@
 #pragma once
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 
 #include "kernels/device/instructions.h"
 
@@ -33,6 +34,18 @@ inline constexpr uint32_t kReach = (kRows - 1) * kRow + kPack;
 // How many of `count` elements there are from `first` on, up to kReach.
 PYCOLL_DEVICE uint32_t within_reach(uint64_t first, uint64_t count) {
   return first + kReach <= count ? kReach : first < count ? uint32_t(count - first) : 0;
+}
+
+// Whether all their bits are 0.
+PYCOLL_DEVICE bool are_zero(const Packs<float>& x) {
+  uint32_t bits = 0;
+  PYCOLL_UNROLL
+  for (uint32_t i = 0; i < kRows * kPack; ++i) {
+    uint32_t word;
+    memcpy(&word, &x[i / kPack][i % kPack], sizeof word);
+    bits |= word;
+  }
+  return bits == 0;
 }
 
 // Memory that is read and written in packs where it is aligned for that, and element by element at its end.
@@ -74,6 +87,15 @@ struct Elements {
         if (at < left) data[first + at] = x[i / kPack][i % kPack];
       }
     }
+  }
+  // As store(), but zeros are not written over zeros. For a residual that was just loaded, and so is in the cache.
+  PYCOLL_DEVICE void update(uint64_t first, const Packs<T>& x) const {
+    if (are_zero(x)) {
+      Packs<T> before;
+      load(first, before);
+      if (are_zero(before)) return;
+    }
+    store(first, x);
   }
 
  private:

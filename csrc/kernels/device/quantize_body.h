@@ -97,6 +97,13 @@ PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& 
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) size[r] = size_of(on, x[r]);
   block_sizes(on, to.log_block, size);
+  // A warp whose blocks are all zero needs no division, random number or rounding, and loses just its zeros.
+  if (!on.ballot((size[0] | size[1] | size[2] | size[3]) != 0)) {
+    const uint32_t zeros[kRows] = {};
+    if (from.feeds()) from.lose(first, x);
+    return store_scale(to, first + lane(on) % kRows * (kRow - kPack), 0) +
+           store_codes<Codes::width>(on, to, first, zeros);
+  }
 
   // Divisions are dear, and the least block is as long as 8 packs: of 4 lanes, lane r divides for row r.
   static_assert(kLeastBlock % (kRows * kPack) == 0);

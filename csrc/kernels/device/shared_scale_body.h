@@ -21,7 +21,7 @@ struct AddBounded {
     PYCOLL_UNROLL
     for (uint32_t i = 0; i < kRows * kPack; ++i)
       sum[i / kPack][i % kPack] = canonical(sum[i / kPack][i % kPack] + x[i / kPack][i % kPack]);
-    residual.store(first, sum);
+    residual.update(first, sum);
   }
 };
 

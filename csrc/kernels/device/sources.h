@@ -34,7 +34,7 @@ struct Array {
     load(first, x);
   }
   PYCOLL_DEVICE bool feeds() const { return residual.data; }
-  PYCOLL_DEVICE void lose(uint64_t first, const Packs<float>& lost) const { residual.store(first, lost); }
+  PYCOLL_DEVICE void lose(uint64_t first, const Packs<float>& lost) const { residual.update(first, lost); }
 
   template <class C>
   PYCOLL_DEVICE float share_of(C&, uint64_t, uint32_t) const {
@@ -48,7 +48,7 @@ struct Array {
     for (uint32_t r = 0; r < kColumn; ++r) x[r] += i + r * kWarp < in.count ? residual.data[i + r * kWarp] : 0;
   }
   PYCOLL_DEVICE void lose(uint64_t i, float lost) const {
-    if (i < in.count) residual.data[i] = lost;
+    if (i < in.count && (as<uint32_t>(lost) || as<uint32_t>(residual.data[i]))) residual.data[i] = lost;
   }
 };
 

@@ -41,6 +41,7 @@ PYCOLL_DEVICE void put_bits(C& on, uint32_t* words, uint32_t first, uint32_t bit
 struct Int2Memory {
   float x[kTile];
   float thresholds[kTile / kLeastBlock];
+  uint32_t lanes_with_values[kWarps];
   uint32_t records[kTile / kLeastBlock + 2 * kTile / 32];
 };
 
@@ -61,7 +62,18 @@ struct EncodeInt2 {
     source.load(on, first, count, x, rule, layout.whole.length);
     for_held(on, x, [&](float value, uint32_t i) { memory.x[i] = value; });
     for (uint32_t w = on.thread(); w < words; w += kThreads) memory.records[w] = 0;
+    if (const uint32_t lanes = on.ballot(!are_zero(x)); lane(on) == 0) memory.lanes_with_values[warp(on)] = lanes;
     on.sync();
+    // The records of zeros are zeros.
+    if (on.ballot(memory.lanes_with_values[lane(on) % kWarps] != 0)) encode(on, memory, count, x);
+    if (source.residual) Floats{source.residual + first, count}.update(first_element(on, 0), x);
+    on.sync();
+    uint32_t* const to = payload + uint64_t(on.block()) * tile_of(kTile) * stride();
+    for (uint32_t w = on.thread(); w < words; w += kThreads) to[w] = memory.records[w];
+  }
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void encode(C& on, Int2Memory& memory, uint32_t count, Packs<float>& x) const {
     for (uint32_t t = warp(on); t * layout.whole.length < count; t += kWarps) {
       const uint32_t length = length_of(t, count);
       const auto at = [&](uint32_t i) { return memory.x[t * layout.whole.length + i]; };
@@ -71,10 +83,6 @@ struct EncodeInt2 {
     }
     on.sync();
     put_codes(on, memory, count, x);
-    if (source.residual) Floats{source.residual + first, count}.store(first_element(on, 0), x);
-    on.sync();
-    uint32_t* const to = payload + uint64_t(on.block()) * tile_of(kTile) * stride();
-    for (uint32_t w = on.thread(); w < words; w += kThreads) to[w] = memory.records[w];
   }
 
   PYCOLL_DEVICE uint32_t stride() const { return layout.whole.bytes / 4; }
