@@ -26,10 +26,14 @@ To converted(From from) {
   return __builtin_convertvector(from, To);
 }
 
-// The larger of each two neighbours in a, and then in b.
+// Each four lanes get the larger of each two neighbours in those lanes of a, and then of b. Floats have one instruction
+// for such a shuffle, which stays within 16 bytes.
 template <class V, size_t... i>
 V larger_of_pairs(V a, V b, std::index_sequence<i...>) {
-  const V even = __builtin_shufflevector(a, b, (2 * i)...), odd = __builtin_shufflevector(a, b, (2 * i + 1)...);
+  using F = Vector<float, sizeof(V)>;
+  constexpr auto source = [](size_t lane) { return lane / 4 * 4 + lane % 2 * 2 + lane % 4 / 2 * sizeof...(i); };
+  const V even = as<V>(__builtin_shufflevector(as<F>(a), as<F>(b), source(i)...));
+  const V odd = as<V>(__builtin_shufflevector(as<F>(a), as<F>(b), (source(i) + 1)...));
   return even > odd ? even : odd;
 }
 
@@ -117,7 +121,8 @@ class Encoder {
 
   F sizes_at(size_t i) const { return load<F>(bytes_at(sizes_ + i)); }
 
-  // Finds the sizes, and the largest of each group. Returns the bits of the largest of all, which may be a NaN.
+  // Finds the sizes, and the largest of each group in any order. Returns the bits of the largest of all, which may be a
+  // NaN.
   template <class Source>
   uint32_t measure(Source x) {
     const auto larger = [](S a, S b) { return a > b ? a : b; };
@@ -173,11 +178,12 @@ class Encoder {
       for (size_t j = 0; j < kGroup; j += lanes) {
         const F value = x.template at<F>(i + j), total = owed<F>(x, i + j);
         const S magnitude = converted<S>(rounded_up(sizes_at(i + j), inverse_unit, rounding));
-        const U decoded = as<U>(value_of(converted<F>(magnitude), unit)) | (as<U>(value) & 0x80000000u);
-        x.lose(i + j, F(magnitude > 0 ? total - as<F>(decoded) : total));
-        if (out) store_floats(out + i + j, F(magnitude > 0 ? as<F>(decoded) : F{}));
+        const U is_sent = as<U>(magnitude > 0), size = as<U>(value_of(converted<F>(magnitude), unit));
+        const F decoded = as<F>(U((size | (as<U>(value) & 0x80000000u)) & is_sent));
+        x.lose(i + j, F(total - decoded));
+        if (out) store_floats(out + i + j, decoded);
         store(bytes_at(sizes_ + i + j), U(as<U>(S(magnitude + magnitude)) | as<U>(value) >> 31));
-        marks |= Isa::signs(as<U>(S(-magnitude))) << j;
+        marks |= Isa::signs(is_sent) << j;
       }
       marks_[i / kGroup] = marks;
     }
