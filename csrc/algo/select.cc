@@ -33,8 +33,9 @@ constexpr size_t kLongForSites = 64 << 10;
 // all copies together have at most kMostCopied bytes.
 constexpr size_t kMostCopied = 256 << 10;
 // An invariant sum has no such alternative, and a sum that names "multilevel" must keep its bits between releases. They
-// go through leaders up to so many bytes on hosts of any size.
-constexpr size_t kMostFixedForLeaders = 64 << 10;
+// go through leaders up to so many bytes on hosts of any size. So do all calls where ranks share cores, since each of
+// the pipeline's barriers then takes a switch to every rank.
+constexpr size_t kMostAlwaysForLeaders = 64 << 10;
 // A longer chunk takes more time to copy than its own message does to send.
 constexpr size_t kMostOnRails = 32 << 10;
 // Chunks are combined between hosts as long as a leader holds at most so many bytes. Short ones gain the most, because
@@ -303,7 +304,8 @@ bool goes_through_leaders(const SelectionInput& q) {
   const bool are_equal = !has_site_leaders && !q.has_counts && q.largest_node * q.nodes == q.ranks;
   if ((has_shares && !are_equal && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
   const bool has_fixed_order = q.is_invariant || (reduces(q.kind) && named_algorithm(q) == Algo::multilevel);
-  const size_t most = has_site_leaders ? 0 : std::max(has_fixed_order ? kMostFixedForLeaders : 0, most_copied);
+  const size_t always = has_fixed_order || q.is_crowded ? kMostAlwaysForLeaders : 0;
+  const size_t most = has_site_leaders ? 0 : std::max(always, most_copied);
   return q.bytes <= std::max(most, bytes_sent_in(q.round_trip) / (ranks - 1));
 }
 

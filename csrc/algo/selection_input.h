@@ -43,6 +43,7 @@ struct SelectionInput {
   bool averages = false;
   int largest_node = 1;     // in ranks
   bool has_counts = false;  // The ranks' chunks may differ in length.
+  bool is_crowded = false;  // Some host has more ranks than cores.
 
   size_t count() const { return bytes / size_of(dtype); }
   bool has_levels() const { return nodes > 1 && nodes < ranks; }

@@ -49,8 +49,9 @@ void set_patience(Communicator& self, double stopped, double silent, bool needs_
   self.set_patience({stopped, silent, needs_quorum});
 }
 
-void set_order(Communicator& self, std::vector<int> site_of, bool is_invariant, bool rounds_once, double speedup) {
-  self.set_order({std::move(site_of), is_invariant, rounds_once, speedup});
+void set_order(Communicator& self, std::vector<int> site_of, bool is_invariant, bool rounds_once, double speedup,
+               bool is_crowded) {
+  self.set_order({std::move(site_of), is_invariant, rounds_once, speedup, is_crowded});
 }
 
 void await_devices(Communicator& self) {
@@ -85,7 +86,7 @@ void bind_communicator(py::module_& m) {
       .def_property("timeout", &Communicator::timeout, &Communicator::set_timeout,
                     "Deadline of an operation, in seconds.")
       .def("_set_order", &set_order, py::arg("site_of"), py::arg("is_invariant"), py::arg("rounds_once") = false,
-           py::arg("site_speedup") = HUGE_VAL)
+           py::arg("site_speedup") = HUGE_VAL, py::arg("is_crowded") = false)
       .def("_warm_up", &Communicator::warm_up, py::call_guard<py::gil_scoped_release>())
       .def("_await_idle", &Communicator::await_idle, py::arg("seconds"), py::call_guard<py::gil_scoped_release>())
       .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())

@@ -121,7 +121,8 @@ algo::SelectionInput selection_input_of(const Call& call, const Planning& planni
           .rounds_once = planning.order.rounds_once,
           .averages = call.op == ReduceOp::avg,
           .largest_node = planning.largest_node,
-          .has_counts = call.uneven};
+          .has_counts = call.uneven,
+          .is_crowded = planning.order.is_crowded};
 }
 
 Signature signature_of(const Call& call) {

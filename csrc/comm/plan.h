@@ -11,6 +11,7 @@ struct SumOrder {
   bool is_invariant = false;       // PYCOLL_INVARIANT
   bool rounds_once = false;        // PYCOLL_ROUND_ONCE
   double site_speedup = HUGE_VAL;  // SelectionInput::site_speedup
+  bool is_crowded = false;         // SelectionInput::is_crowded
 };
 
 // What a plan depends on besides the call.

@@ -7,7 +7,7 @@ import math
 import os
 import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial, reduce
 from operator import or_
@@ -47,6 +47,7 @@ class Group:
     transcript: bytes = b""  # of a secure job's rendezvous in clear, which its ranks have yet to compare
     offload: Any | None = None  # _mpi.Collectives, if algo="mpi" can run
     site_search: str = ""  # The communicator is to find its sites, in a search of this name.
+    has_crowded_node: bool = False  # Some node has more ranks than cores. All ranks find the same.
 
 
 class _Process(NamedTuple):
@@ -207,10 +208,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     note.append(settings.mpi_zero_copy)
     try:
         addresses, measurements, core_masks, names, zero_copies = zip(*shared.offer(note), strict=True)
-        cores = reduce(or_, (int(mask, 16) for mask in {core_masks[other] for other in neighbours})).bit_count()
-        granted = granted_cpus(roster.peers[other].quotas for other in neighbours)
-        if is_throttled := granted < min(cores, len(neighbours)):
-            cores = max(1, int(granted))
+        cores, is_throttled = _cores_of(neighbours, core_masks, roster)
 
         def on_node(segment: Any) -> Any:
             """When it is dropped, the others see this rank leave."""
@@ -256,7 +254,16 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         ranks_in_mpi = [peer.mpi_rank for peer in roster.peers]
         offload = roster.link.offload(world or memory, ranks_in_mpi, int(names[0], 16), settings.mpi_zero_copy)
     roster = roster if roster.job else replace(roster, job=names[0])
-    return Group(memory, world, roster, settings, names[0], offload=offload)
+    shared_nodes = (ranks for ranks in roster.ranks_by_node() if len(ranks) > 1)
+    has_crowded_node = any(len(ranks) > _cores_of(ranks, core_masks, roster)[0] for ranks in shared_nodes)
+    return Group(memory, world, roster, settings, names[0], offload=offload, has_crowded_node=has_crowded_node)
+
+
+def _cores_of(ranks: Sequence[int], core_masks: Sequence[str], roster: Roster) -> tuple[int, bool]:
+    """How many cores the ranks of a node have together, and whether a CPU quota makes them so few."""
+    cores = reduce(or_, (int(mask, 16) for mask in {core_masks[rank] for rank in ranks})).bit_count()
+    granted = granted_cpus(roster.peers[rank].quotas for rank in ranks)
+    return (max(1, int(granted)), True) if granted < min(cores, len(ranks)) else (cores, False)
 
 
 def _gather_facts(

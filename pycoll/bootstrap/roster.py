@@ -86,6 +86,9 @@ class Roster:
         """The ranks on the node of `rank`, itself included."""
         return list(self._ranks_by_node[self.peers[rank].node])
 
+    def ranks_by_node(self) -> list[list[int]]:
+        return list(map(list, self._ranks_by_node.values()))
+
     def shares_memory(self) -> bool:
         """Whether any node has more than one rank."""
         return len(self._ranks_by_node) < len(self.peers)

@@ -87,7 +87,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             )
         if group.site_search:
             self._roster = with_found_sites(self, self._roster, group.site_search)
-        self._set_order(self._roster.site_of(), settings.invariant, settings.round_once, self._roster.site_speedup())
+        sites, speedup = self._roster.site_of(), self._roster.site_speedup()
+        self._set_order(sites, settings.invariant, settings.round_once, speedup, group.has_crowded_node)
         if self.node_size > 1 and self.node_rank == 0:
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
 

@@ -299,10 +299,11 @@ TEST("selection: named algorithms keep their bits on hosts of many ranks") {
   CHECK(changed.empty(), "other digests:", changed);
 }
 
-TEST("selection: on large hosts, only a sum that names multilevel takes 64 KiB through leaders") {
-  const auto path = [](Kind kind, Algo asked, Algo setting) {
+TEST("selection: on large hosts, 64 KiB go through leaders only if cores are shared, or a sum names multilevel") {
+  const auto path = [](Kind kind, Algo asked, Algo setting, bool is_crowded = false) {
     Planning planning{16, 2, Medium::messages, setting, {}};
     planning.largest_node = 8;
+    planning.order.is_crowded = is_crowded;
     Call call = calls_of({kind, {}, 0, 0, 0}, 16'384, 0, 16)[0];
     call.algo = asked;
     return plan_of(call, planning).path;
@@ -311,6 +312,7 @@ TEST("selection: on large hosts, only a sum that names multilevel takes 64 KiB t
   CHECK(path(Kind::allreduce, automatic, multilevel) == Path::leaders);
   CHECK(path(Kind::allreduce, automatic, automatic) == Path::algorithm);
   CHECK(path(Kind::allgather, multilevel, automatic) == Path::algorithm);
+  CHECK(path(Kind::allreduce, automatic, automatic, true) == Path::leaders);
 }
 
 TEST("selection: the name of a choice is accepted, and sends the same messages") {
