@@ -346,8 +346,13 @@ void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compressio
   const auto allreduce = suits_one_shot(how.codec, in.count, net.size(), net.round_trip())
                              ? one_shot_allreduce
                              : kCompressedAllreduces[size_t(how.codec.properties().allreduce)];
+  const bool has_segments = allreduce == two_shot_allreduce || allreduce == coarse_allreduce;
+  if (how.list && (!has_segments || relays(how))) {
+    const CodecSpan packing(trace::Phase::encode, &how.codec);
+    in = out = (*how.list)[{0, in.count}];
+  }
   const auto run = [&](ConstBuffer from, Buffer to) { allreduce(net, from, to, how, scratch); };
-  allreduce == two_shot_allreduce || allreduce == coarse_allreduce ? run(in, out) : in_float32(in, out, how, run);
+  has_segments ? run(in, out) : in_float32(in, out, how, run);
 }
 
 void run_encoded(const Algorithm& algorithm, On o, const Compression& how) {

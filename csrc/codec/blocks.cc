@@ -6,7 +6,7 @@
 #include "codec/cast.h"
 #include "core/error.h"
 #include "kernels/checksum.h"
-#include "kernels/quantize.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::codec {
 namespace {
@@ -32,6 +32,9 @@ bool is_block(uint32_t block) {
 }
 const Format& info(const WireHeader& header) {
   return kFormats[header.format];
+}
+ConstBytes cast_range(ValueFormat format, ConstBytes payload, Range range) {
+  return payload.subspan(cast_bytes(format, range.begin), cast_bytes(format, range.count));
 }
 
 class BlockCodec final : public Dense {
@@ -114,14 +117,18 @@ void check_scales(const WireHeader& header, ConstBytes payload, const std::strin
   }
 }
 
-void blocks_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string&) {
-  if (!has_blocks(ValueFormat(header.format))) return cast_into(out, ValueFormat(header.format), payload);
-  kernels::dequantize_into(info(header).grid, header.parameter, out.data(), payload.data(), out.size());
+void decode_blocks(kernels::Store store, float* out, Range range, const WireHeader& header, ConstBytes payload) {
+  const auto format = ValueFormat(header.format);
+  if (has_blocks(format))
+    return kernels::dequantize(store, info(header).grid, header.parameter, out, payload.data(), header.count, range);
+  (store == kernels::Store::into ? cast_into : cast_add)({out, range.count}, format,
+                                                         cast_range(format, payload, range));
 }
 
-void blocks_add(std::span<float> acc, const WireHeader& header, ConstBytes payload, const std::string&) {
-  if (!has_blocks(ValueFormat(header.format))) return cast_add(acc, ValueFormat(header.format), payload);
-  kernels::dequantize_add(info(header).grid, header.parameter, acc.data(), payload.data(), acc.size());
+bool has_zero_blocks(Range range, const WireHeader& header, ConstBytes payload) {
+  const auto format = ValueFormat(header.format);
+  if (!has_blocks(format)) return kernels::is_zero(cast_range(format, payload, range));
+  return kernels::has_zero_bits(info(header).grid, header.parameter, payload.data(), header.count, range);
 }
 
 }  // namespace pycoll::codec

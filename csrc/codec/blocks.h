@@ -30,7 +30,7 @@ std::unique_ptr<Dense> make(const Blocks& blocks);
 size_t blocks_bytes(const WireHeader& header, const std::string& source);
 // Raises TransportError unless the scales are such as encode writes.
 void check_scales(const WireHeader& header, ConstBytes payload, const std::string& source);
-void blocks_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string&);
-void blocks_add(std::span<float> acc, const WireHeader& header, ConstBytes payload, const std::string&);
+void decode_blocks(kernels::Store store, float* out, Range range, const WireHeader& header, ConstBytes payload);
+bool has_zero_blocks(Range range, const WireHeader& header, ConstBytes payload);
 
 }  // namespace pycoll::codec

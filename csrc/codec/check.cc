@@ -12,6 +12,7 @@
 #include "core/dry_run.h"
 #include "core/error.h"
 #include "kernels/checksum.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::codec {
 namespace {
@@ -26,17 +27,31 @@ size_t bytes_of_tiles(const WireHeader& header, const std::string& source) {
   return tile_layout(header, source).bytes();
 }
 
-template <kernels::Store store>
-void from_elias(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source) {
-  kernels::decode_elias(store, elias_layout(header, source), out.data(), payload.data());
+void decode_int2(kernels::Store store, float* out, Range range, const WireHeader& header, ConstBytes payload) {
+  const kernels::TileLayout layout = tile_layout(header, {});
+  kernels::decode_tiles(store, layout.of(range.count), out, payload.data() + layout.of(range.begin).record_bytes());
+}
+bool is_zero_int2(Range range, const WireHeader& header, ConstBytes payload) {
+  const kernels::TileLayout layout = tile_layout(header, {});
+  return kernels::is_zero(
+      payload.subspan(layout.of(range.begin).record_bytes(), layout.of(range.count).record_bytes()));
+}
+
+void decode_records(kernels::Store store, float* out, Range range, const WireHeader& header, ConstBytes payload) {
+  const kernels::EliasLayout layout = elias_layout(header, {});
+  kernels::decode_elias(store, layout.of(range.count), out, payload.data() + layout.of(range.begin).bytes());
+}
+bool is_zero_elias(Range range, const WireHeader& header, ConstBytes payload) {
+  const kernels::EliasLayout layout = elias_layout(header, {});
+  return kernels::is_zero(payload.subspan(layout.of(range.begin).bytes(), layout.of(range.count).bytes()));
 }
 size_t bytes_of_elias(const WireHeader& header, const std::string& source) {
   return elias_layout(header, source).bytes();
 }
 
-constexpr Decoder kEliasDecoder{bytes_of_elias, check_elias_records, from_elias<kernels::Store::into>,
-                                from_elias<kernels::Store::add>, false};
-constexpr Decoder kBlockDecoder{blocks_bytes, check_scales, blocks_into, blocks_add};
+constexpr Decoder kEliasDecoder{bytes_of_elias, check_elias_records, {}, {}, false, decode_records, is_zero_elias};
+constexpr Decoder kBlockDecoder{blocks_bytes, check_scales, {}, {}, true, decode_blocks, has_zero_blocks};
+constexpr Decoder kInt2Decoder{bytes_of_tiles, check_records, {}, {}, false, decode_int2, is_zero_int2};
 constexpr Decoder kTileDecoder{bytes_of_tiles, check_records, from_tiles<kernels::Store::into>,
                                from_tiles<kernels::Store::add>, false};
 
@@ -50,7 +65,7 @@ constexpr Decoder kDecoders[] = {
     kBlockDecoder,                                            // sign
     {nullptr, check_sparse_length, sparse_into, sparse_add},  // topk
     {nullptr, check_random_length, random_into, random_add},  // randomk
-    kTileDecoder,                                             // int2
+    kInt2Decoder,                                             // int2
     kTileDecoder,                                             // tiles
     kEliasDecoder,                                            // elias
 };
@@ -59,6 +74,10 @@ constexpr Decoder kDecoders[] = {
 
 size_t codec_count() {
   return std::size(kDecoders);
+}
+
+bool has_ranges(CodecId id) {
+  return kDecoders[size_t(id)].decode_range;
 }
 
 #define PYCOLL_WANT(condition, ...) PYCOLL_CHECK_AS(TransportError, condition, "payload ", source, ": ", __VA_ARGS__)
@@ -94,25 +113,38 @@ WireHeader check(ConstBytes wire, size_t count, const std::string& source) {
 
 #undef PYCOLL_WANT
 
-// A payload that has not travelled needs no check.
+WireReader::WireReader(ConstBytes wire)
+    : header_(header_of(wire)), payload_(payload_of(header_, wire)), decoder_(kDecoders[header_.codec]) {}
+
+// To add a zero is not nothing: it turns -0 into +0.
+void WireReader::decode(kernels::Store store, std::span<float> out, const std::string& source) const {
+  const bool adds = store == kernels::Store::add;
+  if (!decoder_.decode_range) return (adds ? decoder_.add : decoder_.into)(out, header_, payload_, source);
+  for_parallel_slices(out.size(), [&](Range slice) {
+    kernels::for_runs_of_values(
+        slice, [&](Range block) { return is_zero(block) && (!adds || kernels::is_zero(out.data(), block)); },
+        [&](Range run) { decode(store, out.data() + run.begin, run); },
+        [&](Range block) { adds ? void() : kernels::clear(out.data() + block.begin, block.count); });
+  });
+}
+
 size_t Codec::round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
                          float* decoded) const {
   const size_t bytes = encode(in, residual, moment, wire);
-  const WireHeader header = header_of(wire);
-  kDecoders[header.codec].into({decoded, in.size()}, header, payload_of(header, wire), "of this rank");
+  WireReader(wire).decode(kernels::Store::into, {decoded, in.size()}, "of this rank");
   return bytes;
 }
 
 void decode_into(std::span<float> out, ConstBytes wire, const std::string& source) {
   if (DryRun::skips(Task::decode, out.size())) return;
-  const WireHeader header = check(wire, out.size(), source);
-  kDecoders[header.codec].into(out, header, payload_of(header, wire), source);
+  check(wire, out.size(), source);
+  WireReader(wire).decode(kernels::Store::into, out, source);
 }
 
 void decode_add(std::span<float> acc, ConstBytes wire, const std::string& source) {
   if (DryRun::skips(Task::decode_add, acc.size())) return;
-  const WireHeader header = check(wire, acc.size(), source);
-  kDecoders[header.codec].add(acc, header, payload_of(header, wire), source);
+  check(wire, acc.size(), source);
+  WireReader(wire).decode(kernels::Store::add, acc, source);
 }
 
 }  // namespace pycoll::codec

@@ -8,7 +8,7 @@
 #include <string>
 
 #include "codec/wire.h"
-#include "kernels/feedback_rule.h"
+#include "kernels/quantize.h"
 
 namespace pycoll::codec {
 
@@ -69,9 +69,14 @@ struct Decoder {
   void (*check)(const WireHeader&, ConstBytes payload, const std::string& source);
   Decode into, add;
   bool has_value_format = true;  // header.format is a ValueFormat
+  // A quantizer has these two in place of `into` and `add`. They are those of WireReader.
+  void (*decode_range)(kernels::Store, float* out, Range, const WireHeader&, ConstBytes payload) = nullptr;
+  bool (*is_zero)(Range, const WireHeader&, ConstBytes payload) = nullptr;
 };
 // One more than the highest CodecId.
 size_t codec_count();
+// Whether a range of its payloads can be read by itself.
+bool has_ranges(CodecId id);
 
 // The header of a wire that holds `count` elements. Raises TransportError if the wire is cut off, corrupted, or of
 // something else; `source` says where it came from: "from rank 3". What lies behind the payload is not looked at.
@@ -80,6 +85,27 @@ WireHeader check(ConstBytes wire, size_t count, const std::string& source);
 
 // The part of check() that does not look at the payload. `wire_bytes`: of the header and what lies behind it.
 void check_header(const WireHeader& header, size_t wire_bytes, size_t count, const std::string& source);
+
+// Reads a wire that has passed check(), or has not travelled.
+class WireReader {
+ public:
+  explicit WireReader(ConstBytes wire);
+
+  // These two need has_ranges(), and a range that consists of kernels::for_blocks().
+  // True only if all elements of the range decode to +0.
+  bool is_zero(Range range) const { return decoder_.is_zero(range, header_, payload_); }
+  // `out` has that range alone.
+  void decode(kernels::Store store, float* out, Range range) const {
+    decoder_.decode_range(store, out, range, header_, payload_);
+  }
+  // All elements of any wire. Store::into does not write a quantizer's zeros over zeros.
+  void decode(kernels::Store store, std::span<float> out, const std::string& source) const;
+
+ private:
+  WireHeader header_;
+  ConstBytes payload_;
+  const Decoder& decoder_;
+};
 
 // out = what the wire says; acc += what the wire says. Raise as check() does, before anything is written.
 void decode_into(std::span<float> out, ConstBytes wire, const std::string& source);

@@ -1,5 +1,7 @@
 #include "codec/payloads.h"
 
+#include <optional>
+
 #include "codec/cast.h"
 #include "codec/chunk_codecs.h"
 #include "codec/device_codec.h"
@@ -9,6 +11,7 @@
 #include "core/copy.h"
 #include "core/dry_run.h"
 #include "kernels/reduce.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::codec {
 namespace {
@@ -33,9 +36,18 @@ Buffer floats_in(Scratch& scratch, size_t count) {
   return {scratch.get(count * sizeof(float)).data(), count, DType::f32, scratch.device()};
 }
 
+template <class Array>
+Array elements_of(Array array, const Part& part) {
+  return part.place.data ? Array(part.place) : array[part.range];
+}
+
+std::string from_rank(int source) {
+  return concat("from rank ", source);
+}
+
 void decode_wire(Store store, Buffer to, ConstBytes wire, int source) {
   if (to.count == 0) return;
-  const std::string from = concat("from rank ", source);
+  const std::string from = from_rank(source);
   if (!to.device.is_host()) return device_codecs().decode(store, to, wire, from, current_stream());
   (store == Store::into ? decode_into : decode_add)({floats(to), to.count}, wire, from);
 }
@@ -46,6 +58,49 @@ void add_own(Buffer sum, const kernels::ChunkCodec::Sum& what) {
   kernels::add_widened(residual, what.own);
   kernels::add_into(sum, residual, ReduceOp::sum);
   fill_with_zeros(residual);
+}
+
+bool is_quantizer(const Codec& codec) {
+  return has_ranges(codec.id()) && !codec.properties().is_sparse;
+}
+
+WireReader quantized(ConstBytes wire, size_t count, int source) {
+  const WireHeader header = check(wire, count, from_rank(source));
+  PYCOLL_CHECK_AS(TransportError, has_ranges(CodecId(header.codec)), "payload ", from_rank(source), ": it is of codec ",
+                  int(header.codec), ", wanted a quantizer's");
+  return WireReader(wire);
+}
+
+// Sums start from +0 and so are never -0. Terms of zeros therefore change nothing. No reader stands for `what.own`.
+void sum_block(const kernels::ChunkCodec::Sum& what, std::span<const std::optional<WireReader>> terms, Range block) {
+  alignas(64) float values[kernels::kMostBlock];
+  const Buffer sum{reinterpret_cast<std::byte*>(values), block.count, DType::f32};
+  float* const residual = what.residual ? what.residual + block.begin : nullptr;
+  bool has_values = false;
+  for (const auto& term : terms) {
+    if (term ? term->is_zero(block)
+             : kernels::is_zero(what.own[block].span()) && (!residual || kernels::is_zero(what.residual, block)))
+      continue;
+    if (!std::exchange(has_values, true)) fill_with_zeros(sum);
+    term ? term->decode(Store::add, values, block) : add_own(sum, {sum, 1, what.own[block], residual});
+  }
+  has_values ? kernels::divide_into(what.out[block], sum, what.divisor) : kernels::clear(what.out[block]);
+}
+
+void sum_by_block(const kernels::ChunkCodec::Sum& what, std::span<const ConstBytes> payloads) {
+  std::vector<std::optional<WireReader>> terms(payloads.size());
+  for (size_t rank = 0; rank < payloads.size(); ++rank)
+    if (!payloads[rank].empty()) terms[rank].emplace(quantized(payloads[rank], what.out.count, int(rank)));
+  for_parallel_slices(what.out.count, [&](Range slice) {
+    kernels::for_blocks(slice, [&](Range block) { sum_block(what, terms, block); });
+  });
+}
+
+void weigh(Buffer residual, int weight) {
+  kernels::for_runs_of_values(
+      {0, residual.count},
+      [&](Range block) { return residual.device.is_host() && kernels::is_zero(residual[block].span()); },
+      [&](Range run) { kernels::scale_into(residual[run], residual[run], weight); }, [](Range) {});
 }
 
 }  // namespace
@@ -116,7 +171,7 @@ void Payloads::encode_part(const Codec& codec, ConstBuffer in, Buffer residual, 
     const size_t bytes = decoded.data ? codec.round_trip(x, floats(residual), moment, wire, floats(values))
                                       : codec.encode(x, floats(residual), moment, wire);
     std::ranges::fill(wire.subspan(bytes), std::byte{0});
-    kernels::convert_into(decoded, values);
+    kernels::convert_sparing_zeros(decoded, values);
   } else if (decoded.data) {
     DryRun::skips(Task::decode, in.count);
   }
@@ -134,11 +189,11 @@ void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, Momen
   }
   if (!kernels || !kernels->is_fused())
     for_parts(parts, [&](Payloads& own, const Part& part) {
-      const auto part_of = [&](Buffer x) { return x.data ? x[part.range] : Buffer{}; };
-      const Buffer lost = part_of(residual);
+      const Buffer lost = residual.data ? residual[part.range] : Buffer{};
+      const Buffer values = decoded.data ? elements_of(decoded, part) : Buffer{};
       const Moment of_part{moment.step, moment.stream, moment.index + part.range.begin, moment.rule};
-      if (!kernels) own.encode_part(codec, in[part.range], lost, of_part, part.payload, part_of(decoded));
-      if (lost.data && weight != 1) kernels::scale_into(lost, lost, weight);
+      if (!kernels) own.encode_part(codec, elements_of(in, part), lost, of_part, part.payload, values);
+      if (lost.data && weight != 1) weigh(lost, weight);
     });
   if (on_device_ && decoded.data) decode(codec, decoded, parts);
 }
@@ -147,9 +202,9 @@ void Payloads::decode(const Codec& codec, Buffer out, std::span<const Part> part
   if (const auto kernels = fused(codec))
     return in_batches(codec, parts, [&](const Chunks& from) { kernels->decode(out, from); });
   for_parts(parts, [&](Payloads& own, const Part& part) {
-    const Buffer values = own.wide(out[part.range]);
+    const Buffer result = elements_of(out, part), values = own.wide(result);
     decode_wire(Store::into, values, part.payload, part.source);
-    kernels::convert_into(out[part.range], values);
+    kernels::convert_sparing_zeros(result, values);
   });
 }
 
@@ -166,6 +221,7 @@ void Payloads::add(const Codec& codec, Buffer sums, std::span<const Part> parts)
 
 void Payloads::sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std::span<const ConstBytes> payloads) {
   if (what.out.count == 0) return;
+  if (!on_device_ && !DryRun::is_running() && is_quantizer(codec)) return sum_by_block(what, payloads);
   const auto kernels = fused(codec);
   const auto term = [&](ConstBytes payload) {
     return chunk_of(codec, {0, what.out.count}, payload.empty() ? nullptr : payload.data());
@@ -191,6 +247,19 @@ void Payloads::sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std
   }
   if (what.divisor != 1) kernels::divide(sum, what.divisor);
   kernels::convert_into(what.out, sum);
+}
+
+void Payloads::sum_pair(Buffer out, int divisor, Buffer own_values, ConstBytes own, const Part& other) {
+  if (DryRun::skips(Task::decode_add, out.count)) return;
+  const WireReader ours(own), theirs = quantized(other.payload, out.count, other.source);
+  kernels::for_blocks({0, out.count}, [&](Range block) {
+    if (!(theirs.is_zero(block) && ours.is_zero(block))) {
+      theirs.decode(Store::add, floats(own_values[block]), block);
+      kernels::divide_into(out[block], own_values[block], divisor);
+    } else if (out.data != own_values.data) {
+      kernels::clear(out[block]);
+    }
+  });
 }
 
 // On a device, an array is the bare payload of a cast.

@@ -5,6 +5,7 @@
 // entries; decoding one waits for its check.
 //
 // Arrays are f32, or halves where takes_halves() says so. The host converts those one part at a time.
+// There a quantizer's sums pass over memory once, block by block, and leave blocks of zeros alone (kernels/zeros.h).
 #pragma once
 #include <functional>
 #include <span>
@@ -22,6 +23,7 @@ struct Part {
   Range range;
   Bytes payload;
   int source = 0;  // the rank that encoded it
+  Buffer place{};  // If it has data, the elements are there, and not in the array. That is only for the host.
 };
 
 class Payloads {
@@ -46,6 +48,9 @@ class Payloads {
   void add(const Codec& codec, Buffer sums, std::span<const Part> parts);
   // Adds one payload of each rank in rank order. An empty one stands for `what.own`.
   void sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std::span<const ConstBytes> payloads);
+
+  // The same for two ranks and a quantizer, on the host. `own_values` are f32, hold what `own` says, and may be `out`.
+  void sum_pair(Buffer out, int divisor, Buffer own_values, ConstBytes own, const Part& other);
 
   // out = the sum of arrays of one type, in their order, over `divisor`. `out` is f32, and may be one of them.
   void sum_arrays(Buffer out, std::span<const ConstBuffer> terms, int divisor);

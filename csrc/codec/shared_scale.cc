@@ -7,6 +7,7 @@
 #include "core/error.h"
 #include "kernels/reduce.h"
 #include "kernels/shared_scale.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::codec {
 namespace {
@@ -38,11 +39,11 @@ size_t SharedScale::encode(std::span<const float>, float*, const Moment&, Bytes)
 
 void add_bounded(Buffer residual, ConstBuffer in, const kernels::FeedbackRule& rule) {
   if (!in.device.is_host()) return device_codecs().add_bounded(residual, in, rule, current_stream());
-  for (size_t i = 0; i < in.count; i += kernels::kMostBlock) {
-    const Range group{i, std::min<size_t>(kernels::kMostBlock, in.count - i)};
+  kernels::for_blocks({0, in.count}, [&](Range group) {
+    if (kernels::is_zero(in[group].span()) && kernels::is_zero(residual[group].span())) return;
     kernels::bound_residual(rule, floats(in[group]), floats(residual[group]), group.count, kernels::kMostBlock);
     kernels::add_into(residual[group], in[group], ReduceOp::sum);
-  }
+  });
 }
 
 void absmax_into(Buffer scales, ConstBuffer x, uint32_t block) {

@@ -157,7 +157,7 @@ void sparse_into(std::span<float> out, const WireHeader& header, ConstBytes payl
   check_count(out.size(), header, source);
   if (is_identity(header)) {
     check_identity(header, payload, source);
-    return blocks_into(out, header, payload, source);
+    return decode_blocks(kernels::Store::into, out.data(), {0, out.size()}, header, payload);
   }
   const Entries entries(header, payload, source);
   std::fill(out.begin(), out.end(), 0.0f);
@@ -168,7 +168,7 @@ void sparse_add(std::span<float> acc, const WireHeader& header, ConstBytes paylo
   check_count(acc.size(), header, source);
   if (is_identity(header)) {
     check_identity(header, payload, source);
-    return blocks_add(acc, header, payload, source);
+    return decode_blocks(kernels::Store::add, acc.data(), {0, acc.size()}, header, payload);
   }
   Entries(header, payload, source).for_each([&](size_t i, float value) {
     acc[i] = kernels::canonical(acc[i] + value);

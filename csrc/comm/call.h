@@ -15,6 +15,9 @@
 #include "trace/trace.h"
 
 namespace pycoll {
+namespace algo {
+class ArrayList;
+}
 
 // How a collective shrinks its numbers on the way; without a codec it does not.
 struct Compression {
@@ -90,6 +93,7 @@ struct Call {
   // equal).
   std::vector<ConstBuffer> pieces_in;
   std::vector<Buffer> pieces_out;
+  algo::ArrayList* list = nullptr;  // Unless it is null, they have not been packed into `in`.
   // One chunk a rank, for the kinds that have them; alltoall: what is sent to, and received from, each rank.
   Layout layout, received;
   bool uneven = false;   // the user gave counts

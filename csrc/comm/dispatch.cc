@@ -168,7 +168,8 @@ algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
           algo::on_one_level(call.kind, call.algo),
           call.op == ReduceOp::avg ? world_.size() : 1,
           sums_,
-          wide_};
+          wide_,
+          call.list};
 }
 
 ConstBytes Dispatcher::encode(const Call& call) {

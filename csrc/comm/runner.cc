@@ -1,5 +1,6 @@
 #include "comm/runner.h"
 
+#include <algorithm>
 #include <utility>
 
 namespace pycoll {
@@ -20,17 +21,30 @@ std::optional<Buffer> as_one_array(const Call& call) {
   return whole;
 }
 
-// Copies arrays of one type into `scratch`, one after another.
-Buffer pack(const std::vector<ConstBuffer>& pieces, Scratch& scratch) {
+// Whether the codec's algorithm is the first to touch the arrays, and may overwrite one before it reads the next.
+bool suits_array_list(const Call& call, const Plan& plan) {
+  if (!plan.encoded || !call.device.is_host() || call.kind != Kind::allreduce || plan.premul()) return false;
+  if (plan.path != Path::algorithm || plan.algorithm->two_levels) return false;
+  if (!std::ranges::equal(call.pieces_in, call.pieces_out, {}, &ConstBuffer::data, &Buffer::data)) return false;
+  std::vector<Buffer> sorted = call.pieces_out;
+  std::erase_if(sorted, [](const Buffer& array) { return array.count == 0; });
+  std::ranges::sort(sorted, {}, &Buffer::data);
+  const auto overlap = [](const Buffer& first, const Buffer& next) { return first.at(first.count) > next.data; };
+  return std::ranges::adjacent_find(sorted, overlap) == sorted.end();
+}
+
+Buffer room_for(const std::vector<ConstBuffer>& pieces, Scratch& scratch) {
   size_t count = 0;
   for (const ConstBuffer& piece : pieces) count += piece.count;
-  const Buffer packed = algo::borrow(scratch, count, pieces.front().dtype);
+  return algo::borrow(scratch, count, pieces.front().dtype);
+}
+
+void pack(Buffer packed, const std::vector<ConstBuffer>& pieces) {
   size_t at = 0;
   for (const ConstBuffer& piece : pieces) {
     copy_into(packed[{at, piece.count}], piece);
     at += piece.count;
   }
-  return packed;
 }
 
 void unpack(const std::vector<Buffer>& pieces, ConstBuffer packed) {
@@ -82,11 +96,13 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   const Ticks before_packing = is_list ? ticks() : 0;
   std::optional<algo::Stopwatch> packing;
   if (is_list && call.compression.codec) packing.emplace();
-  if (is_list) {
-    const auto whole = as_one_array(call);
-    call.in = call.out = whole ? *whole : pack(call.pieces_in, packed_);
-  }
+  const std::optional<Buffer> whole = is_list ? as_one_array(call) : std::nullopt;
+  if (is_list) call.in = call.out = whole ? *whole : room_for(call.pieces_in, packed_);
   if (!repeats) plan = make_plan(call);
+  if (is_list && !whole) {
+    call.list = suits_array_list(call, plan) ? &list_.emplace(call.pieces_out, call.out) : nullptr;
+    if (!call.list) pack(call.out, call.pieces_in);
+  }
   call.by_tree = plan.by_tree;
   peers_.start(plan.signature);
   if (is_list && call.trace) begin_timed_event(call, plan, before_packing);  // Its event includes the packing.
@@ -107,7 +123,10 @@ void CollectiveRunner::convert_and_execute(const Call& call, const Plan& plan, D
   execute(inner, plan, deadline);
   const algo::CodecSpan span(trace::Phase::decode, call.compression.codec.get());
   if (plan.widens_first()) kernels::convert_into(call.out, inner.out);
-  if (call.kind != Kind::reduce || network_.rank() == call.root) unpack(call.pieces_out, call.in);
+  if (call.list)
+    call.list->unpack();
+  else if (call.kind != Kind::reduce || network_.rank() == call.root)
+    unpack(call.pieces_out, call.in);
 }
 
 // Copies the input, widened to float32 or scaled by the factor of premul_sum.

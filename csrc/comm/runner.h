@@ -3,6 +3,7 @@
 #include <array>
 #include <optional>
 
+#include "algo/compressed/array_list.h"
 #include "comm/paths/paths.h"
 
 namespace pycoll {
@@ -46,6 +47,7 @@ class CollectiveRunner {
 
   std::array<Plan, kKinds> plans_;  // of the last collective of each kind
   Scratch packed_, wide_in_, wide_out_;
+  std::optional<algo::ArrayList> list_;  // of the last call that had one
   ConstBuffer converted_in_;  // A resumed call needs these two, since its early sends may still be reading the input.
   Buffer converted_out_;
   size_t recent_ = 0;  // For so many further calls, a long one with a codec counts as recurring.

@@ -3,7 +3,7 @@
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
 #include "core/copy.h"
-#include "kernels/reduce.h"
+#include "kernels/zeros.h"
 
 namespace pycoll {
 
@@ -18,7 +18,7 @@ Buffer WorkingResidual::begin(Buffer kept) {
   }
   if (is_half(kept.dtype)) {
     wide_ = algo::borrow(widened_, kept.count, DType::f32);
-    kernels::widen_into(reinterpret_cast<float*>(wide_.data), near_);
+    kernels::convert_sparing_zeros(wide_, near_);
   }
   clock.lap(trace::Phase::encode);
   return wide_;
@@ -27,7 +27,7 @@ Buffer WorkingResidual::begin(Buffer kept) {
 void WorkingResidual::end() {
   if (!kept_.data) return;
   algo::Stopwatch clock;
-  if (is_half(kept_.dtype)) kernels::narrow_into(near_, reinterpret_cast<const float*>(wide_.data));
+  if (is_half(kept_.dtype)) kernels::convert_sparing_zeros(near_, wide_);
   if (kept_.device != near_.device) await_stream(current_stream());
   copy_into(kept_, near_);
   clock.lap(trace::Phase::decode);

@@ -1,18 +1,19 @@
 #include "kernels/elias.h"
 
+#include <cstring>
 #include <mutex>
 
 #include "core/codec_threads.h"
 #include "kernels/cpu/tables.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::kernels {
 namespace {
 
 // Calls body(the layout of a slice, its first element, its first byte).
 void for_elias_slices(const EliasLayout& layout, auto&& body) {
-  for_parallel_slices(layout.count, [&](Range slice) {
-    body(EliasLayout{layout.words, slice.count}, slice.begin, EliasLayout{layout.words, slice.begin}.bytes());
-  });
+  for_parallel_slices(layout.count,
+                      [&](Range slice) { body(layout.of(slice.count), slice.begin, layout.of(slice.begin).bytes()); });
 }
 
 }  // namespace
@@ -20,9 +21,17 @@ void for_elias_slices(const EliasLayout& layout, auto&& body) {
 void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload,
                   const FeedbackRule& rule, float* decoded) {
   const auto encode = pick(&Tables::elias).encode;
-  for_elias_slices(layout, [&](const EliasLayout& slice, size_t at, size_t byte) {
-    encode(slice, in + at, residual ? residual + at : nullptr, payload + byte, rule, decoded ? decoded + at : nullptr);
-  });
+  for_slices_to_encode(
+      in, residual, layout.count,
+      [&](Range slice) {
+        const size_t at = slice.begin;
+        encode(layout.of(slice.count), in + at, residual ? residual + at : nullptr, payload + layout.of(at).bytes(),
+               rule, decoded ? decoded + at : nullptr);
+      },
+      [&](Range block) {
+        std::memset(payload + layout.of(block.begin).bytes(), 0, layout.of(block.count).bytes());
+        if (decoded && decoded != in) clear(decoded + block.begin, block.count);
+      });
 }
 
 EliasFault check_elias(const EliasLayout& layout, const std::byte* payload) {

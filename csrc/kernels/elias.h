@@ -19,6 +19,8 @@ struct EliasLayout {
   uint32_t words;  // of 32 bits, in the record of a whole block
   uint64_t count;
 
+  // The layout of another number of elements.
+  EliasLayout of(uint64_t elements) const { return {words, elements}; }
   PYCOLL_ANYWHERE uint64_t blocks() const { return (count + kBlock - 1) / kBlock; }
   PYCOLL_ANYWHERE uint32_t length_of(uint64_t block) const {
     return count - block * kBlock < kBlock ? uint32_t(count - block * kBlock) : kBlock;

@@ -8,6 +8,7 @@
 
 #include "core/codec_threads.h"
 #include "kernels/cpu/tables.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::kernels {
 namespace {
@@ -23,13 +24,12 @@ Half half_of(DType dtype) {
   return dtype == DType::f16 ? Half::f16 : Half::bf16;
 }
 
-void dequantize_by(auto body, Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count) {
-  assert(is_block(block));
-  const std::byte* const codes = payload + scale_bytes(block, count);
-  for_parallel_slices(count, [&](Range slice) {
-    const size_t at = slice.begin;
-    body({block, out + at, slice.count, payload + at / block * 4, codes + at * kBits[int(grid)] / 8});
-  });
+// The scales and the codes of a range of a payload's elements.
+template <class Byte>
+std::array<std::span<Byte>, 2> bytes_of(Grid grid, uint32_t block, Byte* payload, size_t count, Range range) {
+  const size_t bits = kBits[int(grid)];
+  return {{{payload + range.begin / block * 4, (range.count + block - 1) / block * 4},
+           {payload + scale_bytes(block, count) + range.begin * bits / 8, (range.count * bits + 7) / 8}}};
 }
 
 }  // namespace
@@ -49,25 +49,54 @@ void quantize(const Quantizer& how, const float* in, float* residual, size_t cou
   const size_t scales = (count + how.block - 1) / how.block * 4, padded = scale_bytes(how.block, count);
   std::memset(payload + scales, 0, padded - scales);
   const auto body = pick(&Tables::quantize).quantize[int(how.grid)];
-  for_parallel_slices(count, [&](Range slice) {
-    const size_t at = slice.begin;
-    Quantizer of_slice = how;
-    of_slice.index += at;
-    body({of_slice, in + at, residual ? residual + at : nullptr, slice.count, payload + at / how.block * 4,
-          payload + padded + at * kBits[int(how.grid)] / 8, rule});
+  for_slices_to_encode(
+      in, residual, count,
+      [&](Range slice) {
+        const size_t at = slice.begin;
+        const auto to = bytes_of(how.grid, how.block, payload, count, slice);
+        Quantizer of_slice = how;
+        of_slice.index += at;
+        body({of_slice, in + at, residual ? residual + at : nullptr, slice.count, to[0].data(), to[1].data(), rule});
+      },
+      [&](Range zeros) {
+        for (const Bytes to : bytes_of(how.grid, how.block, payload, count, zeros))
+          std::memset(to.data(), 0, to.size());
+      });
+}
+
+void dequantize(Store store, Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count,
+                Range range) {
+  assert(is_block(block));
+  const QuantizeTable& table = pick(&Tables::quantize);
+  const auto body = (store == Store::into ? table.into : table.add)[int(grid)];
+  for_parallel_slices(range.count, [&](Range slice) {
+    const auto from = bytes_of(grid, block, payload, count, {range.begin + slice.begin, slice.count});
+    body({block, out + slice.begin, slice.count, from[0].data(), from[1].data()});
   });
 }
 
+bool has_zero_bits(Grid grid, uint32_t block, const std::byte* payload, size_t count, Range range) {
+  const auto [scales, codes] = bytes_of(grid, block, payload, count, range);
+  return is_zero(scales) && is_zero(codes);
+}
+
 void dequantize_into(Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count) {
-  dequantize_by(pick(&Tables::quantize).into[int(grid)], grid, block, out, payload, count);
+  dequantize(Store::into, grid, block, out, payload, count, {0, count});
 }
 
 void dequantize_add(Grid grid, uint32_t block, float* acc, const std::byte* payload, size_t count) {
-  dequantize_by(pick(&Tables::quantize).add[int(grid)], grid, block, acc, payload, count);
+  dequantize(Store::add, grid, block, acc, payload, count, {0, count});
 }
 
 void halve(DType half, const float* in, float* residual, size_t count, std::byte* halves, const FeedbackRule& rule) {
-  pick(&Tables::quantize).halve[int(half_of(half))](in, residual, count, halves, rule);
+  const auto body = pick(&Tables::quantize).halve[int(half_of(half))];
+  for_slices_to_encode(
+      in, residual, count,
+      [&](Range slice) {
+        const size_t at = slice.begin;
+        body(in + at, residual ? residual + at : nullptr, slice.count, halves + 2 * at, rule);
+      },
+      [&](Range zeros) { std::memset(halves + 2 * zeros.begin, 0, 2 * zeros.count); });
 }
 
 void halves_add(DType half, float* acc, const std::byte* halves, size_t count) {

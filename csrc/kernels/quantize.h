@@ -22,6 +22,7 @@
 #include <cstdint>
 
 #include "core/dtype.h"
+#include "core/partition.h"
 #include "kernels/feedback_rule.h"
 
 namespace pycoll::kernels {
@@ -50,6 +51,10 @@ size_t quantized_bytes(Grid grid, uint32_t block, size_t count);
 // The rule's bound is applied to the residual first.
 void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload,
               const FeedbackRule& rule = {});
+// These two take a range of the payload's `count` elements, which begins with a block. `out` has that range alone.
+void dequantize(Store store, Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count,
+                Range range);
+bool has_zero_bits(Grid grid, uint32_t block, const std::byte* payload, size_t count, Range range);
 void dequantize_into(Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count);
 void dequantize_add(Grid grid, uint32_t block, float* acc, const std::byte* payload, size_t count);
 

@@ -19,6 +19,15 @@ namespace {
 
 constexpr size_t kPairBytes = 8 << 10;  // of a result on its way to a second place: stays in the first-level cache
 
+void reduce_on_host(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor) {
+  const Kernel kernel = kernel_of(op, dst.dtype);
+  // A product is several times as fast as a quotient, and has the same bits for a power of two.
+  if (srcs.size() == 1 && dst.dtype == DType::f32 && divisor > 1 && std::has_single_bit(unsigned(divisor)))
+    return scale_into(dst, {srcs[0], dst.count, dst.dtype}, 1.0 / divisor);
+  const auto reduce = pick(&Tables::reduce).reduce[int(kernel.op)][int(kernel.dtype)];
+  reduce({dst.data, srcs.data(), srcs.size(), dst.count * kernel.parts, divisor});
+}
+
 }  // namespace
 
 void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor) {
@@ -26,12 +35,7 @@ void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op,
   assert(is_defined(op, dst.dtype) && !srcs.empty() && divisor >= 1);
   if (!dst.device.is_host()) return device_runtime().reduce_all(dst, srcs, op, divisor, current_stream());
   const trace::Span span(trace::Phase::reduce);
-  const Kernel kernel = kernel_of(op, dst.dtype);
-  // A product is several times as fast as a quotient, and has the same bits for a power of two.
-  if (srcs.size() == 1 && dst.dtype == DType::f32 && divisor > 1 && std::has_single_bit(unsigned(divisor)))
-    return scale_into(dst, {srcs[0], dst.count, dst.dtype}, 1.0 / divisor);
-  const auto reduce = pick(&Tables::reduce).reduce[int(kernel.op)][int(kernel.dtype)];
-  reduce({dst.data, srcs.data(), srcs.size(), dst.count * kernel.parts, divisor});
+  reduce_on_host(dst, srcs, op, divisor);
 }
 
 void reduce_pair(Buffer dst, std::byte* also, const std::byte* a, const std::byte* b, ReduceOp op, int divisor) {
@@ -93,6 +97,13 @@ void convert_into(Buffer dst, ConstBuffer src) {
   if (dst.count == 0 || dst.dtype == src.dtype) return copy_into(dst, src);
   is_half(src.dtype) ? widen_into(reinterpret_cast<float*>(dst.data), src)
                      : narrow_into(dst, reinterpret_cast<const float*>(src.data));
+}
+
+void divide_into(Buffer dst, Buffer sums, int divisor) {
+  if (divisor == 1) return convert_into(dst, sums);
+  const std::byte* const srcs[] = {sums.data};
+  reduce_on_host(is_half(dst.dtype) ? sums : dst, srcs, ReduceOp::sum, divisor);
+  if (is_half(dst.dtype)) convert_into(dst, sums);
 }
 
 void add_widened(Buffer acc, ConstBuffer x) {

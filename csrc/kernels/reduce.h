@@ -44,6 +44,9 @@ void widen_into(float* dst, ConstBuffer src);
 void narrow_into(Buffer dst, const float* src);
 // One of these two, or a copy if the types are equal.
 void convert_into(Buffer dst, ConstBuffer src);
+// dst = sums / divisor, rounded once, on the host. `sums` are f32, may be `dst`, and are overwritten if that has
+// halves. It reads no clock for the trace, so it suits short blocks.
+void divide_into(Buffer dst, Buffer sums, int divisor);
 // acc += x, where acc is f32, and x is f32 or the host's halves.
 void add_widened(Buffer acc, ConstBuffer x);
 

@@ -4,6 +4,8 @@
 #include <bit>
 #include <limits>
 
+#include "kernels/zeros.h"
+
 namespace pycoll::kernels {
 namespace {
 
@@ -17,6 +19,7 @@ void for_each_block(size_t count, uint32_t block, Body body) {
 
 void absmax_into(float* scales, const float* x, size_t count, uint32_t block) {
   for_each_block(count, block, [&](size_t begin, size_t end, size_t b) {
+    if (is_zero(x, {begin, end - begin})) return void(scales[b] = 0);
     uint32_t most = 0;  // magnitudes order as their bits do, NaN above all
     for (size_t i = begin; i < end; ++i) most = std::max(most, std::bit_cast<uint32_t>(x[i]) & 0x7fffffffu);
     scales[b] = most < 0x7f800000u ? std::bit_cast<float>(most) : std::numeric_limits<float>::quiet_NaN();
@@ -45,6 +48,8 @@ void snap(Code* codes, float* x, size_t count, uint32_t block, const float* scal
 template <class Code>
 void unsnap_into(float* out, const Code* codes, size_t count, uint32_t block, const float* scales, int divisor) {
   for_each_block(count, block, [&](size_t begin, size_t end, size_t b) {
+    if (is_zero(scales, {b, 1}) && is_zero(std::as_bytes(std::span(codes + begin, codes + end))))
+      return clear(out + begin, end - begin);
     for (size_t i = begin; i < end; ++i) out[i] = float(codes[i]) * scales[b] / float(divisor);
   });
 }

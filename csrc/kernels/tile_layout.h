@@ -53,6 +53,13 @@ struct TileLayout {
         whole(record_of(tiling, tiling.tile)),
         last(count % tiling.tile ? record_of(tiling, uint32_t(count % tiling.tile)) : TileRecord{}) {}
 
+  // The layout of `count` of its elements, which begin with a tile, and end with one or with the array.
+  constexpr TileLayout of(uint64_t count) const {
+    TileLayout part = *this;
+    part.whole_tiles = count / whole.length;
+    if (count % whole.length == 0) part.last = {};
+    return part;
+  }
   PYCOLL_ANYWHERE constexpr uint64_t tiles() const { return whole_tiles + (last.length > 0); }
   PYCOLL_ANYWHERE constexpr uint64_t entries() const { return whole_tiles * whole.entries + last.entries; }
   PYCOLL_ANYWHERE constexpr uint64_t record_bytes() const { return whole_tiles * whole.bytes + last.bytes; }

@@ -1,8 +1,11 @@
 // Hands the whole tiles, and then the shorter one, to the body of the instruction set in use.
 #include "kernels/tiles.h"
 
+#include <cstring>
+
 #include "core/codec_threads.h"
 #include "kernels/cpu/tables.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::kernels {
 namespace {
@@ -20,28 +23,31 @@ void for_runs(const TileLayout& layout, Body body) {
   if (layout.last.length) body(TileRun{layout.last, 1}, tiles * layout.whole.length, tiles * layout.whole.bytes);
 }
 
-// The same on the codec's threads. A run that begins a slice has the rule, which bounds all of that slice.
+// The same for a slice. Its first run has the rule, which bounds all of that slice.
 template <class Body>
-void for_parallel_runs(const TileLayout& layout, const FeedbackRule& rule, Body body) {
-  const size_t tile = layout.whole.length;
-  for_parallel_slices(layout.whole_tiles * tile + layout.last.length, [&](Range slice) {
-    TileLayout part = layout;
-    part.whole_tiles = slice.count / tile;
-    if (slice.count % tile == 0) part.last = {};
-    for_runs(part, [&](TileRun run, size_t element, size_t byte) {
-      if (element == 0) run.rule = rule, run.bounded = slice.count;
-      body(run, slice.begin + element, slice.begin / tile * layout.whole.bytes + byte);
-    });
+void for_runs_of(const TileLayout& layout, Range slice, const FeedbackRule& rule, Body body) {
+  for_runs(layout.of(slice.count), [&](TileRun run, size_t element, size_t byte) {
+    if (element == 0) run.rule = rule, run.bounded = slice.count;
+    body(run, slice.begin + element, layout.of(slice.begin).record_bytes() + byte);
   });
+}
+
+size_t count_of(const TileLayout& layout) {
+  return layout.whole_tiles * layout.whole.length + layout.last.length;
 }
 
 }  // namespace
 
 void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload,
                   const FeedbackRule& rule) {
-  for_parallel_runs(layout, rule, [&](const TileRun& run, size_t element, size_t byte) {
+  const auto encode = [&](const TileRun& run, size_t element, size_t byte) {
     encoder_of(run.record).encode(run, in + element, residual ? residual + element : nullptr, payload + byte);
-  });
+  };
+  for_slices_to_encode(
+      in, residual, count_of(layout), [&](Range slice) { for_runs_of(layout, slice, rule, encode); },
+      [&](Range zeros) {
+        std::memset(payload + layout.of(zeros.begin).record_bytes(), 0, layout.of(zeros.count).record_bytes());
+      });
   for (size_t byte = layout.record_bytes(); byte < layout.bytes(); ++byte) payload[byte] = std::byte{0};
 }
 
@@ -56,9 +62,10 @@ TileFault check_tiles(const TileLayout& layout, const std::byte* payload) {
 }
 
 void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload) {
-  for_parallel_runs(layout, {}, [&](const TileRun& run, size_t element, size_t byte) {
+  const auto decode = [&](const TileRun& run, size_t element, size_t byte) {
     (store == Store::into ? pick(&Tables::tiles).into : pick(&Tables::tiles).add)(run, out + element, payload + byte);
-  });
+  };
+  for_parallel_slices(count_of(layout), [&](Range slice) { for_runs_of(layout, slice, {}, decode); });
 }
 
 }  // namespace pycoll::kernels

@@ -10,6 +10,7 @@ from .. import _core
 from ..arguments import check_name
 from ..device_arrays import cupy_of
 from ..errors import InvalidArgument
+from .zero_pages import numpy_zeros, torch_zeros
 
 
 class Feedback(_core.Feedback):
@@ -58,8 +59,8 @@ def _zeros(like: Any, dtype: str) -> Any:
         import torch
 
         device = getattr(arrays[0], "device", None) if isinstance(arrays[0], torch.Tensor) else None
-        return torch.zeros(count, dtype=torch.bfloat16 if dtype == "bf16" else torch.float32, device=device)
+        return torch_zeros((count,), torch.bfloat16 if dtype == "bf16" else torch.float32, device)
     if cupy := cupy_of(arrays[0]):
         with arrays[0].device:
             return cupy.zeros(count, np.float32)
-    return np.zeros(count, np.float32)
+    return numpy_zeros(count)

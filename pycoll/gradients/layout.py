@@ -8,6 +8,8 @@ from typing import Any, Protocol
 
 import torch
 
+from ..codec.zero_pages import assign, torch_zeros
+
 
 class Layout(Protocol):
     """An arrangement of parameters in one array. A key is whatever identifies a parameter to the store's user."""
@@ -53,13 +55,13 @@ class FlatLayout:
         return [slice(*gap) for gap in zip([0, *ends], [*begins, self.count], strict=True) if gap[0] < gap[1]]
 
     def zeros(self, dtype: torch.dtype) -> torch.Tensor:
-        return torch.zeros(self.count, dtype=dtype, device=next(iter(self.keys)).device)
+        return torch_zeros((self.count,), dtype, next(iter(self.keys)).device)
 
     def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
         return view_of(array, self._offsets[key], key)
 
     def write(self, array: torch.Tensor, key: torch.Tensor, values: torch.Tensor) -> None:
-        self.read(array, key).copy_(values)
+        assign(self.read(array, key), values)
 
 
 class RowMajorLayout(FlatLayout):

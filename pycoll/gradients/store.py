@@ -15,6 +15,7 @@ import numpy as np
 
 from .. import _core
 from ..codec.feedback import Feedback
+from ..codec.zero_pages import clear, used_parts
 from ..membership.backup import Kept
 from .compression import Compression
 
@@ -275,7 +276,8 @@ class FeedbackStore:
         """Follows the scale of the next gradients, instead of begin() and commit()."""
         factor, self.scale = (scale or 1.0) / (self.scale or 1.0), scale
         for tensor in self._scaled() if factor != 1 else ():
-            tensor *= factor
+            for part in used_parts(tensor):
+                part *= factor
 
     def follow(self, scale: float | torch.Tensor) -> None:
         """As rescale(). A scaler lowers its scale when it skips a step, and nothing of that step is to be sent later.
@@ -305,7 +307,7 @@ def _parts(layout: Layout, array: torch.Tensor) -> Tensors:
 
 
 def _fill(layout: Layout, array: torch.Tensor, values: Tensors) -> None:
-    array[...] = 0
+    clear(array)
     for key in layout.keys:
         if key in values:
             layout.write(array, key, values[key])

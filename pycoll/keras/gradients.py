@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from ..codec import Codec
+from ..codec.zero_pages import assign, numpy_zeros
 from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..gradients.argument import drop_auto_in_shared_memory, optimizer_codec
@@ -36,13 +37,13 @@ class NumpyLayout:
         self.keys, self._offsets = shapes, dict(zip(shapes, offsets, strict=True))
 
     def zeros(self, dtype: Any) -> Any:
-        return np.zeros(self._count, dtype)
+        return numpy_zeros(self._count, dtype)
 
     def read(self, array: Any, key: int) -> Any:
         return array[self._offsets[key] :][: math.prod(self.keys[key])].reshape(self.keys[key])
 
     def write(self, array: Any, key: int, values: Any) -> None:
-        self.read(array, key)[...] = values
+        assign(self.read(array, key), values)
 
 
 class GradientMean:

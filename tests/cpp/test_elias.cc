@@ -141,6 +141,12 @@ TEST("elias: records are full, hold the rounded elements, and are the same on ev
   }
 }
 
+TEST("elias: blocks of zeros among others") {
+  const auto [in, residual] = device_test::with_zero_blocks();
+  compare(Elias(2), in, {});
+  compare(Elias(1), in, residual);
+}
+
 TEST("elias: a payload has the wanted bits, and less error with more of them") {
   const Floats x = make(Data::normal, 16 * kBlock, 1);
   for (const auto& [bits, most_error] : {std::pair{1.0, 0.62}, {2.0, 0.18}, {3.0, 0.05}, {4.0, 0.025}}) {

@@ -5,6 +5,7 @@
 #include <string>
 
 #include "check.h"
+#include "device.h"
 #include "kernels/checksum.h"
 #include "kernels/philox.h"
 #include "kernels/simd.h"
@@ -96,6 +97,16 @@ TEST("quantize: every grid, block and tail on every instruction set") {
       }
     }
   }
+}
+
+TEST("quantize: blocks of zeros among others") {
+  const auto [in, residual] = device_test::with_zero_blocks();
+  for (const Grid grid : kAll)
+    for (const uint32_t block : {32, 4096}) {
+      const Quantizer how = {grid, block, grid <= Grid::int4, 7, 77, 5, 3};
+      agrees(how, in, {}, "plain");
+      agrees(how, in, residual, "fed");
+    }
 }
 
 TEST("quantize: any bits, and what a block of each kind does") {

@@ -123,6 +123,15 @@ TEST("int2 gives the oracle's bits") {
   for (const uint32_t block : {32, 128, 4096}) compare_all(*Tiled::int2(block));
 }
 
+TEST("blocks of zeros among others give the oracle's bits") {
+  const auto [in, residual] = device_test::with_zero_blocks();
+  for (const auto& codec :
+       {Tiled::int2(32), Tiled::int2(4096), tiles(7, 64, 2), tiles(33, 256, 8), tiles(9, 4096, 32)}) {
+    compare(*codec, in, {});
+    compare(*codec, in, residual);
+  }
+}
+
 TEST("a position takes at most 2 + log2(tile / k) bits, and a tile's no more than a bitmap") {
   for (uint32_t k = 1; k <= 4096; ++k) {
     const kernels::TileRecord record = tiles(k, 4096)->layout(0).whole;

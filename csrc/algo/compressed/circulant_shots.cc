@@ -38,7 +38,7 @@ void rescale(Buffer x, double factor) {
 void move_residual(Buffer sum, Buffer residual) {
   if (residual.count == 0) return;
   kernels::add_into(sum, residual, ReduceOp::sum);
-  fill_with_zeros(residual);
+  kernels::clear(residual);
 }
 
 // The counts of a layout from chunk `first` on, around the end.
@@ -150,7 +150,7 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums) {
   }
   move_residual(partial[blocks[0]], residual_to_add(how_, chunk(0)));
   if (sums.count) complete(partial[blocks[0]], how_.divisor);
-  kernels::convert_into(sums, partial[blocks[0]]);
+  kernels::convert_sparing_zeros(sums, partial[blocks[0]]);
 }
 
 void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums) {

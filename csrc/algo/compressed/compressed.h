@@ -8,6 +8,7 @@
 // Under a bound (kernels/feedback_rule.h) that holds less what is cleared, and only encoders read the residual. So an
 // owner's residual is judged against the sum of its chunk, and one of elements that this rank does not encode stays.
 #pragma once
+#include "algo/compressed/array_list.h"
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
 #include "codec/codec.h"
@@ -18,6 +19,7 @@
 #include "codec/shared_scale.h"
 #include "codec/topk.h"
 #include "core/signature.h"
+#include "kernels/zeros.h"
 
 namespace pycoll::algo {
 
@@ -35,7 +37,19 @@ struct Compression {
   int divisor;    // 1, or the number of ranks for an average
   Scratch& sums;  // of the sums; the dense allreduces inside use another one
   Scratch& wide;  // for halves as f32
+  // Of an allreduce on one level whose arrays are not packed yet. They stand for both `in` and `out`.
+  ArrayList* list = nullptr;
 };
+
+// Where a segment is if the arrays are a list. Otherwise this has no data.
+inline Buffer place_in_list(const Compression& how, Range segment) {
+  return how.list ? (*how.list)[segment] : Buffer{};
+}
+// Where a segment of an allreduce's array is in any case.
+template <class Array>
+Array segment_in(Array array, const Compression& how, Range segment) {
+  return how.list ? Array(place_in_list(how, segment)) : array[segment];
+}
 
 inline codec::Moment moment_of(const Compression& how, uint32_t stream, uint64_t index = 0) {
   return {how.step, stream, index, how.feedback.rule};
@@ -68,7 +82,7 @@ void in_float32(ConstBuffer in, Buffer out, const Compression& how, auto&& body)
   clock.lap(trace::Phase::encode);
   body(wide, wide);
   clock.lap();
-  kernels::convert_into(out, wide);
+  kernels::convert_sparing_zeros(out, wide);
   clock.lap(trace::Phase::decode);
 }
 

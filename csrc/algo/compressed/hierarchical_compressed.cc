@@ -51,7 +51,7 @@ ConstBuffer term_of(ConstBuffer in, Buffer sums, const Compression& how, bool in
   const Buffer residual = residual_to_add(how, {0, in.count});
   if (!residual.data && !in_place) return in;
   if (in.count) add_residual(sums, in, residual);
-  if (residual.count) fill_with_zeros(residual);
+  if (residual.count) kernels::clear(residual);
   return sums;
 }
 

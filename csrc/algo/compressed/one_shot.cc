@@ -85,17 +85,21 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
     return memory.subspan((segment % slots * 2 + size_t(rank)) * most, how.codec.most_bytes(range(segment).count));
   };
   const auto own = [&](Range some) {
-    return has_own_slots ? own_slots[{some.begin % own_count, some.count}] : is_half(out.dtype) ? Buffer{} : out[some];
+    if (has_own_slots) return own_slots[{some.begin % own_count, some.count}];
+    return is_half(out.dtype) ? Buffer{} : segment_in(out, how, some);
   };
   Window window(net, slots);
+  const auto encode = [&](codec::Payloads& payloads, size_t segment) {
+    const Range some = range(segment);
+    const codec::Part part{{0, some.count}, payload(segment, net.rank())};
+    payloads.encode(how.codec, segment_in(in, how, some), residual_in(how.residual, some),
+                    moment_of(how, uint32_t(net.rank()), some.begin), {&part, 1}, 1, own(some));
+  };
   const auto add = [&](codec::Payloads& payloads, size_t segment) {
-    const Buffer sum = own(range(segment)), result = out[range(segment)];
+    const Buffer sum = own(range(segment)), result = segment_in(out, how, range(segment));
     const ConstBytes both[] = {payload(segment, 0), payload(segment, 1)};
     if (!sum.data) return payloads.sum(how.codec, {result, how.divisor}, both);
-    const codec::Part theirs{{0, sum.count}, payload(segment, peer), peer};
-    payloads.add(how.codec, sum, {&theirs, 1});
-    complete(sum, how.divisor);
-    kernels::convert_into(result, sum);
+    payloads.sum_pair(result, how.divisor, sum, both[net.rank()], {{0, sum.count}, payload(segment, peer), peer});
   };
   const auto add_oldest = [&] {
     const size_t first = window.finished(), count = std::min(batch, segments - first);
@@ -104,17 +108,12 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
     how.payloads.for_each(count, [&](codec::Payloads& payloads, size_t i) { add(payloads, first + i); });
     report.decode += clock.lap(trace::Phase::decode);
   };
-  std::vector<codec::Part> parts;
   for (size_t first = 0; first < segments; first += batch) {
-    parts.resize(std::min(batch, segments - first));
-    if (first + parts.size() > window.finished() + slots) add_oldest();
-    const Range all{range(first).begin, range(first + parts.size() - 1).end() - range(first).begin};
-    for (size_t i = 0; i < parts.size(); ++i)
-      parts[i] = {{i * kOneShotSegment, range(first + i).count}, payload(first + i, net.rank())};
-    how.payloads.encode(how.codec, in[all], residual_in(how.residual, all),
-                        moment_of(how, uint32_t(net.rank()), all.begin), parts, 1, own(all));
+    const size_t end = std::min(first + batch, segments);
+    if (end > window.finished() + slots) add_oldest();
+    how.payloads.for_each(end - first, [&](codec::Payloads& payloads, size_t i) { encode(payloads, first + i); });
     report.encode += clock.lap(trace::Phase::encode);
-    for (size_t i = 0; i < parts.size(); ++i) window.exchange(peer, parts[i].payload, peer, payload(first + i, peer));
+    for (size_t i = first; i < end; ++i) window.exchange(peer, payload(i, net.rank()), peer, payload(i, peer));
     report.wire += clock.lap();
   }
   while (window.finished() < segments) add_oldest();
@@ -154,7 +153,7 @@ ConstBytes OneShot::encode(ConstBuffer in, int rank, const Compression& how) {
 
 void OneShot::decode(const Inputs& payloads, Buffer out, const Compression& how) {
   how.feedback.report.wire = clock_.lap();
-  if (how.residual.data) copy_into(how.residual, lost_);
+  if (how.residual.data) kernels::convert_sparing_zeros(how.residual, lost_);
   add_payloads(payloads, payload_, out, how);
   how.feedback.report.decode = clock_.lap(trace::Phase::decode);
 }

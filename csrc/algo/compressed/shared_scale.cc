@@ -2,6 +2,7 @@
 // exact: the same bits under every algorithm, topology and order of arrival.
 #include "algo/compressed/compressed.h"
 #include "algo/compressed/stopwatch.h"
+#include "core/dry_run.h"
 
 namespace pycoll::algo {
 
@@ -21,7 +22,9 @@ void shared_scale_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::S
 
   // What is lost ends in the residual, or, if nobody keeps it, in `out`, where the result overwrites it.
   const Buffer work = how.residual.data ? how.residual : out;
-  is_bounded(how) ? codec::add_bounded(work, in, how.feedback.rule) : add_residual(work, in, how.residual);
+  // On the host, the first of these also leaves blocks of zeros alone.
+  const bool by_block = is_bounded(how) || (how.residual.data && in.device.is_host() && !DryRun::is_running());
+  by_block ? codec::add_bounded(work, in, how.feedback.rule) : add_residual(work, in, how.residual);
   codec::absmax_into(scales, work, codec.block());
   report.encode += clock.lap(trace::Phase::encode);
   dense_allreduce(net, how.asked, scales, scales, {ReduceOp::max}, scratch);

@@ -99,7 +99,7 @@ class TwoShot {
     parts_.clear();
     for (; encoded_terms_ < end; ++encoded_terms_) {
       const size_t segment = encoded_terms_ / peers_, i = encoded_terms_ % peers_;
-      parts_.push_back({range(to(i), segment), outgoing(segment, i, to(i))});
+      parts_.push_back(part_of(to(i), segment, outgoing(segment, i, to(i))));
     }
     how_.payloads.encode(how_.codec, in_, how_.residual, moment_of(how_, uint32_t(rank())), parts_);
     report().sent += carried(how_, parts_);
@@ -123,12 +123,13 @@ class TwoShot {
     const Range mine = in_own(segment);
     if (mine.count == 0) return;
     const bool is_caller = &payloads == &how_.payloads;
-    const ConstBuffer result = kind_ == Kind::allreduce ? sum(payloads, segment, payloads.wide(own_[mine])) : in_[mine];
+    const Buffer own = how_.list ? place_in_list(how_, range(rank(), segment)) : own_[mine];
+    const ConstBuffer result = kind_ == Kind::allreduce ? sum(payloads, segment, payloads.wide(own)) : in_[mine];
     if (is_caller) report().decode += clock_.lap(trace::Phase::decode);
     // The stream of a chunk is one that no rank has.
     const codec::Moment moment = moment_of(how_, ~0u, range(rank(), segment).begin);
     const codec::Part part{{0, mine.count}, outgoing(segment, 0, rank()), rank()};
-    payloads.encode(how_.codec, result, residual_in(own_residual_, mine), moment, {&part, 1}, how_.divisor, own_[mine]);
+    payloads.encode(how_.codec, result, residual_in(own_residual_, mine), moment, {&part, 1}, how_.divisor, own);
     if (is_caller) report().encode += clock_.lap(trace::Phase::encode);
   }
 
@@ -139,7 +140,8 @@ class TwoShot {
     std::vector<ConstBytes> terms;
     for (int peer = 0; peer < net_.size(); ++peer)
       terms.push_back(peer == rank() ? Bytes() : landing(segment, peer, rank()));
-    payloads.sum(how_.codec, {sums, how_.divisor, in_[own], codec::floats(residual_to_add(how_, own))}, terms);
+    float* const residual = codec::floats(residual_to_add(how_, own));
+    payloads.sum(how_.codec, {sums, how_.divisor, segment_in(in_, how_, own), residual}, terms);
     return sums;
   }
 
@@ -163,7 +165,7 @@ class TwoShot {
     parts_.clear();
     for (size_t segment = first; segment < end; ++segment)
       for (int owner = 0; owner < net_.size(); ++owner)
-        if (owner != rank()) parts_.push_back({range(owner, segment), landing(segment, owner, owner), owner});
+        if (owner != rank()) parts_.push_back(part_of(owner, segment, landing(segment, owner, owner)));
     how_.payloads.decode(how_.codec, out_, parts_);
     report().kept += carried(how_, parts_);
   }
@@ -187,6 +189,9 @@ class TwoShot {
   Range range(int owner, size_t segment) const { return segment_of(layout_[size_t(owner)], segment, segment_); }
   // The same of this rank, counted from the begin of its chunk.
   Range in_own(size_t segment) const { return segment_of({0, chunk().count}, segment, segment_); }
+  codec::Part part_of(int owner, size_t segment, Bytes payload) const {
+    return {range(owner, segment), payload, owner, place_in_list(how_, range(owner, segment))};
+  }
   // The partners in exchange i of a segment.
   int to(size_t i) const { return rotation_.to(1 + int(i)); }
   int from(size_t i) const { return rotation_.from(1 + int(i)); }

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from ...codec.feedback import Feedback
+from ...codec.zero_pages import assign, torch_zeros
 from ...gradients.compression import Compression
 from ...gradients.compressor import Compressor
 from .buffers import Packing, Span
@@ -91,7 +92,7 @@ class _ShardLayout:
         return self._spans.keys()
 
     def zeros(self, dtype: torch.dtype) -> torch.Tensor:
-        return torch.zeros(self._shape, dtype=dtype, device=self._device)
+        return torch_zeros(self._shape, dtype, self._device)
 
     def read(self, array: torch.Tensor, key: str) -> torch.Tensor:
         """Returns a copy in host memory, so that parameters without a gradient take none on the device."""
@@ -104,7 +105,7 @@ class _ShardLayout:
         span = self._spans[key]
         shards = values.chunk(len(array), span.parameter.fsdp_placement.dim)
         for row, shard in zip(array[:, span.packed], shards, strict=False):  # The last ranks may have no shard.
-            row[: shard.numel()] = shard.reshape(-1)
+            assign(row[: shard.numel()], shard.reshape(-1))
 
 
 class _OwnShardLayout(_ShardLayout):
@@ -115,7 +116,7 @@ class _OwnShardLayout(_ShardLayout):
         return array[span.packed].view(span.parameter.padded_sharded_param_size).to("cpu", copy=True)
 
     def write(self, array: torch.Tensor, key: str, values: torch.Tensor) -> None:
-        array[self._spans[key].packed] = values.reshape(-1)
+        assign(array[self._spans[key].packed], values.reshape(-1))
 
 
 def _clear_padding(rows: torch.Tensor, count: int) -> None:

@@ -1,0 +1,90 @@
+"""Residuals whose pages take memory only once they hold something.
+
+Most rows of an embedding never get a gradient. Encoders do not write to their residual, and neither do these functions.
+Arrays are NumPy's or torch's. Those on a device, or with gaps, are treated as a whole.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+if TYPE_CHECKING:
+    import torch
+
+_PAGE_BYTES = 4096
+_LEAST_MAPPED_BYTES = 1 << 20  # Smaller arrays are not worth a mapping of their own.
+
+
+def numpy_zeros(count: int, dtype: Any = np.float32) -> np.ndarray:
+    """NumPy's own zeros ask for huge pages, of which a single row would fill one."""
+    size = count * np.dtype(dtype).itemsize
+    if size < _LEAST_MAPPED_BYTES:
+        return np.zeros(count, dtype)
+    try:
+        memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+    except OSError as error:
+        raise MemoryError(f"cannot allocate a residual of {size} bytes: {error.strerror}") from None
+    with suppress(OSError):  # The kernel may have no huge pages.
+        memory.madvise(mmap.MADV_NOHUGEPAGE)
+    return np.frombuffer(memory, dtype)
+
+
+def torch_zeros(shape: tuple[int, ...], dtype: torch.dtype, device: Any) -> torch.Tensor:
+    """torch's own zeros are written."""
+    import torch
+
+    size = math.prod(shape) * dtype.itemsize
+    if size < _LEAST_MAPPED_BYTES or not torch.empty(0, device=device).is_cpu:
+        return torch.zeros(shape, dtype=dtype, device=device)
+    return torch.frombuffer(numpy_zeros(size, np.uint8), dtype=dtype).view(shape)
+
+
+def used_parts(array: Any) -> list[Any]:
+    """Views that together have all elements with a bit set."""
+    if (pages := _used_pages(array)) is None:
+        return [array]
+    return [array.reshape(-1)[run] for run in _runs(pages, array.itemsize)]
+
+
+def clear(array: Any) -> None:
+    for part in used_parts(array):
+        part[...] = 0
+
+
+def assign(target: Any, values: Any) -> None:
+    """target[...] = values, but for the pages in which both are zero."""
+    is_alike = (type(target), target.dtype, target.shape) == (type(values), values.dtype, values.shape)
+    before, after = (_used_pages(target), _used_pages(values)) if is_alike else (None, None)
+    if before is None or after is None:
+        target[...] = values
+        return
+    for run in _runs(before | after, target.itemsize):
+        target.reshape(-1)[run] = values.reshape(-1)[run]
+
+
+def _used_pages(array: Any) -> np.ndarray | None:
+    """A flag for each page's worth of elements, or None if the array is short, has gaps or is not the host's."""
+    if array.nbytes < _LEAST_MAPPED_BYTES:
+        return None
+    if isinstance(array, np.ndarray):
+        if not array.flags.c_contiguous:
+            return None
+        raw = array.reshape(-1).view(np.uint8)
+    else:
+        import torch
+
+        if not (array.is_cpu and array.is_contiguous()):
+            return None
+        raw = array.detach().view(-1).view(torch.uint8).numpy()
+    whole = len(raw) // _PAGE_BYTES * _PAGE_BYTES
+    return np.append(raw[:whole].reshape(-1, _PAGE_BYTES).max(axis=1) > 0, raw[whole:].any())
+
+
+def _runs(pages: np.ndarray, itemsize: int) -> list[slice]:
+    edges = np.flatnonzero(np.diff(pages, prepend=False, append=False)) * (_PAGE_BYTES // itemsize)
+    return [slice(begin, end) for begin, end in edges.reshape(-1, 2).tolist()]
