@@ -5,7 +5,9 @@
 
 With --model, an ordinary DDP script fine-tunes all of a pretrained language model on two emulated hosts, with
 PYCOLL_CODEC=auto, over plain Gloo, with torch's fp16 and PowerSGD hooks, and on one host alone. An existing --json
-file is resumed. The exit code is 1 if a distributed peer reaches the dense loss first.
+file is resumed. The exit code is 1 if a distributed peer reaches the dense loss first. A second table has what the
+second machine gains in tokens a second, and where the time of a step goes. --gain measures only that, in a few minutes,
+and also with gradient_as_bucket_view=True and with DistributedOptimizer.
 
 Without it, the hosts train the small diffusion model of docs/performance/training.md, which needs Debian's
 dataset-fashion-mnist. Evaluations are not timed. Compressed runs get a longer schedule, so that they can reach the
@@ -18,6 +20,7 @@ loss at which dense training ends. The exit code is 1 if one of Gloo's hooks doe
 from __future__ import annotations
 
 import argparse
+import itertools
 import math
 import os
 import time
@@ -38,7 +41,8 @@ from harness.targets import Targets
 import _pycoll_torch
 import pycoll
 
-from .finetune import report
+from .finetune import report, steps
+from .finetune.results import ALONE, AUTO, VIEWS, WRAPPER
 from .finetune.runs import Measurement
 from .suite.tasks import TASKS, Task, loss_of
 
@@ -50,23 +54,36 @@ CODECS = {f'codec="{codec}"': codec for codec in ("int4", "topk:0.01", "auto", "
 METHODS = (GLOO, FP16, POWER_SGD, OPTION, *list(CODECS)[:3])
 Curve = list[tuple[float, float]]
 JARGON_FILE = ROOT / ".venv" / "jargon" / "usr" / "share" / "dictd" / "jargon.dict.dz"
-FINETUNE_STEPS = 40
+FINETUNE_STEPS, GAIN_STEPS = 40, 10
 
 
 def main() -> None:
     args = parse()
     require_hosts()
-    args.steps = args.steps or (FINETUNE_STEPS if args.model else TASKS["denoise"].steps)
-    (finetune if args.model else train_from_scratch)(args)
+    if not args.model:
+        args.steps = args.steps or TASKS["denoise"].steps
+        return train_from_scratch(args)
+    args.steps = args.steps or (GAIN_STEPS if args.gain else FINETUNE_STEPS)
+    return (measure_gain if args.gain else finetune)(args)
+
+
+def measure_gain(args: argparse.Namespace) -> None:
+    measurement = Measurement(args)
+    measurement.run_steps()
+    find, cells = measurement.results.find, itertools.product(args.rates, (ALONE, AUTO, VIEWS, WRAPPER))
+    print(steps.table((rate, find(method=method, rate=rate), find(method=ALONE, rate=rate)) for rate, method in cells))
 
 
 def finetune(args: argparse.Namespace) -> None:
     measurement = Measurement(args)
     measurement.run_all()
-    print(measurement.results.table())
+    results = measurement.results
+    cells = ((rate, method) for rate in results.rates for method in results.methods(rate))
+    rows = ((rate, results.clocks(method, rate), results.clocks(ALONE, rate)) for rate, method in cells)
+    print(results.table(), steps.table(rows), sep="\n\n")
     if args.plot:
-        report.plot(measurement.results, args.plot)
-    report.judge(measurement.results)
+        report.plot(results, args.plot)
+    report.judge(results)
 
 
 def seconds_to_dense_loss(curves: dict[str, Curve], method: str) -> float:
@@ -167,4 +184,9 @@ def parse() -> argparse.Namespace:
     add("--rates", nargs="+", default=["100mbit", "1gbit"], help="rates of each host's link")
     add("--seeds", nargs="+", type=int, default=[0, 1])
     add("--powersgd-ranks", nargs="+", type=int, default=[4, 16, 64], help="the first seed tries each")
-    return parser.parse_args()
+    add("--sequences", type=int, help="of 128 tokens, on each host in a step (default: 2)")
+    add("--gain", action="store_true", help=f"only measure steps, {GAIN_STEPS} for each seed")
+    args = parser.parse_args()
+    if not args.model and (args.gain or args.sequences):
+        parser.error("--gain and --sequences need --model")
+    return args

@@ -8,6 +8,7 @@ import pytest
 from harness import BENCH
 from harness.hosts import missing
 from support.launch import run_command
+from training.finetune import steps
 from training.finetune.results import Results
 
 
@@ -62,6 +63,16 @@ def test_a_peer_that_took_turns_with_pycoll_has_that_clock_and_keeps_its_rank():
 
 def test_the_closest_peer_is_the_fastest_distributed_one_at_its_best_rank():
     assert [RESULTS.closest_peer(rate) for rate in RESULTS.rates] == ["fp16", "powersgd:16"]
+
+
+def test_the_gain_and_the_parts_of_a_step_leave_out_the_first_steps():
+    alone = [run("alone", "none", [9, 9, 2, 2, 3])]
+    usage = {"cpu_seconds": [(5, 5), (5, 5), (2.1, 0.2), (2.0, 0.1), (2.2, 0.3)], "peak_mib": 2500, "bytes": 22e6}
+    pair = [run("auto", "100mbit", [20, 20, 2.5, 2.4, 4]) | usage]
+    assert steps.table([("100mbit", alone, alone), ("100mbit", pair, alone)]).splitlines()[2:] == [
+        "| 100 Mbit/s | one machine | 1.00 | 2.00 |  |  |  | 0 |  |",
+        "| 100 Mbit/s | `--codec auto` | 1.60 | 2.50 | 2.10 | 0.20 | 0.20 | 22 | 2,500 |",
+    ]
 
 
 @pytest.mark.campaign

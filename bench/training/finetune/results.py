@@ -2,6 +2,7 @@
 
 A run has a `method`, `rate` and `seed`, the `seconds` of each step, its `losses` as pairs of step and held-out loss,
 the median `bytes` of a step, and what pycoll `logged`. A run without losses only measures a peer's pace.
+Since 0.6.0 it also has `peak_mib`, and the `cpu_seconds` of each step: those of the script's thread, and of all others.
 Runs of one seed that have `in_turns` alternated on the same cores.
 """
 
@@ -15,7 +16,9 @@ from typing import Any
 
 SCHEMA = "pycoll-finetune/1"
 DENSE, FP16, POWER_SGD, AUTO, ALONE = "gloo", "fp16", "powersgd", "auto", "alone"
+VIEWS, WRAPPER = "views", "wrapper"
 NAMES = {DENSE: "Gloo", FP16: "Gloo's fp16 hook", AUTO: "`--codec auto`", ALONE: "one machine"}
+NAMES |= {VIEWS: "`--codec auto` with bucket views", WRAPPER: '`DistributedOptimizer` with `"auto"`'}
 FIRST_STEPS = 2  # They map memory, and DDP rebuilds its buckets. PowerSGD's hook sends dense gradients in them.
 Run = dict[str, Any]
 
@@ -105,6 +108,9 @@ class Results:
 
     def seconds(self, method: str, rate: str) -> list[float]:
         return [self.course(method, rate, seed).seconds for seed in self.seeds]
+
+    def clocks(self, method: str, rate: str) -> list[Run]:
+        return [self.course(method, rate, seed).clock for seed in self.seeds]
 
     def speedup(self, peer: str, rate: str) -> float:
         return sum(self.seconds(peer, rate)) / sum(self.seconds(AUTO, rate))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import math
 import os
@@ -19,7 +20,7 @@ from harness.command import fail
 from harness.document import resume, save, settings_of
 from harness.hosts import PORT, Hosts, as_ranks, bits, output_of, run_on_each
 
-from .results import ALONE, AUTO, DENSE, FIRST_STEPS, FP16, POWER_SGD, SCHEMA, Results, Run
+from .results import ALONE, AUTO, DENSE, FIRST_STEPS, FP16, POWER_SGD, SCHEMA, VIEWS, WRAPPER, Results, Run
 
 SCRIPT = Path(__file__).with_name("script.py")
 # A run may take this many times the dense steps. One machine has half the tokens in a step.
@@ -39,7 +40,9 @@ class Measurement:
         if not args.text.exists():
             fail(f"{args.text} is missing; `make bench-finetune` fetches the default text")
         self._args = args
-        self._settings = settings_of(args, "plot", "timeout", "codecs", "rate") | {"text": args.text.name}
+        # Result files of earlier releases lack the last two, and can still be resumed.
+        unset = [name for name in ("sequences", "gain") if not getattr(args, name)]
+        self._settings = settings_of(args, "plot", "timeout", "codecs", "rate", *unset) | {"text": args.text.name}
         try:
             self.results = Results(resume(args.json, SCHEMA, self._settings).get("runs", []))
         except ValueError as error:
@@ -72,6 +75,13 @@ class Measurement:
         seeds = [seed for seed in args.seeds if not results.find(method=ALONE, rate="none", seed=seed)]
         for at in range(0, len(seeds), 2):
             self._add(*self._alone(seeds[at : at + 2]))
+
+    def run_steps(self) -> None:
+        """Short runs of one machine and of pycoll's front ends. They take turns, once for each seed."""
+        for seed, rate in itertools.product(self._args.seeds, self._args.rates):
+            for method in ALONE, AUTO, VIEWS, WRAPPER:
+                if not self.results.find(method=method, rate=rate, seed=seed):
+                    self._add(self._on_two_hosts(method, rate, seed, ["--steps", str(self._args.steps)]))
 
     def _train(self, method: str, rate: str, seed: int) -> None:
         if not any(run["losses"] for run in self.results.find(method=method, rate=rate, seed=seed)):
@@ -133,11 +143,12 @@ class Measurement:
     def _command(self, host: int, seed: int, options: list[str]) -> list[str]:
         cores = machine.cores()
         script = [sys.executable, str(SCRIPT), self._folder, str(self._args.text.resolve()), "--seed", str(seed)]
+        script += ["--sequences", str(self._args.sequences)] if self._args.sequences else []
         return ["taskset", "-c", str(cores[host % len(cores)]), *script, *options]
 
     def _start(self, hosts: Hosts, commands: list[list[str]], method: str) -> list[Any]:
         variables = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
-        variables |= {"PYCOLL_CODEC": "auto"} if method == AUTO else {}
+        variables |= {"PYCOLL_CODEC": "auto"} if method in (AUTO, VIEWS) else {}
         ends = run_on_each(hosts, commands, self._args.timeout, variables)
         output_of(f"fine-tuning with {method}", ends)
         return ends

@@ -1,6 +1,7 @@
-"""Fine-tunes all of a language model with DDP over Gloo. It knows nothing of pycoll.
+"""Fine-tunes all of a language model with DDP over Gloo. It knows nothing of pycoll, unless it is to use the wrapper.
 
-Rank 0 prints JSON: the seconds of each step, pairs of step and held-out loss, and the median bytes of a step.
+Rank 0 prints JSON: the seconds of each step, pairs of step and held-out loss, the median bytes of a step, the CPU
+seconds of its own thread and of all others in each step, and its peak memory.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import argparse
 import gzip
 import json
 import os
+import resource
 import time
 from pathlib import Path
 from typing import Any
@@ -35,6 +37,8 @@ def sequences(args: argparse.Namespace) -> tuple[torch.Tensor, torch.Tensor]:
 
 def distributed(net: torch.nn.Module, hook: str) -> torch.nn.Module:
     name, _, rank = hook.partition(":")
+    if name == "views":
+        return DistributedDataParallel(net, gradient_as_bucket_view=True)
     # With two buckets, PowerSGD's hook would take all of Gloo's threads, and stall.
     model = DistributedDataParallel(net, bucket_cap_mb=1 << 14 if name == "powersgd" else None)
     if name == "powersgd":
@@ -74,25 +78,30 @@ def await_turn(pipes: list[Path], *, has_turn: bool) -> None:
 def train(args: argparse.Namespace) -> dict[str, Any]:
     rank, size = dist.get_rank(), dist.get_world_size()
     rows, held_out = sequences(args)
-    batches = rows.split(SEQUENCES)[rank::size][: args.most_steps or args.steps]
-    if len(rows) < (wanted := SEQUENCES * size * (args.most_steps or args.steps)):
+    batches = rows.split(args.sequences)[rank::size][: args.most_steps or args.steps]
+    if len(rows) < (wanted := args.sequences * size * (args.most_steps or args.steps)):
         raise SystemExit(f"wanted {wanted} sequences of {CONTEXT} tokens to train on, but {args.text} has {len(rows)}")
     net = transformers.AutoModelForCausalLM.from_pretrained(args.model).float().train()
-    model = distributed(net, args.hook) if size > 1 else net
-    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
+    model = distributed(net, args.hook) if size > 1 and args.hook != "wrapper" else net
+    optimizer: Any = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
+    if args.hook == "wrapper":
+        import pycoll
+
+        optimizer = pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec="auto")
     torch.manual_seed(size * args.seed + rank)
-    seconds, sent, losses = [], [], []
+    seconds, sent, losses, cpu = [], [], [], []
     if args.pipes:  # The first round only shows that all jobs have loaded their models.
         await_turn(args.pipes, has_turn=False)
     dist.barrier()
     for step, batch in enumerate(batches, 1):
         if step in args.turns:
             await_turn(args.pipes, has_turn=True)
-        begin, before = time.perf_counter(), bytes_sent()
+        begin, before, own, whole = time.perf_counter(), bytes_sent(), time.thread_time(), time.process_time()
         optimizer.zero_grad()
         model(batch, labels=batch).loss.backward()
         optimizer.step()
         seconds.append(time.perf_counter() - begin)
+        cpu.append((own := time.thread_time() - own, max(time.process_time() - whole - own, 0)))
         sent.append(bytes_sent() - before)
         # Evaluations are not timed, but take as long as a step, so the first half has fewer.
         if args.evaluate and (step == args.steps or step % (EVALUATE_EVERY * (1 + (2 * step < args.steps))) == 0):
@@ -103,7 +112,8 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
     dist.all_gather_object(sums, [float(each.detach().sum(dtype=torch.float64)) for each in net.parameters()])
     if any(each != sums[0] for each in sums):
         raise SystemExit("the ranks ended with different weights")
-    return {"seconds": seconds, "losses": losses, "bytes": sorted(sent)[len(sent) // 2]}
+    usage = {"cpu_seconds": cpu, "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10}
+    return {"seconds": seconds, "losses": losses, "bytes": sorted(sent)[len(sent) // 2], **usage}
 
 
 def main() -> None:
@@ -111,7 +121,8 @@ def main() -> None:
     add = parser.add_argument
     add("model")
     add("text", type=Path)
-    add("--hook", default="", help='torch\'s hook: "fp16", or "powersgd:RANK"')
+    add("--hook", default="", help='torch\'s hook "fp16" or "powersgd:RANK"; "views" of buckets; or the "wrapper"')
+    add("--sequences", type=int, default=SEQUENCES, help="of each rank in a step")
     add("--seed", type=int, default=0)
     add("--steps", type=int, required=True)
     add("--evaluate", action="store_true")
