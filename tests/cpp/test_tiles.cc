@@ -125,8 +125,9 @@ TEST("int2 gives the oracle's bits") {
 
 TEST("blocks of zeros among others give the oracle's bits") {
   const auto [in, residual] = device_test::with_zero_blocks();
-  for (const auto& codec :
-       {Tiled::int2(32), Tiled::int2(4096), tiles(7, 64, 2), tiles(33, 256, 8), tiles(9, 4096, 32)}) {
+  const std::shared_ptr<Tiled> codecs[] = {Tiled::int2(32), Tiled::int2(4096), tiles(7, 64, 2), tiles(33, 256, 8),
+                                           tiles(9, 4096, 32)};
+  for (const auto& codec : codecs) {
     compare(*codec, in, {});
     compare(*codec, in, residual);
   }
