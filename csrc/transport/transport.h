@@ -30,6 +30,7 @@ inline constexpr double kLongWay = 0.002;
 // How a long array is best cut on its way: segments of at most `bytes` bytes, `depth` of them under way each way.
 struct Pipeline {
   size_t bytes, depth;
+  size_t least = 16 << 10;  // To cut a message finer than this costs more than the overlap saves.
 };
 
 // Messages between two ranks arrive in the order posted, per traffic class; sender and receiver agree on the byte

@@ -4,8 +4,8 @@
 //   reduce_scatter  (P-1)k rounds   S - c_r bytes sent by rank r
 //   allgather       (P-1)k rounds   S - c_(r+1)
 //   allreduce      2(P-1)k rounds   2S - c_r - c_(r+1), which is 2S(P-1)/P where P divides the count
-//   k = l ceil(largest chunk / l s), where l = largest / 16 KiB (256 KiB on a GPU), but at least 1 and at most d: the
-//   depth d and segment bytes s of Transport::pipeline. Uneven chunks: these rounds at most.
+//   k = l ceil(largest chunk / l s), where l = largest / m, but at least 1 and at most d: the depth d, segment bytes
+//   s and least bytes m (256 KiB on a GPU) of Transport::pipeline. Uneven chunks: these rounds at most.
 // Chunk i is summed in the order of ranks i+1, i+2, ..., P-1, 0, ..., i.
 //
 // `in` is read once and `out` written once: sums on their way stay in a few segments of scratch, which a cache holds.
@@ -20,8 +20,6 @@
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kBlockLeast = 16 << 10;  // cut no finer: a message costs some microseconds, whatever its length
-
 // How a chunk is cut: in `blocks` blocks of `depth` segments of `count` elements; `depth` of them are in flight, so
 // that one is reduced as others travel. The same for all ranks and chunks.
 struct Cut {
@@ -29,7 +27,7 @@ struct Cut {
 };
 Cut cut_of(const Layout& layout, ConstBuffer x, Pipeline pipeline) {
   const size_t largest = largest_of(layout), bytes = largest * size_of(x.dtype);
-  const size_t least = x.device.is_host() ? kBlockLeast : kLeastDeviceSegment;
+  const size_t least = x.device.is_host() ? pipeline.least : kLeastDeviceSegment;
   const size_t depth = std::clamp<size_t>(bytes / least, 1, pipeline.depth), block = depth * pipeline.bytes;
   const size_t blocks = std::max<size_t>(1, (bytes + block - 1) / block), segments = blocks * depth;
   return {blocks, depth, (largest + segments - 1) / segments};

@@ -8,11 +8,13 @@
 //   broadcast  e + n_0 rounds; 1 if P = 2            for tree t, h_t to each child
 // No rank sends more than 2S in an allreduce, S in a broadcast, if the halves are equal. The trees of an allreduce
 // share some links, hence n_0 + n_1; waiting for them adds a round or two at P = 19, 35 to 39 and 51 of the first 64.
-// On a GPU, segments have 256 KiB to 1 MiB.
+// On a GPU, segments have 256 KiB to 1 MiB. Over a fast MPI, they grow with the square root of S.
 //
 // An allreduce sums in rank order, as a tree; tree 1 begins with the last rank: P-1, 0, 1, ..., P-2. A reduce begins
 // with the root and goes around the ring; in tree 1, after the root comes the rank before it, then the others.
 #include <algorithm>
+#include <bit>
+#include <cmath>
 
 #include "algo/collectives.h"
 #include "algo/local.h"
@@ -42,13 +44,23 @@ struct Part {
   }
   size_t largest() const { return segments ? (*this)[0].count : 0; }
 };
+// Where a message costs as much time as many bytes do, this balances the number of segments against the rounds that
+// fill the trees.
+size_t balanced_segment(const Net& net, size_t bytes) {
+  const Pipeline pipeline = net.pipeline();
+  const double levels = std::bit_width(unsigned(net.size())) - 1;
+  return std::min(size_t(std::sqrt(double(bytes) * double(pipeline.least) / (2 * levels))), pipeline.bytes);
+}
 enum class Trees { one, two };
 Part part_of(const Net& net, ConstBuffer x, int tree, Trees trees) {
   const size_t count = x.count;
   const bool halved = trees == Trees::two && x.bytes() >= kHalve;
   const Range range = halved ? Partition{count, 2}[size_t(tree)] : tree == 0 ? Range{0, count} : Range{count, 0};
   size_t segment = trees == Trees::one ? kPairSegment : kSegment;
-  if (!x.device.is_host()) segment = std::max(kLeastDeviceSegment, std::min(x.bytes() / 16, net.pipeline().bytes));
+  if (!x.device.is_host())
+    segment = std::max(kLeastDeviceSegment, std::min(x.bytes() / 16, net.pipeline().bytes));
+  else if (net.pipeline().least > kSegment)
+    segment = std::max(segment, balanced_segment(net, x.bytes()));
   return {range, ptrdiff_t(segments_of(range.count, x.dtype, segment))};
 }
 

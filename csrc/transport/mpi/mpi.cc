@@ -20,6 +20,8 @@ constexpr size_t kEagerPiece = MpiQueue::kEagerPiece, kLongPiece = MpiQueue::kLo
 constexpr size_t kBuffered = 4 << 20;
 // Without staging buffers, pieces only have to fit MPI's counts and the buffers for memory that has no owner.
 constexpr size_t kZeroCopyPiece = 16 << 20;
+// Where the processors are the limit, they move the bytes themselves, so shorter segments only add handshakes.
+constexpr size_t kLeastLongSegment = 512 << 10;
 
 struct Tuning {
   Pipeline pipeline;
@@ -32,9 +34,9 @@ constexpr Tuning kTunings[] = {
     {{kEagerPiece, 16}, kBuffered, kLongPiece, 4 << 20, 5},
     // Five eager pieces cost as much as a long one with its handshake. What delivers a message may need this core.
     // One piece travels while the other is copied, and longer ones would leave the caches in between.
-    {{kLongPiece, 2}, 5 * kEagerPiece, kLongPiece, 2 * kLongPiece, 5},
+    {{kLongPiece, 2, kLeastLongSegment}, 5 * kEagerPiece, kLongPiece, 2 * kLongPiece, 5},
     // A handshake costs less than a copy. One piece arrives while the other is copied, and both stay in the cache.
-    {{256 << 10, 2}, 32 << 10, 256 << 10, 512 << 10, 200},
+    {{512 << 10, 2, kLeastLongSegment}, 32 << 10, 512 << 10, 1 << 20, 200},
 };
 constexpr uint32_t kPostsPerCollection = 64;  // between two looks at abandoned requests
 // A shorter sleep takes about as long as the timer's slack. The longest bounds the harm of a rate that was probed too
