@@ -5,6 +5,7 @@
 // Cost of P ranks, S bytes encoded: (P-1) S sent by each, in one round, or in ceil(log2 P) if ranks are many. The
 // result has what any rank selected: of a sparse codec up to P times as many entries as one payload.
 #include <algorithm>
+#include <bit>
 #include <cstring>
 
 #include "algo/compressed/compressed.h"
@@ -22,6 +23,8 @@ constexpr size_t kMostBytes = 16 << 20;
 constexpr size_t kOneShotSegment = 64 << 10, kOneShotWindow = 128;
 // These fill a short link, and their float32 values still fit the last cache.
 constexpr size_t kNearWindow = 16;
+// Each message costs system calls and a wakeup, so those of a long array have several segments.
+constexpr size_t kMostPerMessage = 4, kLeastMessages = 4;
 
 void write_payload(ConstBuffer in, Buffer residual, int rank, const Compression& how, Bytes payload) {
   const codec::Part part{{0, in.count}, payload};
@@ -73,22 +76,29 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
   // a long link those would be too many, and the payload is decoded again.
   const bool has_own_slots = is_half(out.dtype) && net.round_trip() < kLongWay;
   const size_t segments = (in.count + kOneShotSegment - 1) / kOneShotSegment;
-  const size_t batch = std::min(how.payloads.batch_for(segments), kOneShotWindow / 2);
+  const size_t per_message = std::bit_floor(std::clamp<size_t>(segments / kLeastMessages, 1, kMostPerMessage));
+  const size_t batch = kernels::round_up(std::min(how.payloads.batch_for(segments), kOneShotWindow / 2), per_message);
   const size_t slots =
       std::min(segments, has_own_slots ? std::max(kNearWindow / batch, size_t(2)) * batch : kOneShotWindow);
-  const size_t most = kernels::round_up(how.codec.most_bytes(std::min(in.count, kOneShotSegment)), 64);
+  const size_t most = how.codec.most_bytes(std::min(in.count, kOneShotSegment));
+  const size_t of_rank = kernels::round_up(slots * most, 64);
   const size_t own_count = has_own_slots ? std::min(in.count, slots * kOneShotSegment) : 0;
-  const Bytes memory = scratch.get(2 * slots * most + own_count * sizeof(float));
-  const Buffer own_slots{memory.data() + 2 * slots * most, own_count, DType::f32};
+  const Bytes memory = scratch.get(2 * of_rank + own_count * sizeof(float));
+  const Buffer own_slots{memory.data() + 2 * of_rank, own_count, DType::f32};
   const auto range = [&](size_t segment) { return segment_of({0, in.count}, segment, kOneShotSegment); };
   const auto payload = [&](size_t segment, int rank) {
-    return memory.subspan((segment % slots * 2 + size_t(rank)) * most, how.codec.most_bytes(range(segment).count));
+    return memory.subspan(size_t(rank) * of_rank + segment % slots * most, how.codec.most_bytes(range(segment).count));
+  };
+  const auto message = [&](size_t first, int rank) {
+    const Bytes last = payload(std::min(first + per_message, segments) - 1, rank);
+    return Bytes(payload(first, rank).data(), last.data() + last.size());
   };
   const auto own = [&](Range some) {
     if (has_own_slots) return own_slots[{some.begin % own_count, some.count}];
     return is_half(out.dtype) ? Buffer{} : segment_in(out, how, some);
   };
-  Window window(net, slots);
+  Window window(net, (slots + per_message - 1) / per_message);
+  const auto finished = [&] { return window.finished() * per_message; };  // This counts segments.
   const auto encode = [&](codec::Payloads& payloads, size_t segment) {
     const Range some = range(segment);
     const codec::Part part{{0, some.count}, payload(segment, net.rank())};
@@ -102,21 +112,22 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
     payloads.sum_pair(result, how.divisor, sum, both[net.rank()], {{0, sum.count}, payload(segment, peer), peer});
   };
   const auto add_oldest = [&] {
-    const size_t first = window.finished(), count = std::min(batch, segments - first);
-    while (window.finished() < first + count) window.finish();
+    const size_t first = finished(), count = std::min(batch, segments - first);
+    while (finished() < first + count) window.finish();
     report.wire += clock.lap();
     how.payloads.for_each(count, [&](codec::Payloads& payloads, size_t i) { add(payloads, first + i); });
     report.decode += clock.lap(trace::Phase::decode);
   };
   for (size_t first = 0; first < segments; first += batch) {
     const size_t end = std::min(first + batch, segments);
-    if (end > window.finished() + slots) add_oldest();
+    if (end > finished() + slots) add_oldest();
     how.payloads.for_each(end - first, [&](codec::Payloads& payloads, size_t i) { encode(payloads, first + i); });
     report.encode += clock.lap(trace::Phase::encode);
-    for (size_t i = first; i < end; ++i) window.exchange(peer, payload(i, net.rank()), peer, payload(i, peer));
+    for (size_t i = first; i < end; i += per_message)
+      window.exchange(peer, message(i, net.rank()), peer, message(i, peer));
     report.wire += clock.lap();
   }
-  while (window.finished() < segments) add_oldest();
+  while (finished() < segments) add_oldest();
   report.sent = report.kept = in.count;
 }
 

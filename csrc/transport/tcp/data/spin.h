@@ -3,6 +3,7 @@
 #include <sched.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "core/background.h"
 #include "core/deadline.h"
@@ -34,7 +35,12 @@ class Spin {
   }
 
   // The wait has slept.
-  void woke() { last_ = Deadline::now(); }
+  void woke() {
+    const double before = std::exchange(last_, Deadline::now());
+    has_slept_long_ = last_ - before > kLong;
+  }
+  // Whether the last sleep took longer than a wait spins.
+  bool has_slept_long() const { return has_slept_long_; }
 
  private:
   static constexpr double kLong = 250e-6, kShort = 30e-6;  // seconds of looks: with yields between them, and without
@@ -58,7 +64,7 @@ class Spin {
 
   const bool crowded_;
   const double slice_;
-  bool yielded_ = false;
+  bool yielded_ = false, has_slept_long_ = false;
   double last_ = 0, until_ = 0, next_yield_ = 0, shunned_until_ = 0;
 };
 

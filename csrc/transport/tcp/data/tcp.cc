@@ -238,9 +238,9 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   }
 }
 
-// To spin for the rest of a long chunk would only take the core from the program.
+// To spin for the rest of a long chunk would take the core from the program, and is in vain on a slow link.
 bool TcpTransport::expects_long_wait(int peer) const {
-  if (peer == kAnySource || !program_computes()) return false;
+  if (peer == kAnySource || !(program_computes() || spin_.has_slept_long())) return false;
   const auto& channel = channels_[index_of(peer, Traffic::collective)];
   return channel && channel->incoming.is_deferred();
 }
