@@ -80,15 +80,16 @@ class Decoder {
       return;
     }
     const float unit = record_.unit;
-    const float* ahead = out;
-    for (uint32_t level = record_.levels - 1; level > 0; --level)
-      rebuild(level, ahead, [](U symbol) { return symbol; });
-    rebuild(0, ahead, [unit](U symbol) {
+    for (uint32_t level = record_.levels - 1; level > 0; --level) rebuild(level, [](U symbol) { return symbol; });
+    rebuild(0, [unit](U symbol) {
       return U(as<U>(value_of(converted<F>(as<Signed<Isa>>(U(symbol >> 1))), unit)) | symbol << 31);
     });
     const uint32_t* values = lists_[0];
     const bool is_grouped = record_.is_grouped;
     for (size_t i = 0, at = 32 + (length + 3) / 4; i < length; i += kGroup) {
+      // Memory is idle while lists are rebuilt, so the next block is under way by then.
+      for (size_t line = 0; line < kGroup; line += kLineFloats)
+        __builtin_prefetch(out + kBlock + i + line, 0, int(Cache::second));
       uint32_t marks = bits_at(record_.bits, is_grouped ? at : 32 + i);
       if (is_grouped) {
         const uint32_t flags = uint32_t(record_.bits[4 + i / kGroup]);
@@ -105,13 +106,11 @@ class Decoder {
   static constexpr size_t lanes = kLanes<Isa>;
 
   // Makes a level's list from that of the next. Bits behind the end of a plane only reach the padding of a list.
-  // That leaves memory idle, so it fetches the result from `ahead` on: at two bits, about all of the block.
-  void rebuild(uint32_t level, const float*& ahead, auto finish) {
+  void rebuild(uint32_t level, auto finish) {
     const auto [begin, count] = record_.level[level];
     const uint32_t* rests = lists_[(level + 1) % 2];
     uint32_t* const list = lists_[level % 2];
     for (size_t i = 0; i < count; i += kGroup) {
-      for (size_t line = 0; line < 4; ++line, ahead += kLineFloats) __builtin_prefetch(ahead, 0, int(Cache::second));
       const U lowest = splat<U>(bits_at(record_.bits, begin + i));
       spread<Isa>(rests, bits_at(record_.bits, begin + count + i), [&](size_t j, U rest) {
         const U bit = lowest >> (iota<U>() + uint32_t(j)) & 1u;
