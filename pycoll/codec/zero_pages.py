@@ -58,8 +58,8 @@ def clear(array: Any) -> None:
 
 def assign(target: Any, values: Any) -> None:
     """target[...] = values, but for the pages in which both are zero."""
-    is_alike = (type(target), target.dtype, target.shape) == (type(values), values.dtype, values.shape)
-    before, after = (_used_pages(target), _used_pages(values)) if is_alike else (None, None)
+    fits = (type(target), target.dtype, target.shape) == (type(values), values.dtype, values.shape)
+    before, after = (_used_pages(target), _used_pages(values)) if fits else (None, None)
     if before is None or after is None:
         target[...] = values
         return
