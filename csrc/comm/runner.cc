@@ -92,21 +92,24 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
 }
 
 [[gnu::always_inline]] inline void CollectiveRunner::start(Call& call, Plan& plan, bool repeats) {
-  const bool is_list = !call.pieces_in.empty();
-  const Ticks before_packing = is_list ? ticks() : 0;
-  std::optional<algo::Stopwatch> packing;
-  if (is_list && call.compression.codec) packing.emplace();
-  const std::optional<Buffer> whole = is_list ? as_one_array(call) : std::nullopt;
-  if (is_list) call.in = call.out = whole ? *whole : room_for(call.pieces_in, packed_);
+  if (!call.pieces_in.empty()) return start_list(call, plan);
   if (!repeats) plan = make_plan(call);
-  if (is_list && !whole) {
-    call.list = suits_array_list(call, plan) ? &list_.emplace(call.pieces_out, call.out) : nullptr;
-    if (!call.list) pack(call.out, call.pieces_in);
-  }
   call.by_tree = plan.by_tree;
   peers_.start(plan.signature);
-  if (is_list && call.trace) begin_timed_event(call, plan, before_packing);  // Its event includes the packing.
-  if (packing) packing->lap(trace::Phase::encode);
+}
+
+// A list never repeats a plan. This is out of line, so that short calls do not pay for it.
+[[gnu::noinline]] void CollectiveRunner::start_list(Call& call, Plan& plan) {
+  const Ticks before_packing = ticks();
+  const algo::CodecSpan packing(trace::Phase::encode, call.compression.codec.get());
+  const std::optional<Buffer> whole = as_one_array(call);
+  call.in = call.out = whole ? *whole : room_for(call.pieces_in, packed_);
+  plan = make_plan(call);
+  call.list = !whole && suits_array_list(call, plan) ? &list_.emplace(call.pieces_out, call.out) : nullptr;
+  if (!whole && !call.list) pack(call.out, call.pieces_in);
+  call.by_tree = plan.by_tree;
+  peers_.start(plan.signature);
+  if (call.trace) begin_timed_event(call, plan, before_packing);  // Its event includes the packing.
 }
 
 void CollectiveRunner::execute(const Call& call, const Plan& plan, Deadline deadline) {

@@ -40,6 +40,7 @@ class CollectiveRunner {
 
  private:
   void start(Call& call, Plan& plan, bool repeats);
+  void start_list(Call& call, Plan& plan);
   void begin_timed_event(const Call& call, const Plan& plan, Ticks started) const;
   void convert_and_execute(const Call& call, const Plan& plan, Deadline deadline);
   void convert(const Call& call, const Plan& plan);

@@ -19,7 +19,9 @@ namespace {
 
 constexpr size_t kPairBytes = 8 << 10;  // of a result on its way to a second place: stays in the first-level cache
 
-void reduce_on_host(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor) {
+// A call of its own would cost a short all-reduce twenty instructions.
+[[gnu::always_inline]] inline void reduce_on_host(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op,
+                                                  int divisor) {
   const Kernel kernel = kernel_of(op, dst.dtype);
   // A product is several times as fast as a quotient, and has the same bits for a power of two.
   if (srcs.size() == 1 && dst.dtype == DType::f32 && divisor > 1 && std::has_single_bit(unsigned(divisor)))
