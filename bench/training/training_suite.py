@@ -2,6 +2,8 @@
 
     sudo .venv/bin/python bench/training_suite.py --json out/training-suite.json
 
+Three further tasks have wide matrices, and compare "lowrank:0.5" with torch's PowerSGD.
+
 It needs root, Debian's wordnet-base, dataset-fashion-mnist and python3-doc, and downloads MiniLM and distilgpt2.
 docs/performance/training.md has the method. The exit code is 1 if a target is missed.
 
@@ -24,9 +26,9 @@ from harness.document import load, resume, save
 from harness.hosts import require_hosts
 from harness.targets import Targets
 
-from .suite.report import METHODS, STRESS_METHODS, Report
+from .suite.report import LOW_RANK_METHODS, METHODS, STRESS_METHODS, Report
 from .suite.runs import measure
-from .suite.tasks import STRESS_TASKS, TASKS
+from .suite.tasks import STRESS_TASKS, TASKS, WIDE_TASKS
 
 SCHEMA = "pycoll-training-suite/1"
 
@@ -48,18 +50,28 @@ def run_all(args: argparse.Namespace) -> list[dict[str, Any]]:
     torch.set_num_threads(1)  # The ranks share the cores.
     settings, environment = {"steps": args.steps}, machine.summary() | {"torch": torch.__version__}
     settings |= {"layout": args.layout} if args.layout else {}
+    settings |= {"lr": args.lr} if args.lr else {}
     runs = resume(args.json, SCHEMA, settings).get("runs", [])
-    for seed, name, method in product(args.seeds, args.tasks, args.methods or METHODS):
-        if not args.methods and name in STRESS_TASKS and method not in STRESS_METHODS:
+    for seed, name, method in product(
+        args.seeds, args.tasks, args.methods or dict.fromkeys(METHODS + LOW_RANK_METHODS)
+    ):
+        if not args.methods and method not in default_methods(name):
             continue
         key = {"task": name, "method": method, "seed": seed}
         if not any(key.items() <= run.items() for run in runs):
             hosts, each = args.layout or (TASKS[name].ranks, 1)
             task = replace(TASKS[name], steps=args.steps or TASKS[name].steps, ranks=hosts * each)
+            task = replace(task, lr=args.lr or task.lr)
             runs.append(key | measure(task, method, seed, args.timeout, each))
             print(runs[-1], flush=True)
             save(args.json, SCHEMA, environment, settings=settings, runs=runs)
     return runs
+
+
+def default_methods(task: str) -> tuple[str, ...]:
+    if task == "minilm":
+        return METHODS + LOW_RANK_METHODS
+    return STRESS_METHODS if task in STRESS_TASKS else LOW_RANK_METHODS if task in WIDE_TASKS else METHODS
 
 
 def layout(text: str) -> list[int]:
@@ -76,6 +88,7 @@ def parse() -> argparse.Namespace:
     add("--methods", nargs="+", metavar="METHOD", help="such as dense 'error_reset codec=int4'")
     add("--seeds", nargs="+", type=int, default=[0, 1], metavar="SEED", help="seeds of the weights and batches")
     add("--steps", type=int, help="train for this many steps instead of each task's own number")
+    add("--lr", type=float, help="train with this learning rate instead of each task's own")
     add("--layout", type=layout, metavar="HOSTSxRANKS", help="such as 2x4, instead of each task's own ranks")
     add("--timeout", type=float, default=3600, help="timeout of one run, in seconds")
     add("--json", type=Path, metavar="FILE", help="write the results to this file, and resume from it if it exists")

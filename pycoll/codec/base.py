@@ -37,6 +37,7 @@ class Codec(Versioned):
     forgets_skipped_steps: bool = False
     #: So few bits are sent that optimizers rotate each matrix first, which makes most of its elements small.
     wants_rotation: bool = False
+    _quantizes_factors: bool = False  # It is PowerSGD with a budget of bits, which optimizers treat as a quantizer.
 
     def at(self, step: int) -> Codec:
         """Returns the codec to use at `step`; this is self unless a parameter follows a schedule."""

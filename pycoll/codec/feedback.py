@@ -37,7 +37,12 @@ class Feedback(_core.Feedback):
         self.residual = _zeros(like, dtype) if residual is None and like is not None else residual
         self.factors: dict[str, Any] = {}  # of PowerSGD, or of the rotations before Elias
         self._noted: dict[str, Any] | None = None
+        self._rule = 0.0, 1.0
         super().__init__(self.residual)
+
+    def _set_rule(self, bound: float, feed: float) -> None:
+        self._rule = bound, feed  # PowerSGD applies it outside the core.
+        super()._set_rule(bound, feed)
 
     @property
     def report(self) -> dict[str, Any]:

@@ -33,6 +33,7 @@ NAMES: dict[str, Callable[..., Codec]] = {
     "tiles:RATIO+VALUES": lambda ratio, values: TileTopK(_ratio(ratio), values=values),
     "randomk:RATIO": lambda ratio: RandomK(_ratio(ratio)),
     "powersgd:RANK": lambda rank: PowerSGD(int(rank)),
+    "lowrank:BITS": lambda bits: PowerSGD(bits=float(bits)),
 }
 
 
@@ -45,8 +46,8 @@ def parse(text: str) -> Codec | None:
     """Creates a codec from its command-line name. Returns None for "none".
 
     "bf16", "fp16", "int8", "int4", "int2", "elias:2", "fp8", "e5m2", "sign", "shared", "topk:0.01",
-    "topk:0.01+int8", "tiles:0.03", "tiles:0.03+int4", "randomk:0.01", "powersgd:4". Case and spaces do not matter, and
-    "topk:1%" is "topk:0.01".
+    "topk:0.01+int8", "tiles:0.03", "tiles:0.03+int4", "randomk:0.01", "powersgd:4", "lowrank:0.5". Case and spaces do
+    not matter, and "topk:1%" is "topk:0.01".
     """
     name, _, rest = re.sub(r"\s*([:+%])\s*", r"\1", " ".join(text.lower().split())).partition(":")
     if name == "none":

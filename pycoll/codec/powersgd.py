@@ -8,20 +8,21 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import methodcaller
 from typing import Any
 
 import numpy as np
 
 from .. import _core
-from ..arguments import check_whole
+from ..arguments import check_number, check_whole
 from ..device_arrays import check_storage
 from ..errors import InvalidArgument
 from ..trace.codec_span import CodecSpan, Phase
 from ..trace.group import traced_groups
 from .base import Codec
 from .feedback import Feedback
+from .low_rank import LowRankRun, rank_within
 
 
 @dataclass(frozen=True)
@@ -36,10 +37,15 @@ class PowerSGD(Codec):
     a DistributedOptimizer. Arrays are float32; NumPy, or torch on the CPU or a CUDA device, which then computes the
     products. Ranks agree bit for bit if their processors and libraries are the same, since every rank multiplies the
     factors itself.
+
+    bits: a budget for each element instead of `rank`, above 0 and at most 2; the name is "lowrank:0.5". Factors are
+    then quantized to three bits, and each matrix gets the rank that fits. Arrays with a side below 64 take Elias(2).
+    Arrays may also be float16 or bfloat16, and ranks agree bit for bit on any processors.
     """
 
     rank: int = 4
     seed: int = 0
+    bits: float | None = field(default=None, kw_only=True)
 
     encodes_alone = False
     needs_matrices = True
@@ -47,6 +53,23 @@ class PowerSGD(Codec):
 
     def __post_init__(self) -> None:
         check_whole("PowerSGD", "rank", self.rank, 1)
+        if self.bits is not None:
+            check_number("PowerSGD", "bits", self.bits, above=0, most=2)
+            check_whole("PowerSGD", "seed", self.seed, 0)
+            if self.rank != PowerSGD.rank:
+                raise InvalidArgument(f"PowerSGD: wanted either a rank or bits, got {self.rank} and {self.bits}")
+
+    def __repr__(self) -> str:
+        size = f"rank={self.rank!r}" if self.bits is None else f"bits={self.bits!r}"
+        return f"{type(self).__qualname__}({size}, seed={self.seed!r})"
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Without a budget, the pickle is one that earlier releases read too."""
+        return {name: value for name, value in super().__getstate__().items() if (name, value) != ("bits", None)}
+
+    @property
+    def _quantizes_factors(self) -> bool:  # type: ignore[override]
+        return self.bits is not None
 
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
@@ -60,13 +83,19 @@ class PowerSGD(Codec):
         """
         if options["op"] not in ("sum", "avg"):
             raise InvalidArgument(f"allreduce: rank {comm.rank} got PowerSGD and op {options['op']}, wanted sum or avg")
-        run = _Run(self, comm, x, out, feedback, options)
+        run = (_Run if self.bits is None else LowRankRun)(self, comm, x, out, feedback, options)
         return run.result() if wait else run
 
     def compresses(self, shape: tuple[int, ...]) -> bool:
-        """True if the factors of an array of this shape have fewer elements than the array."""
+        """True if the factors of an array of this shape have fewer elements than the array; with `bits`, always."""
+        return self.bits is not None or self._rank_for(shape) > 0
+
+    def _rank_for(self, shape: tuple[int, ...]) -> int:
+        """0 for an array that does not travel as factors."""
+        if self.bits is not None:
+            return rank_within(self.bits, shape)
         n, m = _sides(shape)
-        return len(shape) >= 2 and self.rank * (n + m) < n * m
+        return self.rank if len(shape) >= 2 and self.rank * (n + m) < n * m else 0
 
 
 class _Run:

@@ -79,7 +79,10 @@ NAMES = (
 )
 #: The codecs that train well with an unchanged optimizer.
 CODEC, DDP_CODEC = "PYCOLL_CODEC", "PYCOLL_DDP_CODEC"
-DDP_CODECS = ("none", "auto", "int8", "int4", "elias", "elias:1", "elias:2", "elias:3", "bf16", "fp16", "fp8")
+DDP_CODECS = (
+    *("none", "auto", "int8", "int4", "elias", "elias:1", "elias:2", "elias:3", "bf16", "fp16", "fp8"),
+    *("lowrank:0.25", "lowrank:0.5", "lowrank:1"),
+)
 #: What the command `pycoll` tells the processes that it starts.
 FROM_COMMAND = (
     "PYCOLL_DOCTOR_GPU",

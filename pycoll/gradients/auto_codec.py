@@ -14,7 +14,7 @@ from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
 from .bucket_size import HIGH_LATENCY_SECONDS
-from .candidates import AVERAGING, CHOICES, EXACT_WORTH, NONE, Choice, cost_of
+from .candidates import AVERAGING, CHOICES, EXACT_WORTH, LOW_RANK, NONE, Choice, cost_of
 from .link_probe import LinkEstimate, Workload, probe
 from .step_model import Step, choose, shared_step, unseen_step
 from .step_timer import StepTimer
@@ -85,6 +85,7 @@ class AutoCodec(Codec):
         #: What each compressor that shares this choice has sent in the present step.
         self.passes: dict[object, list[Workload]] = {}
         self._announced: Choice | None = None
+        self._has_suggested = False
         self.restart()
 
     def __repr__(self) -> str:
@@ -206,6 +207,8 @@ class AutoCodec(Codec):
         if choice != present or is_sure:
             rank = comm.rank or (work.across.rank if work.across else 0)
             self.announce(rank, choice, _obstacle(comm, work) or regret or _cause(link, step, choice))
+        if link and choice == present == AVERAGING[-1] and comm.rank == 0:
+            self._suggest_low_rank(link, step, work)
         self._due = self._next_decision(link, step)
         self.timer.reset(time.perf_counter() - measured.since)
         return choice
@@ -271,6 +274,18 @@ class AutoCodec(Codec):
             return _FIRST_HYSTERESIS
         is_preferred = _PREFERENCE.index(codec) < _PREFERENCE.index(present)
         return self._hysteresis - _HYSTERESIS * is_preferred
+
+    def _suggest_low_rank(self, link: LinkEstimate, step: Step, work: Workload) -> None:
+        """Says it once, if the step mostly waits for the bytes of wide matrices, and not for latency or a straggler."""
+        codec = self.choice.codec
+        waiting = min(step.seconds - step.compute, work.factorable * (link.seconds[codec] - link.processor[codec]))
+        if waiting > step.seconds / 2 and not self._has_suggested:
+            self._has_suggested = True
+            log.warning(
+                '%s: a step of %s still waits %s for the link with %s; codec="%s" sends about a quarter of the bytes, '
+                "but takes more computation",
+                *(self.who, _duration(step.seconds), _duration(waiting), self.choice, LOW_RANK),
+            )
 
     def announce(self, rank: int, choice: Choice, cause: str) -> None:
         """Logs a new choice on rank 0, as a warning, since only those show by default."""

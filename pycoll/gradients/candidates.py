@@ -11,6 +11,7 @@ NONE = "none"
 EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.03, "elias:3": 0.01, "elias:2": 0.08}
 #: The same for the suite's task with Muon, which suffers far more from a codec's noise than the others.
 MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elias:2": 0.29}
+LOW_RANK = "lowrank:0.5"  # It costs far more computation, so it is only suggested.
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
 #: the link. On unlimited links between crowded hosts, codecs gain up to 1.9 and 1.3 by sparing the network stack.

@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ..codec.feedback import Feedback
+from ..codec.parse import named
 from ..comm import Communicator
 from ..messages.state_dicts import Entries
 from .auto_codec import AutoCodec
-from .candidates import AVERAGING, Choice, is_muon
+from .candidates import AVERAGING, LOW_RANK, Choice, is_muon
 from .compression import Compression
 from .feedback_rule import FEED, FeedbackRule, holds_back, rule_for
 from .link_probe import Workload
@@ -56,9 +57,23 @@ class Compressor:
         """True if the parameter's gradient is compressed."""
         return self.compression is not None and self.compression.takes(parameter)
 
+    def arranged(self, parameters: Iterable[Any]) -> list[Any]:
+        """Their order in a view. Those that are too narrow for a low-rank codec lie together, and so share a call."""
+        codec: Any = self.compression.codec if self.compression else None
+        if not (codec and codec._quantizes_factors):
+            return list(parameters)
+        from .layout import stored_shape
+
+        return sorted(parameters, key=lambda parameter: not codec._rank_for(stored_shape(parameter)))
+
     def elements_of(self, parameters: Iterable[Any]) -> int:
         """How many of theirs are compressed."""
         return sum(math.prod(parameter.shape) for parameter in parameters if self.takes(parameter))
+
+    def factorable_of(self, parameters: Iterable[Any]) -> int:
+        """How many of those are in matrices that are wide enough for the low-rank codec which "auto" may suggest."""
+        rank_for = named(LOW_RANK)._rank_for
+        return self.elements_of(parameter for parameter in parameters if rank_for(parameter.shape))
 
     @property
     def is_idle(self) -> bool:
@@ -253,7 +268,8 @@ class Compressor:
 
 def _combined(parts: list[Workload]) -> Workload:
     """The buckets of all parts, with the type and device of the largest."""
-    return max(parts, key=lambda part: sum(part.sizes))._replace(sizes=[size for part in parts for size in part.sizes])
+    sizes, factorable = [size for part in parts for size in part.sizes], sum(part.factorable for part in parts)
+    return max(parts, key=lambda part: sum(part.sizes))._replace(sizes=sizes, factorable=factorable)
 
 
 def read_entry(saved: Entries | None) -> dict[str, Any]:

@@ -29,11 +29,13 @@ class FeedbackRule(NamedTuple):
 
 def holds_back(codec: Codec) -> bool:
     """True if its residual is rightly much longer than a gradient."""
-    return codec.is_sparse or codec.needs_matrices or codec.is_sign_only
+    return codec.is_sparse or (codec.needs_matrices and not codec._quantizes_factors) or codec.is_sign_only
 
 
 def rule_for(codec: Codec, feed: float) -> FeedbackRule:
     """feed: this run's, for Elias."""
+    if codec._quantizes_factors:  # The share is that of its narrow matrices.
+        return FeedbackRule(_BOUND, feed)
     if codec.is_lossless or codec.is_sparse or codec.needs_matrices:
         return FeedbackRule()
     if codec.is_sign_only:

@@ -82,6 +82,13 @@ def is_dense(tensor: torch.Tensor) -> bool:
     return True
 
 
+def stored_shape(parameter: torch.Tensor) -> tuple[int, int]:
+    """The rows and columns of its gradient as that lies in a bucket."""
+    sides = [(stride, size) for stride, size in zip(parameter.stride(), parameter.shape, strict=True) if size > 1]
+    rows = max(sides, default=(1, 1))[1]
+    return rows, parameter.numel() // rows
+
+
 def view_of(memory: torch.Tensor, begin: int, parameter: torch.Tensor) -> torch.Tensor:
     """The parameter's place in flat memory, with its shape, and its strides where they leave no gaps."""
     # A gradient with its parameter's strides keeps the optimizer's elementwise loops fast.

@@ -34,6 +34,7 @@ class Workload(NamedTuple):
     blocks: the backward pass waits for each collective. scatters: these are reduce-scatters.
     across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
     is_networked: one of those groups is. has_muon: this rank has seen that Muon takes the gradients.
+    factorable: how many of the elements this front end could send as low-rank factors.
     """
 
     sizes: Sequence[int]
@@ -46,6 +47,7 @@ class Workload(NamedTuple):
     across: Communicator | None = None
     is_networked: bool = False
     has_muon: bool = False
+    factorable: int = 0
 
     @property
     def is_cuda(self) -> bool:

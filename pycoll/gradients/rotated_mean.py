@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -13,8 +12,10 @@ from ..comm import Communicator
 from ..errors import MismatchError
 from ..trace.codec_span import CodecSpan
 from .compressor import Compressor
+from .layout import stored_shape
+from .low_rank_mean import LowRankMean
 from .mean import CompressedMean
-from .overlap import BucketOverlap
+from .overlap import BucketOverlap, on_stream
 from .rotation import DIRECTIONS, Rotation, first_sketch, is_sketch
 from .store import View
 
@@ -59,7 +60,7 @@ class RotatedMean(CompressedMean):
 
         def finish() -> None:
             masks = {i: found for (i, found), is_masked in zip(zeros.items(), masked, strict=True) if is_masked}
-            with _on(stream), CodecSpan("decode", codec):
+            with on_stream(stream), CodecSpan("decode", codec):
                 for i, mean in shaped.items():
                     self._undo(i, mean, masks.get(i), learns=learns)
                 if matrices is not given:
@@ -126,8 +127,10 @@ class RotatedMean(CompressedMean):
 
 def mean_for(compressor: Compressor, view: View, overlap: BucketOverlap, number: int) -> CompressedMean:
     """The kind that suits the codec."""
-    rotates = compressor.compression is not None and compressor.compression.codec.wants_rotation
-    return (RotatedMean if rotates else CompressedMean)(compressor, view, overlap, number)
+    codec = compressor.compression.codec if compressor.compression else None
+    if codec and codec._quantizes_factors:
+        return LowRankMean(compressor, view, overlap)
+    return (RotatedMean if codec and codec.wants_rotation else CompressedMean)(compressor, view, overlap, number)
 
 
 class RotatedWork:
@@ -157,23 +160,7 @@ def _learns(step: int) -> bool:
     return step % _INTERVAL == 0 or step in _FIRST_STEPS
 
 
-@contextmanager
-def _on(stream: Any) -> Iterator[None]:
-    """torch reuses memory in the order of the stream that allocated it, so all work stays on the first stream."""
-    if stream is None:
-        yield
-        return
-    current = torch.cuda.current_stream(stream.device)
-    stream.wait_stream(current)
-    with torch.cuda.stream(stream):
-        yield
-    current.wait_stream(stream)
-
-
 def matrix_shape(parameter: torch.Tensor) -> tuple[int, int] | None:
     """The rows and columns of a gradient as it lies in a bucket, if it is worth a rotation."""
-    sides = [(stride, size) for stride, size in zip(parameter.stride(), parameter.shape, strict=True) if size > 1]
-    if len(sides) < 2 or parameter.numel() < 4 * DIRECTIONS**2:
-        return None
-    rows = max(sides)[1]
-    return rows, parameter.numel() // rows
+    shape = stored_shape(parameter)
+    return shape if min(shape) > 1 and parameter.numel() >= 4 * DIRECTIONS**2 else None

@@ -22,7 +22,7 @@ EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
 class Simulation:
     """Buckets get ready at equal distances in the last 60 % of the computation."""
 
-    has_muon = False
+    has_muon, factorable = False, 0
 
     def __init__(self, monkeypatch):
         self.now, self.probes, self.choices, self.random = 0.0, 0, [], random.Random(0)
@@ -47,7 +47,9 @@ class Simulation:
         delay: the seconds that each bucket waits for a processor, which no probe shows either.
         """
         self.link, self.noise, auto = link(rate, latency), noise, self.auto
-        work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon)
+        work = Workload(
+            sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon, factorable=self.factorable
+        )
         for _ in range(steps):
             codec, seconds = auto.choice.codec, compute * self.jitter()
             ready = done = self.now + 0.4 * seconds
@@ -136,6 +138,17 @@ def test_16_bit_gradients_gain_less_on_an_equally_slow_link(itemsize, gain, is_s
 def test_the_probe_corrects_what_the_bytes_cannot_explain(measured, wanted):
     seconds = without_noise(np.array([320.0, *measured]), np.array([32, 4, 3, 2]), [type(None), Int4, Elias, Elias])
     assert seconds.tolist() == [320, *wanted]
+
+
+@pytest.mark.parametrize(
+    ("compute", "factorable", "latency", "lines"), [(0.3, 1, 0, 1), (3, 1, 0, 0), (0.3, 0.1, 0, 0), (0.3, 1, 0.05, 0)]
+)
+def test_it_suggests_low_rank_once_if_two_bits_are_most_of_a_step(
+    simulation, caplog, compute, factorable, latency, lines
+):
+    simulation.factorable = int(factorable * sum(EVEN))
+    assert simulation.train(40, 1e7, compute, latency=latency) == "elias:2"
+    assert sum('codec="lowrank:0.5"' in line for line in caplog.messages) == lines
 
 
 def test_a_long_step_needs_no_probe(simulation):

@@ -12,7 +12,7 @@ from support.sum_order import regrouped
 torch = pytest.importorskip("torch", "2.9")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 pytest.importorskip("torch.distributed.fsdp")
-from support.front_ends import DTYPES, FRONT_ENDS, LOOPS, TOLERANCES, check_cell  # noqa: E402
+from support.front_ends import DTYPES, FRONT_ENDS, LOOPS, LOW_RANK, TOLERANCES, check_cell  # noqa: E402
 
 HOSTS = {"2x1": "01", "2x2": "0011"}
 
@@ -34,6 +34,12 @@ def test_each_loop_with_one_codec(tmp_path, front_end, hosts):
     turns = itertools.islice(zip(itertools.cycle(TOLERANCES), itertools.cycle(DTYPES)), first, None)
     cells = [(loop, [codec], dtype) for loop, (codec, dtype) in zip(LOOPS, turns, strict=False)]
     check(tmp_path, front_end, hosts, cells)
+
+
+@pytest.mark.parametrize("hosts", ["2x1", pytest.param("2x2", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("front_end", ["wrapper", "hook"])
+def test_each_loop_with_low_rank(tmp_path, front_end, hosts):
+    check(tmp_path, front_end, hosts, itertools.product(LOOPS, [[LOW_RANK]], DTYPES))
 
 
 @pytest.mark.slow

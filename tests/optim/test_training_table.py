@@ -24,6 +24,7 @@ REFUSED = {
     ("PS", "PowerSGD"): "its factors are made by all ranks",
     ("PS", "SharedScale"): "its scales are made by all ranks",
 }
+REFUSED |= {(kind, "lowrank"): words for (kind, codec), words in REFUSED.items() if codec == "PowerSGD"}
 LEFT = 0.8  # at most this share of the loss on held-out data is left
 
 

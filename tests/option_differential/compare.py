@@ -55,6 +55,11 @@ def _errors(script, pairs, largest, norm, is_unchanged):
     if not (matrices := [pair for pair in pairs.values() if pair[0].ndim > 1]):
         return
     theirs, ours = (torch.cat([x.flatten() for x in run]) for run in zip(*matrices, strict=True))
+    if script.codec.startswith("lowrank") and not is_unchanged:
+        # It projects the gradient and a residual of at most four times its norm, which shortens both.
+        if not (ours.norm() <= 5 * terms * norm and 0 < ours.dot(theirs) / theirs.dot(theirs) < 1.5):
+            yield f"the gradient's norm is {ours.norm():.3g}, with {ours.dot(theirs) / theirs.norm():.3g} along Gloo's"
+        return
     # At b bits no source has more error than a Gaussian, 2^-b of its norm. A scalar quantizer loses 1.53 dB against
     # that. The roundings are independent, so their squares add up.
     bits = 1 if script.codec == "elias:1" else 2

@@ -94,6 +94,8 @@ def draw(seed):
     script.micro_batches = [dice.choice([1, 1, 2, 3])] * ranks
     script.kind = dice.choice(["ddp", "fsdp"])
     (_draw_ddp if script.kind == "ddp" else _draw_fsdp)(script, dice, ranks)
+    if script.kind == "ddp" and dice.random() < 0.2:  # FSDP2 refuses it.
+        script.codec = "lowrank:1"
     return script
 
 

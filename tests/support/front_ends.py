@@ -19,13 +19,16 @@ STEPS, BAD, SPIKE = 8, (0, 3), 1e4
 # what a bad batch has rounded away of the other ranks' ordinary gradients. With int8 that is at most a quarter of a
 # gradient, twice in six steps. With int4 it is one rank's half of the mean.
 TOLERANCES = {"int8": 0.08, "int4": 0.3, "elias:2": 0.25}
+# Its model is wide enough for factors, and the inputs have few directions, as the gradients of real models have.
+LOW_RANK, LOW_RANK_TOLERANCE, LOW_RANK_WIDTH = "lowrank:0.5", 0.2, 128
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
 class Net(nn.Module):
-    def __init__(self, seed):
+    def __init__(self, seed, width):
         super().__init__()
-        self.up, self.down, self.spare = nn.Linear(48, 128), nn.Linear(128, 48), nn.Linear(48, 48, bias=False)
+        self.up, self.down = nn.Linear(width, 128), nn.Linear(128, width)
+        self.spare = nn.Linear(width, width, bias=False)
         numbers = torch.Generator().manual_seed(seed)
         for parameter in self.parameters():
             parameter.data = torch.randn(parameter.shape, generator=numbers) / 16
@@ -115,12 +118,12 @@ FRONT_ENDS = {"wrapper": Wrapper, "sharded": Sharded, "hook": Hook, "fsdp": Fsdp
 class Training:
     """Makes the models of one run of a loop, and their losses."""
 
-    def __init__(self, comm, front_end, codec, dtype, device):
+    def __init__(self, comm, front_end, codec, dtype, device, width):
         self.comm, self._front_end, self.codec, self._dtype, self._device = comm, front_end, codec, dtype, device
-        self.made = []
+        self.made, self._width = [], width
 
     def make(self, seed=0, has_unused=False):
-        net = Net(seed).to(self._device, self._dtype)
+        net = Net(seed, self._width).to(self._device, self._dtype)
         net.has_unused = has_unused
         self.made.append(self._front_end(self.comm, net, self.codec))
         self.made[-1].first = self.made[-1].weights()
@@ -131,6 +134,8 @@ class Training:
 
     def batch(self, step):
         x = torch.randn(32, 48, generator=torch.Generator().manual_seed(100 * step + self.comm.rank))
+        if self._width == LOW_RANK_WIDTH:
+            x = x[:, :8].repeat(1, self._width // 8)
         return x.to(self._device, self._dtype)
 
     def loss(self, run, step, factor=1.0, **options):
@@ -251,9 +256,9 @@ LOOPS = {
 }
 
 
-def _moves(comm, front_end, loop, codec, dtype, device):
+def _moves(comm, front_end, loop, codec, *options):
     """How far each model's weights have moved."""
-    training = Training(comm, front_end, codec, dtype, device)
+    training = Training(comm, front_end, codec, *options)
     runs = loop(training)
     moves = [torch.cat([(now - run.first[name]).flatten() for name, now in run.weights().items()]) for run in runs]
     for run in training.made:
@@ -262,11 +267,13 @@ def _moves(comm, front_end, loop, codec, dtype, device):
 
 
 def check_cell(comm, front_end, loop, codecs, dtype, device="cpu"):
-    """Collective. `comm` must span several hosts."""
-    dense = _moves(comm, front_end, LOOPS[loop], None, DTYPES[dtype], device)
+    """Collective. `comm` must span several hosts. codecs: some of TOLERANCES, or only LOW_RANK."""
+    options = DTYPES[dtype], device, LOW_RANK_WIDTH if LOW_RANK in codecs else 48
+    dense = _moves(comm, front_end, LOOPS[loop], None, *options)
     for codec in codecs:
         cell = f"{front_end.__name__}, {loop}, {codec}, {dtype}"
-        for wanted, came in zip(dense, _moves(comm, front_end, LOOPS[loop], codec, DTYPES[dtype], device), strict=True):
+        for wanted, came in zip(dense, _moves(comm, front_end, LOOPS[loop], codec, *options), strict=True):
             assert all(each.equal(came) for each in comm.allgather_object(came)), f"{cell}: the ranks differ"
             distance = float((came - wanted).norm() / wanted.norm())
-            assert 0 < distance < TOLERANCES[codec] + 0.03 * (dtype == "bfloat16"), f"{cell}: {distance:.3f} from dense"
+            tolerance = LOW_RANK_TOLERANCE if codec == LOW_RANK else TOLERANCES[codec]
+            assert 0 < distance < tolerance + 0.03 * (dtype == "bfloat16"), f"{cell}: {distance:.3f} from dense"

@@ -27,6 +27,7 @@ CODECS = {
     "Chain": pycoll.codec.Chain(pycoll.TopK(0.25), pycoll.Int8()),
     "SharedScale": pycoll.SharedScale(8),
     "PowerSGD": pycoll.PowerSGD(2),
+    "lowrank": pycoll.PowerSGD(bits=0.5),
 }
 OPTIMIZERS = {
     "Distributed": pycoll.DistributedOptimizer,
@@ -57,6 +58,10 @@ class Run:
         torch.manual_seed(seed)
         # Matrices below 4 KiB would stay dense.
         layers = torch.nn.Linear(16, 128), torch.nn.Tanh(), torch.nn.Linear(128, 16, bias=False)
+        if codec == "lowrank":  # These matrices are too narrow for factors.
+            middle = torch.nn.Linear(128, 128, bias=False)
+            torch.nn.init.eye_(middle.weight)
+            layers = *layers[:2], middle, layers[2]
         self.net = self.model = torch.nn.Sequential(*layers).to(self.dtype)
         self.scaler = torch.amp.GradScaler("cpu", init_scale=256.0, growth_interval=2, enabled=self.scaled)
         self.optimizer = torch.optim.SGD(self.net.parameters(), 0.15, momentum=0.3)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import torch.distributed as dist
 from support.cases import RANK, SIZE, Cases
-from support.front_ends import DTYPES, LOOPS, TOLERANCES, Hook, check_cell
+from support.front_ends import DTYPES, LOOPS, LOW_RANK, TOLERANCES, Hook, check_cell
 from workers.nccl_model import other_backend
 
 CASES = Cases()
@@ -29,5 +29,7 @@ def each_loop_ends_near_dense_training():
     cells = [(loop, [codec], dtype) for loop, codec, dtype in turns]
     if part := os.environ.get("PART"):
         cells = itertools.product(list(LOOPS)[int(part) :: 4], [TOLERANCES], DTYPES)
-    for cell in cells:
+    types = itertools.cycle(DTYPES)
+    low_rank = [] if part else [(loop, [LOW_RANK], next(types)) for loop in ("clipping", "loss_scaling", "resuming")]
+    for cell in [*cells, *low_rank]:
         check_cell(world, front_end, *cell, "cuda")

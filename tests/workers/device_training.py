@@ -97,6 +97,17 @@ def factored():
 
 
 @case
+def low_rank_factors():
+    ends = []
+    for device in ("cpu", "cuda"):
+        model, optimizer = train(device, lambda *given: DistributedOptimizer(*given, codec="lowrank:1"))
+        ends.append([p.detach().cpu() for p in model.parameters()])
+        optimizer.close()
+    for x, y in zip(*ends, strict=True):  # A product's other rounding can move a factor to the next step of its codec.
+        torch.testing.assert_close(x, y, rtol=0, atol=0.01)
+
+
+@case
 def sharded():
     for options in ({}, {"make": torch.optim.Adam}):
         same_as_on_the_cpu(ShardedOptimizer, **options)

@@ -21,7 +21,9 @@ class WordModel(nn.Module):
         self.table = nn.Parameter(0.02 * torch.randn(vocabulary, width))
         self.positions = nn.Parameter(0.02 * torch.randn(context, width))
         self.blocks = nn.ModuleList(
-            nn.TransformerEncoderLayer(width, 2, 4 * width, 0.0, "gelu", batch_first=True, norm_first=True)
+            nn.TransformerEncoderLayer(
+                width, max(2, width // 64), 4 * width, 0.0, "gelu", batch_first=True, norm_first=True
+            )
             for _ in range(2)
         )
         for parameter in self.blocks.parameters():
@@ -64,13 +66,13 @@ class TopicClassifier(nn.Module):
 
 
 class PretrainedGPT2(nn.Module):
-    """Only its last two blocks train, which keeps a run short on a CPU."""
+    """Unless `trains_all`, only its last two blocks train, which keeps a run short on a CPU."""
 
-    def __init__(self) -> None:
+    def __init__(self, trains_all: bool = False) -> None:
         from transformers import AutoModelForCausalLM
 
         super().__init__()
-        self.body = AutoModelForCausalLM.from_pretrained(DISTILGPT2).requires_grad_(False)
+        self.body = AutoModelForCausalLM.from_pretrained(DISTILGPT2).requires_grad_(trains_all)
         self.body.transformer.h[-2:].requires_grad_(True)
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:

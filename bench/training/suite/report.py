@@ -9,10 +9,24 @@ from typing import Any
 
 from harness.targets import Targets
 
-from .runs import ALONE, AUTO_CODECS, DENSE, ERROR_RESET, LOCAL_SGD, ONE_BIT, ROTATED, SHORTER, SHORTER_SHARE, TWO_BITS
+from .runs import (
+    ALONE,
+    AUTO_CODECS,
+    DENSE,
+    ERROR_RESET,
+    LOCAL_SGD,
+    LOW_RANK,
+    ONE_BIT,
+    ROTATED,
+    SHORTER,
+    SHORTER_SHARE,
+    TORCH_POWERSGD,
+    TWO_BITS,
+)
 from .tasks import ORDINARY_TASKS, TASKS
 
 DEFAULT, SHORT_ROUNDS = "sparseloco", "sparseloco sync_every=5"
+LOW_RANK_METHODS = (DENSE, SHORTER, LOW_RANK, TORCH_POWERSGD)
 STRESS_METHODS = (DENSE, SHORTER, *AUTO_CODECS)
 METHODS = (*STRESS_METHODS, ALONE, TWO_BITS, ROTATED, ONE_BIT, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
 
@@ -76,6 +90,7 @@ class Report:
 
     def check(self, targets: Targets) -> None:
         self._check_codecs_of_auto(targets)
+        self._check_low_rank(targets)
         self._check_averaging(targets, ROTATED, ratio=15, average=1.5, worst=3, points=1)
         self._check_averaging(targets, ONE_BIT, ratio=28, average=2, worst=4, points=1.5)
         for task in ORDINARY_TASKS:
@@ -111,6 +126,19 @@ class Report:
             if all(method in self._pairs.get(task, ()) for task in ("outliers", "autoencoder")):
                 added = self.loss("outliers", method) - self.loss("autoencoder", method)
                 targets.check(f"{method}: points that outliers add to the excess loss", added, most=3)
+
+    def _check_low_rank(self, targets: Targets) -> None:
+        for task in (task for task, methods in self._pairs.items() if LOW_RANK in methods):
+            what, loss = f"{task}, {LOW_RANK}", self.loss(task, LOW_RANK)
+            if task in ("distilgpt2-all", "minilm"):
+                targets.check(f"{what}: times fewer bytes", self.ratio(task, LOW_RANK), least=50)
+                if (extra := self.extra_steps(task, LOW_RANK)) is not None:
+                    targets.check(f"{what}: % more steps", extra, most=10)
+            if task == "width-256":
+                targets.check(f"{what}: % above the dense loss", loss, most=2)
+            if TORCH_POWERSGD in self._pairs[task]:
+                lead = self.loss(task, TORCH_POWERSGD) - loss
+                targets.check(f"{what}: lead over torch's PowerSGD, in % of the dense loss", lead, least=0)
 
     def _check_averaging(
         self, targets: Targets, method: str, *, ratio: float, average: float, worst: float, points: float

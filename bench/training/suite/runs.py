@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -19,6 +20,8 @@ SHORTER, SHORTER_SHARE = "shorter", 0.7  # Dense training with this share of the
 AUTO_CODECS = tuple(f"{DENSE} codec={codec}" for codec in ("int8", "int4", "elias:3", "elias:2"))
 WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
 TWO_BITS, ROTATED, ONE_BIT = (f"{WITH_VECTORS} codec=elias:{bits}" for bits in (2, 1.7, 1))
+LOW_RANK = f"{DENSE} codec=lowrank:0.5"
+TORCH_POWERSGD = "torch-powersgd"  # It is DDP over Gloo with torch's hook, at the least rank that has half a bit.
 
 
 def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:
@@ -47,14 +50,26 @@ def _wrap(optimizer: torch.optim.Optimizer, method: str, comm: pycoll.Communicat
     return LOCAL[parsed.name](optimizer, comm=comm, **parsed.options)
 
 
+def _rank_of_half_a_bit(trained: list[torch.nn.Parameter]) -> int:
+    matrices = [each for each in trained if each.dim() > 1]
+    sides = sum(len(each) + each[0].numel() for each in matrices)
+    return math.ceil(0.5 * sum(each.numel() for each in matrices) / (32 * sides))
+
+
 def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[str, Any]:
     comm, train = pycoll.init(), task.data().train
     batches = task.batches(comm.rank, seed)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    optimizers = [_wrap(optimizer, method, comm) for optimizer in task.optimizers(model)]
+    wrapped: list[Any] = []
+    trainer = model
+    if method == TORCH_POWERSGD:
+        training.start_process_group("gloo")
+        trainer, optimizers = training.ddp(model, "powersgd", _rank_of_half_a_bit(trained)), task.optimizers(model)
+    else:
+        wrapped = optimizers = [_wrap(optimizer, method, comm) for optimizer in task.optimizers(model)]
 
     def payload() -> int:
-        return sum(optimizer.stats()["wire_bytes"] for optimizer in optimizers)
+        return sum(optimizer.stats()["wire_bytes"] for optimizer in wrapped)
 
     model.train()
     comm.barrier()
@@ -62,14 +77,14 @@ def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[st
     for step, (rows, factor) in enumerate(zip(batches, task.factors(comm.rank, seed), strict=True)):
         for optimizer in optimizers:
             optimizer.param_groups[0]["lr"] = task.lr_at(step)
-        task.step(model, optimizers, *(each[rows] * factor for each in train))
-    for optimizer in optimizers if method.split()[0] not in (DENSE, ALONE, WITH_VECTORS, ERROR_RESET) else ():
+        task.step(trainer, optimizers, *(each[rows] * factor for each in train))
+    for optimizer in wrapped if method.split()[0] not in (DENSE, ALONE, WITH_VECTORS, ERROR_RESET) else ():
         optimizer.synchronize()
     comm.barrier()
     result = {"bytes": bytes_sent() - before[0], "payload_bytes": payload() - before[1]}
     result |= {"weights": training.checksum(trained), **(task.evaluate(model) if comm.rank == 0 else {})}
     comm.barrier()
-    for optimizer in optimizers:
+    for optimizer in wrapped:
         optimizer.close()
     comm.close()
     return result

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from . import data, models
+from .muon import Float32Muon
 
 
 @dataclass(frozen=True)
@@ -32,15 +33,15 @@ class Task:
     iid: bool = True
     clips: bool = True
     final_lr_fraction: float = 0.0
-    has_muon: bool = False
+    muon: Callable[..., torch.optim.Optimizer] | None = None
     outliers: int = 1
 
     def optimizers(self, model: nn.Module) -> list[torch.optim.Optimizer]:
-        """With `has_muon`, Muon takes the matrices of the model's blocks."""
+        """If there is a `muon`, it takes the matrices of the model's blocks."""
         trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-        hidden = [name for name, p in trained.items() if self.has_muon and name.startswith("blocks") and p.dim() == 2]
+        hidden = [name for name, p in trained.items() if self.muon and name.startswith("blocks") and p.dim() == 2]
         matrices = [trained.pop(name) for name in hidden]
-        muon = [torch.optim.Muon(matrices, self.lr, adjust_lr_fn="match_rms_adamw")] if matrices else []
+        muon = [self.muon(matrices, self.lr)] if self.muon else []
         return [self.optimizer(trained.values(), self.lr), *muon]
 
     def lr_at(self, step: int) -> float:
@@ -108,6 +109,7 @@ def loss_of(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
 
 _ADAMW = partial(torch.optim.AdamW, fused=True)
 _PRETRAINING = partial(_ADAMW, betas=(0.9, 0.95))
+_MUON = partial(torch.optim.Muon, adjust_lr_fn="match_rms_adamw")
 _SGD = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True)
 
 _WORDS = Task(data.words, models.WordModel, _PRETRAINING, 4e-3, ranks=4, steps=800, batch=4)
@@ -126,7 +128,7 @@ ORDINARY_TASKS = {
     "cnn-non-iid": replace(_CNN, model=partial(models.cnn, partial(nn.GroupNorm, 4)), iid=False),
     "denoise": _DENOISE,
     "denoise-4": replace(_DENOISE, ranks=4, lr=1.2e-2),
-    "muon": Task(data.documentation, models.ByteModel, _DECAYING, 2e-2, 2, 480, 4, has_muon=True),
+    "muon": Task(data.documentation, models.ByteModel, _DECAYING, 2e-2, 2, 480, 4, muon=_MUON),
     # These two test whether a recipe generalizes, so avoid tuning on them.
     "distilgpt2": Task(data.verbs, models.PretrainedGPT2, _ADAMW, 1e-4, ranks=2, steps=80, batch=1),
     "lstm": Task(data.clothes, models.RowLSTM, _ADAMW, 3e-3, ranks=4, steps=800, batch=16, classifies=True),
@@ -141,4 +143,13 @@ STRESS_TASKS = {
     "outliers": replace(_AUTOENCODER, outliers=100),
     "regression": Task(data.sines, models.regressor, _ADAMW, 1e-2, ranks=2, steps=600, batch=256, clips=False),
 }
-TASKS = ORDINARY_TASKS | STRESS_TASKS
+
+_WIDE = Task(partial(data.words, 2048), partial(models.WordModel, 2048, 256), _PRETRAINING, 1e-3, 2, 1200, 16)
+
+# These have matrices that are wide enough for low-rank factors, as "minilm" has.
+WIDE_TASKS = {
+    "distilgpt2-all": Task(data.verbs, partial(models.PretrainedGPT2, trains_all=True), _ADAMW, 1e-4, 2, 30, 8),
+    "width-256": _WIDE,
+    "width-256-muon": replace(_WIDE, muon=Float32Muon, lr=2e-3),
+}
+TASKS = ORDINARY_TASKS | STRESS_TASKS | WIDE_TASKS

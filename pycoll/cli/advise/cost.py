@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from ... import _core
 from ...codec import Codec
+from ...codec.low_rank import FACTOR_CODEC, NARROW_CODEC
 from ...codec.powersgd import PowerSGD
 
 MOST_RANKS = 1 << 20
@@ -195,12 +196,15 @@ def compressed(codec: Codec, bucket: Bucket, group: Group, speed: Speed, add: fl
         return dense(bucket.count, group, add)
     if not isinstance(codec, PowerSGD):  # The sizes of its factors follow from its rank.
         return _timed(Call(bucket.count, codec=codec), group, speed, add)
-    thin = [shape for shape in bucket.shapes if codec.compresses(shape)]
-    whole = sum(math.prod(shape) for shape in bucket.shapes if not codec.compresses(shape))
-    p = sum(shape[0] for shape in thin) * codec.rank + whole
-    q = sum(math.prod(shape[1:]) for shape in thin) * codec.rank
-    products = speed.encode * bucket.count
-    return dense(p, group, add) + dense(q, group, add) + Cost(kernels=products, seconds=products)
+    thin = [(rank, shape[0], math.prod(shape[1:])) for shape in bucket.shapes if (rank := codec._rank_for(shape))]
+    whole = bucket.count - sum(rows * columns for _, rows, columns in thin)
+    products = Cost(kernels=speed.encode * bucket.count, seconds=speed.encode * bucket.count)
+    if codec.bits is None:
+        p, q = sum(rank * rows for rank, rows, _ in thin), sum(rank * columns for rank, _, columns in thin)
+        return dense(p + whole, group, add) + dense(q, group, add) + products
+    calls = [Call(sum(rank * side(sides) for rank, *sides in thin), codec=FACTOR_CODEC) for side in (min, max)]
+    calls.append(Call(whole, codec=NARROW_CODEC))
+    return sum((_timed(call, group, Speed(0.0), add) for call in calls if call.elements), products)
 
 
 def total(buckets: Iterable[Bucket], cost: Callable[[Bucket], Cost]) -> Cost:

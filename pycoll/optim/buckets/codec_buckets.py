@@ -135,6 +135,7 @@ class CodecBuckets:
 
     def move(self, comm: Communicator) -> None:
         """Follows the buckets to other ranks."""
+        self._overlap.unfinished.clear()  # Their round is repeated.
         if self._used:
             self._used.move(comm)
 

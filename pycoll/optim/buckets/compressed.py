@@ -29,7 +29,8 @@ class CompressedBucket(BucketBase):
         super().__init__()
         assert compressor.compression
         self._comm, self._how, self._compressor, store = comm, compressor.compression, compressor, compressor.store
-        first = named[0][1]
+        names = {parameter: name for name, parameter in named}
+        named, first = [(names[parameter], parameter) for parameter in compressor.arranged(names)], named[0][1]
         self._memory = torch.empty(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
         layout = FlatLayout.without_gaps([parameter for _, parameter in named])
         self.entries = [Entry(name, parameter, layout.read(self._memory, parameter)) for name, parameter in named]

@@ -80,7 +80,9 @@ class HookAveraging:
         compressor.begin_pass()
 
     def _workload(self, parameters: list[torch.Tensor]) -> Workload:
-        return Workload([self._compressor.elements_of(parameters)], parameters[0].detach())
+        # Only a run at two bits asks for this count, so a fast link's buckets are spared it.
+        factorable = 0 if self._compressor.is_idle else self._compressor.factorable_of(parameters)
+        return Workload([self._compressor.elements_of(parameters)], parameters[0].detach(), factorable=factorable)
 
     def _note_bucket(self, index: int, buffer: torch.Tensor) -> Callable[[], None] | None:
         if not self._compressor.auto:
@@ -90,6 +92,7 @@ class HookAveraging:
 
     def _end_pass(self) -> None:
         """An overflow in one bucket may take back what all have left in the residuals. Only then does it wait."""
+        self._carrier.end_pass()
         self._compressor.count_step()
         if self._is_first_pass:  # The buckets that DDP rebuilds may need far less than its first one.
             self._is_first_pass = False

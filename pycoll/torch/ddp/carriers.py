@@ -17,12 +17,15 @@ from ...errors import InvalidArgument, MismatchError
 from ...gradients.compression import Compression
 from ...gradients.compressor import Compressor
 from ...gradients.layout import RowMajorLayout
+from ...gradients.low_rank_mean import LowRankMean
 from ...gradients.overlap import BucketOverlap
 from ...gradients.rotated_mean import mean_for
+from ...gradients.store import View
 from ...messages.agreement import agreement
 from ..backend import RoutedGroup
 from ..group import ProcessGroup, make_group
 from ..payloads.buffers import BufferPool
+from ..payloads.group_allreduce import GroupAllreduce
 from ..payloads.group_mean import GroupMean, as_one, start_as_ddp
 from ..payloads.link import GroupLink
 from ..work import Done, Work
@@ -77,10 +80,13 @@ class CommunicatorCarrier:
     def free_buffers(self) -> None:
         """The communicator manages its own."""
 
+    def end_pass(self) -> None:
+        """Ends the buckets that need this thread for it."""
+        self._overlap.finish()
+
     def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
         """For the parameters of a bucket, of which the compressor takes some."""
-        view = compressor.store.view(RowMajorLayout.without_gaps(list(filter(compressor.takes, parameters))))
-        return mean_for(compressor, view, self._overlap, number)
+        return mean_for(compressor, _view_without_gaps(compressor, parameters), self._overlap, number)
 
     def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
         """Starts to average in place, and returns what is still under way. mean: None without lossy gradients."""
@@ -91,7 +97,7 @@ class CommunicatorCarrier:
             return works
         matrices = [gradient.view(parameter.shape) for parameter, gradient in lossy.items()]
         work = mean.start(self.communicator, list(lossy.values()), matrices, step)
-        if self.compression and self.compression.codec.needs_matrices:
+        if self.compression and self.compression.codec.needs_matrices and not isinstance(mean, LowRankMean):
             work.wait()  # It multiplies between two operations, which all ranks must start in one order.
             return works
         return [*works, work]
@@ -142,6 +148,7 @@ class GroupCarrier:
         with self._on_own_device():
             dist.all_gather_object(every, (error, self._refusal, str(self.compression), bootstrap.node_key()), group)
         errors, refusals, codecs, self._hosts = zip(*every, strict=True)
+        self._factors = cast("Communicator", GroupAllreduce(group, self._hosts, self._pool))
         # Settings that this carrier refuses on all ranks may still be meant for a model on the CPU.
         if error := next(filter(None, errors + refusals * (len(set(refusals)) > 1)), ""):
             raise InvalidArgument(error)
@@ -164,16 +171,26 @@ class GroupCarrier:
     def free_buffers(self) -> None:
         self._pool.clear()
 
+    def end_pass(self) -> None:
+        """All buckets are enqueued already."""
+
     def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
+        if self.compression and self.compression.codec._quantizes_factors:
+            return LowRankMean(compressor, _view_without_gaps(compressor, parameters), None)
         view = compressor.store.view(RowMajorLayout.among(parameters, compressor.takes))
         return GroupMean(compressor, view, self._group, self._hosts, self._pool)
 
     def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
         parts = list(gradients.values())
         with self._side.behind_current(parts[0].device):
-            if mean:
+            if isinstance(mean, LowRankMean):
+                lossy = mean.view.layout.keys
+                mean.start(self._factors, None, [gradients[parameter] for parameter in lossy], step).wait()
+                parts = [gradient for parameter, gradient in gradients.items() if parameter not in lossy]
+            elif mean:
                 mean.average(parts, step)
-            else:
+                parts = []
+            if parts:
                 with as_one(parts) as whole:
                     start_as_ddp(whole, self._group).wait()
         return []
@@ -202,10 +219,14 @@ class GroupCarrier:
         return {}
 
 
+def _view_without_gaps(compressor: Compressor, parameters: list[torch.Tensor]) -> View:
+    return compressor.store.view(RowMajorLayout.without_gaps(compressor.arranged(filter(compressor.takes, parameters))))
+
+
 def _refusal_of(compression: Compression | None, on_failure: str) -> str:
     if on_failure == "continue":
         return "state: on_failure is 'continue', but the group's own backend has GPU tensors"
-    if compression is None or not compression.codec.encodes_alone:
+    if compression is None or not (compression.codec.encodes_alone or compression.codec._quantizes_factors):
         return (
             f"state: codec is {compression and compression.codec!r}, but a process group of another backend "
             "needs a codec that encodes an array by itself"

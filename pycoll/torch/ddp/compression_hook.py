@@ -229,8 +229,8 @@ def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState
         codec: one of pycoll.codec, or a pycoll.Compression for more options: feedback, residual, intra_node, and which
             parameters stay dense. Momentum and clipping need all buckets at once, and are rejected. None leaves all
             gradients dense. "auto" measures the step and the link, and chooses among none, int8, int4 and Elias. None,
-            PowerSGD and SharedScale are unavailable if the process group itself transports the payloads (NCCL with CUDA
-            tensors, for example). On GPUs every rank needs pycoll's kernels; without them, "auto" chooses none.
+            PowerSGD(rank) and SharedScale are unavailable if the process group itself has the payloads (NCCL with
+            CUDA tensors, for example). On GPUs every rank needs pycoll's kernels; without them, "auto" chooses none.
         named_parameters: the model's, for state_dict() and load_state_dict(): residuals are kept by parameter, and
             saved by name. Optional.
         process_group: DDP's group, of any backend; the default group if none is given.

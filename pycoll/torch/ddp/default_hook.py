@@ -153,7 +153,7 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
     """
     if not all(parameter.is_cpu for parameter in trained):
         return None  # A GPU's backward pass is too quick for the Python of many buckets.
-    if copies.may_have_copies(group.size()):
+    if copies.may_have_copies(group.size()) or option.codec.startswith("lowrank"):  # Its payloads are short already.
         return None
     is_certain, cpu = option.variable != CODEC and option.codec != "auto", torch.device("cpu")
     if not (is_certain or (may_measure and spans_hosts(group, cpu))):

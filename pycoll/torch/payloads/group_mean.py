@@ -74,14 +74,8 @@ class GroupMean:
             view,
             group or dist.group.WORLD,
         )
-        self._ranks, self._gaps, self._pool = self._group.size(), layout.gaps(), pool or BufferPool()
-        hosts = hosts if 1 < len(set(hosts)) < self._ranks and not compression.intra_node else range(self._ranks)
-        # Slices are about equally long, and all but the last consist of whole blocks of any codec.
-        length = -(-layout.count // -(-layout.count // _SLICE_ELEMENTS))
-        length += -length % (4096 * self._ranks)
-        self._slices = [slice(begin, min(begin + length, layout.count)) for begin in range(0, layout.count, length)]
-        counts = {each.stop - each.start for each in self._slices}
-        self._shots = {count: _TwoShots(self._group, hosts, count) for count in counts}
+        self._ranks, self._gaps = self._group.size(), layout.gaps()
+        self._slices = Slices(self._group, () if compression.intra_node else hosts, layout.count, pool or BufferPool())
 
     @torch.no_grad()
     def average(self, gradients: Sequence[torch.Tensor], step: int) -> None:
@@ -103,23 +97,12 @@ class GroupMean:
     def _average_encoded(self, whole: torch.Tensor, step: int) -> None:
         codec = self._compression.codec.at(step)
         if not codec.is_sparse:
-            run_in_pairs(self._average_slice(codec.core, whole, each, step) for each in self._slices)
+            self._slices.average(codec.core, whole, self.view.residual, step, self._compressor.rule_at(step))
             return
         with _in_float32(whole) as x, _in_float32(self.view.residual) as residual:
             self._spread(codec, x, residual, step)
             if residual is not None:  # What is not finite is seen once, and not again in every later step.
                 residual.nan_to_num_(0, 0, 0)
-
-    def _average_slice(self, core: Any, whole: torch.Tensor, part: slice, step: int) -> Steps:
-        payloads, kept = _core.Payloads(whole), None if self.view.residual is None else self.view.residual[part]
-        shots, rule = self._shots[part.stop - part.start], self._compressor.rule_at(step)
-        with self._pool.borrow(whole.device) as buffers, _in_float32(kept) as residual:
-            x = whole[part]
-            if x.dtype != torch.float32 and not payloads.takes_halves(core):
-                x = buffers.take("float32", len(x), torch.float32).copy_(x)
-            yield from shots.average(_Encoding(payloads, core, step, part.start, rule), x, residual, buffers)
-            if x.dtype != whole.dtype:
-                whole[part].copy_(x)
 
     def _spread(self, codec: Codec, x: torch.Tensor, residual: torch.Tensor | None, step: int) -> None:
         """Overwrites `x` with the mean of everybody's payloads."""
@@ -137,6 +120,38 @@ class GroupMean:
         for wire, length in zip(wires.split(longest), lengths, strict=True):
             decode(wire[:length], x, add=True)
         x.div_(self._ranks)
+
+
+class Slices:
+    """Averages arrays of so many elements with a quantizer. hosts: of each rank, unless each is to encode its own."""
+
+    def __init__(self, group: Any, hosts: Sequence[Hashable], count: int, pool: BufferPool) -> None:
+        ranks, self._pool = group.size(), pool
+        hosts = hosts if 1 < len(set(hosts)) < ranks else range(ranks)
+        # Slices are about equally long, and all but the last consist of whole blocks of any codec.
+        length = -(-count // -(-count // _SLICE_ELEMENTS))
+        length += -length % (4096 * ranks)
+        self._slices = [slice(begin, min(begin + length, count)) for begin in range(0, count, length)]
+        counts = {each.stop - each.start for each in self._slices}
+        self._shots = {each: _TwoShots(group, hosts, each) for each in counts}
+
+    def average(
+        self, core: Any, whole: torch.Tensor, residual: torch.Tensor | None, step: int, rule: tuple[float, float]
+    ) -> None:
+        """In place. Collective; on the current stream."""
+
+        def steps(part: slice) -> Steps:
+            payloads, shots = _core.Payloads(whole), self._shots[part.stop - part.start]
+            kept = None if residual is None else residual[part]
+            with self._pool.borrow(whole.device) as buffers, _in_float32(kept) as wide:
+                x = whole[part]
+                if x.dtype != torch.float32 and not payloads.takes_halves(core):
+                    x = buffers.take("float32", len(x), torch.float32).copy_(x)
+                yield from shots.average(_Encoding(payloads, core, step, part.start, rule), x, wide, buffers)
+                if x.dtype != whole.dtype:
+                    whole[part].copy_(x)
+
+        run_in_pairs(map(steps, self._slices))
 
 
 class _Encoding(NamedTuple):

@@ -1,0 +1,35 @@
+"""Lets PowerSGD's quantized factors travel by a process group of any backend, such as NCCL."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+from ...codec import Codec
+from ...codec.feedback import Feedback
+from ..work import Done
+from .buffers import BufferPool
+from .group_mean import Slices, as_one
+
+
+class GroupAllreduce:
+    """Has as much of a Communicator as a LowRankRun uses. hosts: of each rank."""
+
+    def __init__(self, group: Any, hosts: Sequence[Hashable], pool: BufferPool) -> None:
+        self._group, self._hosts, self._pool = group, hosts, pool
+        self.rank, self.size = group.rank(), group.size()
+        self._slices: dict[tuple[int, bool], Slices] = {}
+
+    def allreduce(
+        self, x: Any, op: str, *, codec: Codec, feedback: Feedback, wait: bool, out: Any = None, **options: Any
+    ) -> Any:
+        """Enqueues a mean on the current stream. options: step and intra_node."""
+        assert op == "avg"
+        if codec.needs_matrices:
+            return codec.allreduce(self, x, x, feedback, wait, op=op, **options)  # type: ignore[attr-defined]
+        parts = x if isinstance(x, list) else [x if out is None else out.copy_(x)]
+        with as_one(parts) as whole:
+            if (key := (len(whole), options["intra_node"])) not in self._slices:
+                self._slices[key] = Slices(self._group, () if key[1] else self._hosts, len(whole), self._pool)
+            self._slices[key].average(codec.core, whole, feedback.residual, options["step"], feedback._rule)
+        return Done(parts)

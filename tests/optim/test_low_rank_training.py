@@ -1,0 +1,198 @@
+"""Training with "lowrank". test_front_ends.py and test_training_table.py have it in their loops too."""
+
+import os
+import signal
+import warnings
+from pathlib import Path
+
+import pytest
+from support.launch import run_group, run_ranks
+from support.sum_order import regrouped
+
+torch = pytest.importorskip("torch")
+pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
+from torch import nn  # noqa: E402
+
+import pycoll  # noqa: E402
+import pycoll.torch  # noqa: E402
+from pycoll import loopback  # noqa: E402
+from pycoll.codec.low_rank import LowRankRun  # noqa: E402
+
+CODEC = "lowrank:0.5"
+
+
+def layers():
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(128, 128, bias=False) for _ in range(4)))
+
+
+def wrap(comm, net, **options):
+    inner = torch.optim.SGD(net.parameters(), 0.1)
+    return pycoll.DistributedOptimizer(inner, net.named_parameters(), comm, 65536, CODEC, **options)
+
+
+def hooked(net, **options):
+    model = nn.parallel.DistributedDataParallel(net, bucket_cap_mb=0.06, broadcast_buffers=False)
+    state = pycoll.torch.state(CODEC, named_parameters=net.named_parameters(), **options)
+    model.register_comm_hook(state, pycoll.torch.compress_hook)
+    return model, state
+
+
+def loss_of(model, rank, step):
+    return model(torch.randn(2, 128, generator=torch.Generator().manual_seed(10 * step + rank))).square().mean()
+
+
+def weights(net):
+    return nn.utils.parameters_to_vector(net.parameters()).detach()
+
+
+@pytest.mark.parametrize("kind", ["wrapper", "hook"])
+def test_long_factors_start_in_the_backward_pass_and_that_changes_no_bit(tmp_path, kind):
+    def body(comm):
+        comm, results = regrouped(comm, tmp_path / "group", nodes="01"), []
+        send_long, sent = LowRankRun.send_long, set()
+        LowRankRun.send_long = lambda run, *given: (sent.add(run), send_long(run, *given))
+        for is_early in True, False:
+            # Only one rank finds its short factors in time.
+            LowRankRun.has_short = lambda run, is_early=is_early: is_early and comm.rank == 0
+            net, seen = layers(), []
+            model = hooked(net)[0] if kind == "hook" else net
+            optimizer = torch.optim.SGD(net.parameters(), 0.1) if kind == "hook" else wrap(comm, net)
+            net[0].weight.register_hook(lambda _, seen=seen: seen.append(len(sent)))
+            for step in range(3):
+                sent.clear()
+                optimizer.zero_grad()
+                loss_of(model, comm.rank, step).backward()
+                optimizer.step()
+            assert seen[-1] == (2 if is_early and comm.rank == 0 else 0)
+            results.append(weights(net))
+        assert all(each.equal(results[1]) for each in comm.allgather_object(results[0]))
+
+    run_group(2, body, backend="gloo")
+
+
+def test_a_backward_pass_waits_for_no_other_rank(tmp_path):
+    def body(comm):
+        comm, net = regrouped(comm, tmp_path / "group", nodes="01"), layers()
+        optimizer = wrap(comm, net)
+        for step in range(3):
+            optimizer.zero_grad()
+            # Rank 1 leaves out the last layer, and so starts all its buckets in step().
+            loss_of(net[: 4 - comm.rank], comm.rank, step).backward()
+            comm.barrier(timeout=20)
+            optimizer.step()
+        assert torch.equal(*comm.allgather_object(weights(net)))
+
+    run_group(2, body)
+
+
+@pytest.mark.parametrize("kind", ["wrapper", "hook"])
+def test_survivors_continue(kind):
+    def body(comm):
+        net = layers()
+        model, state = hooked(net, on_failure="continue") if kind == "hook" else (net, None)
+        optimizer = torch.optim.SGD(net.parameters(), 0.1) if state else wrap(comm, net, on_failure="continue")
+        before = float(loss_of(net, 0, 0).detach())
+        for step in range(6):
+            if (comm.rank, step) == (2, 3):
+                net[1].weight.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
+            optimizer.zero_grad()
+            loss_of(model, comm.rank, 0).backward()
+            optimizer.step()
+        assert loss_of(net, 0, 0) < before
+        print(weights(net).double().sum().item(), flush=True)
+        os._exit(0)  # The groups that have lost a rank cannot close.
+
+    first, second = (text.splitlines()[-1] for text in run_group(3, body, killed=[2], backend="gloo"))
+    assert first == second
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_an_embedding_s_unused_rows_stay(dtype):
+    def run(comm):
+        tables = nn.ParameterList([torch.ones(500, 64, dtype=dtype), torch.ones(100, 64, 2, 2, dtype=dtype)])
+        tables[1].data = tables[1].data.contiguous(memory_format=torch.channels_last)
+        optimizer = wrap(comm, tables)
+        for step in range(4):
+            before, rows = [table.detach().clone() for table in tables], slice(20 * step, 20 * step + 10 + comm.rank)
+            optimizer.zero_grad()
+            sum(table[rows].square().sum() for table in tables).backward()
+            optimizer.step()
+            for table, old in zip(tables, before, strict=True):
+                assert (table != old).flatten(1).any(1).nonzero().flatten().tolist() == list(
+                    range(20 * step, 20 * step + 11)
+                )
+        optimizer.close()
+
+    loopback.run(2, run)
+
+
+@pytest.mark.parametrize(("zeros", "warns"), [("masked", True), ("trained", False), ("row", False)])
+def test_masked_weights_get_a_warning(zeros, warns):
+    def run(comm):
+        weight = nn.Parameter(torch.rand(128, 128) + 1)
+        mask = torch.arange(128)[:, None] > 0 if zeros == "row" else torch.rand(128, 128) < 0.5
+        weight.data *= mask
+        optimizer = wrap(comm, nn.ParameterList([weight]))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            weight.grad = torch.rand(128, 128) * (1 if zeros == "trained" else mask)
+            optimizer.step()
+        assert any("masked weights" in str(each.message) for each in caught) == warns
+
+    loopback.run(1, run)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        pycoll.ShardedOptimizer,
+        pycoll.LocalSGD,
+        pycoll.SparseLoCo,
+        pycoll.PSOptimizer,
+        lambda *given, **named: pycoll.DistributedOptimizer(*given, **named, error_reset=True),
+    ],
+)
+def test_other_optimizers_refuse_it(make):
+    def run(comm):
+        net = layers()
+        with pytest.raises(pycoll.InvalidArgument, match="PowerSGD"):
+            make(torch.optim.SGD(net.parameters(), 0.1), net.named_parameters(), comm, codec=CODEC)
+
+    loopback.run(2, run)
+
+
+@pytest.mark.extended
+def test_ranks_with_different_processors_keep_equal_weights():
+    run = run_ranks(Path(__file__).parents[1] / "workers" / "unequal_processors.py", 3, timeout=300)
+    assert run.ok, run
+
+
+SAMPLE = Path(__file__).parents[1] / "released" / "lowrank-1" / "optimizer.pt"
+
+
+def steps_from(state, steps):
+    """The state, and the last gradient."""
+
+    def run(comm):
+        weight = nn.Parameter(torch.zeros(64, 96))
+        optimizer = wrap(comm, nn.ParameterList([weight]))
+        if state:
+            optimizer.load_state_dict(state)
+        for step in steps:
+            weight.grad = torch.randn(64, 96, generator=torch.Generator().manual_seed(10 * step + comm.rank))
+            optimizer.step()
+        return optimizer.full_state_dict(), weight.grad
+
+    return loopback.run(2, run)[0]
+
+
+def write_sample():
+    state, _ = steps_from(None, range(2))
+    torch.save({"state": state, "next": steps_from(state, [2])[1].clone(), "codec": pycoll.PowerSGD(bits=0.5)}, SAMPLE)
+
+
+def test_the_stored_sample_goes_on_from_its_residual_and_factors():
+    saved = torch.load(SAMPLE, weights_only=False)
+    resumed, fresh = ((steps_from(state, [2])[1] - saved["next"]).norm() for state in (saved["state"], None))
+    assert resumed < 0.1 * saved["next"].norm() < 0.2 * fresh and saved["codec"] == pycoll.codec.parse(CODEC)
