@@ -47,6 +47,17 @@ def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]
     return named
 
 
+def buffers_of(buffers: Iterable[Any] | None) -> list[torch.Tensor] | None:
+    """They may come with their names. Raises InvalidArgument."""
+    if buffers is None:
+        return None
+    given = list(buffers) if isinstance(buffers, Iterable) else [buffers]
+    found = [each[-1] if isinstance(each, tuple) and each else each for each in given]
+    if odd := [each for each in found if not isinstance(each, torch.Tensor)]:
+        raise InvalidArgument(f"ParameterServer: buffers has a {type(odd[0]).__name__}, wanted model.buffers()")
+    return found
+
+
 def is_served(parameter: torch.Tensor) -> bool:
     """False for a type that servers do not hold: a frozen parameter of it is only broadcast."""
     return parameter.dtype in _DTYPES

@@ -21,7 +21,9 @@ class Cache:
 
     def __init__(self, pieces: Sequence[Piece], parameters: Sequence[torch.Tensor], codec: Codec | None) -> None:
         self.versions: dict[int, int] = {}
-        self.watch: EditWatch | None = None
+        self.watch, self.shapes = EditWatch(parameters), [parameter.shape for parameter in parameters]
+        self.pulled_whole: set[int] = set()  # parameters
+        self._shown: dict[int, int] = {}  # the version of each piece that was pulled whole
         self._pieces, self._parameters = pieces, parameters
         encoded = [piece for piece in pieces if codec is not None and piece.compressed]
         self._held = {p.index: flat(p.of(parameters[p.parameter])).copy().reshape(p.end - p.begin, -1) for p in encoded}
@@ -29,6 +31,10 @@ class Cache:
     def is_held(self, piece: Piece) -> bool:
         """True if pulls of it are encoded."""
         return piece.index in self._held
+
+    def is_exact(self, piece: Piece, version: int) -> bool:
+        """True if pulls have left the servers' numbers of that version in the parameter."""
+        return version == (0 if self.is_held(piece) else self._shown.get(piece.index, 0))
 
     def take(self, reply: Reply) -> None:
         """Decodes: entries' wires become float32 numbers."""
@@ -52,9 +58,10 @@ class Cache:
                     numbers = torch.from_numpy(entry.wire)
                     if entry.rows is None:
                         target.copy_(numbers.view(target.shape))
+                        self._shown[piece.index] = reply.version
+                        self.pulled_whole.add(piece.parameter)
                     else:
                         rows = torch.from_numpy(entry.rows)
                         table = as_rows(target)
                         table[rows] = numbers.view(len(entry.rows), *table.shape[1:]).to(table.dtype)
-        if self.watch:
-            self.watch.note()
+        self.watch.note({self._pieces[entry.piece].parameter for reply in replies.values() for entry in reply.entries})

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from ..errors import MismatchError, Timeout
-from .protocol import Reply, Request
+from .protocol import Reply, Request, rates_of
 from .staleness import StalenessBound
 
 
@@ -43,17 +43,22 @@ class Dispatcher:
     """Takes one request of a worker at a time, does what the bound admits, and answers. One that comes twice is done
     once, if requests are numbered.
 
-    rank: the server whose shard it was at first, by which the shard is known.
+    rank: the server whose shard it was at first, by which the shard is known. readers: ranks that take the final model.
     staleness: how often a worker that read was so many pushes ahead of the slowest. lag: how often a gradient was
     computed from parameters that lacked so many updates of the shard.
     """
 
-    def __init__(self, rank: int, bound: StalenessBound, store: Store) -> None:
+    def __init__(self, rank: int, bound: StalenessBound, store: Store, readers: Iterable[int] = ()) -> None:
         self.staleness: Counter[int] = Counter()
         self.lag: Counter[int] = Counter()
         self.queue: Counter[int] = Counter()  # requests that waited, seen by each one that came
         self._rank, self._bound, self.store = rank, bound, store
         self._waiting: list[_Waiting] = []
+        self.readers = set(readers)
+        self._options: dict[int, list[dict[str, Any]]] = {}  # the latest changes of each worker, until they hold
+        self._rates: list[float] | None = None  # in force, once a worker has changed them
+        self._pushed_at: dict[int, int] = {}  # the version that each worker's last push has met
+        self._buffers: tuple[tuple[int, int], list[Any] | None] = (-2, 0), None  # with their precedence
         # Of each worker whose requests are numbered, the last one that was pushed, and the last one answered.
         self._pushed: dict[int, int] = {}
         self._answered: dict[int, tuple[int, Reply]] = {}
@@ -71,6 +76,9 @@ class Dispatcher:
                 return
             if request.number <= self._pushed.get(worker, 0):
                 request.push = None
+        if request.final is not None:
+            self._answer(_Waiting(worker, request, answer), self._read_final(worker, request))
+            return
         self.queue[len(self._waiting)] += 1
         self._waiting.append(_Waiting(worker, request, answer))
         while self._pass_one():
@@ -100,11 +108,13 @@ class Dispatcher:
                     f"{self._bound.lowest()}"
                 )
 
-    def go_on(self, workers: Collection[int]) -> None:
-        """Some workers were lost, and these are left. They ask again for what waits."""
+    def go_on(self, ranks: Collection[int]) -> None:
+        """Some ranks were lost, and these are left. They ask again for what waits."""
         self._waiting.clear()
-        for worker in set(self._bound.clocks) - set(workers):
+        for worker in set(self._bound.clocks) - set(ranks):
             self._bound.drop(worker)
+        self.readers.intersection_update(ranks)
+        self._follow_first()
         if self._bound.mode.averages and self._bound.lowest() > self.store.version:
             self.store.update()
 
@@ -136,6 +146,7 @@ class Dispatcher:
         request = loading[min(loading)].request
         if request.options is not None:
             self.store.set_options(request.options)
+        self._options, self._rates = {}, None
         self.store.load(request.load)
         for waiting in loading.values():
             self._waiting.remove(waiting)
@@ -146,15 +157,15 @@ class Dispatcher:
     def _move(self, waiting: _Waiting) -> None:
         worker, request = waiting.worker, waiting.request
         if request.options is not None:
-            self.store.set_options(request.options)
-            request.options = None
+            self._options[worker], request.options = request.options, None
+            self._follow_first()
         if request.push is not None:
             self.lag[self.store.version - request.base] += 1
             if request.edits:
                 self.store.edit(worker, request.edits)
             self.store.collect(worker, request.push, request.tables)
             request.push = None
-            self._pushed[worker] = request.number
+            self._pushed[worker], self._pushed_at[worker] = request.number, self.store.version
             self._bound.advance(worker)
             if not self._bound.mode.averages or self._bound.lowest() > self.store.version:
                 self.store.update()
@@ -162,8 +173,13 @@ class Dispatcher:
                 return
         self._waiting.remove(waiting)
         reply = Reply(self.store.version, self._rank)
+        if not self._bound.mode.averages:
+            reply.rates = self._rates
         if request.leave:
             self._bound.leave(worker)
+            self._follow_first()
+            if (precedence := (self._pushed_at.get(worker, -1), -worker)) > self._buffers[0]:
+                self._buffers = precedence, request.buffers
         if request.pull is not None:
             self.staleness[self._bound.lead(worker)] += 1
             reply.entries = self.store.read(worker, request.pull)
@@ -171,6 +187,21 @@ class Dispatcher:
             reply.state = self.store.state()
             reply.entries = self.store.exact(request.exact)
         self._answer(waiting, reply)
+
+    def _follow_first(self) -> None:
+        """The options of the lowest-ranked worker hold, and those of the next one after it has left."""
+        if (options := self._options.pop(min(self._bound.clocks, default=-1), None)) is not None:
+            self.store.set_options(options)
+            self._rates = rates_of(options)
+
+    def _read_final(self, rank: int, request: Request) -> Reply:
+        if request.release:
+            self.readers.discard(rank)
+        bound, reply = self._bound, Reply(self.store.version, self._rank, self.store.exact(request.final))
+        # No mean can follow rank 0's last one, so it need not wait until the others close.
+        reply.is_final = not self.present() or (rank == 0 and rank in bound.left and rank in bound.slowest())
+        reply.buffers = None if request.final or request.release else self._buffers[1]
+        return reply
 
     def _answer(self, waiting: _Waiting, reply: Reply) -> None:
         if waiting.request.number:

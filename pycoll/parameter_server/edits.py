@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -15,20 +15,21 @@ class EditWatch:
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
-        self.note()
+        self._samples = [sample_of(parameter) for parameter in parameters]
+        self._stamps = [_stamp(parameter) for parameter in parameters]
 
-    def note(self) -> None:
-        """Takes the present values for the servers'."""
-        self._samples = [sample_of(parameter) for parameter in self._parameters]
-        self._stamps = [_stamp(parameter) for parameter in self._parameters]
+    def note(self, indices: Iterable[int] | None = None) -> None:
+        """Takes the present values of these, or of all, for the servers'."""
+        for i in range(len(self._parameters)) if indices is None else indices:
+            self._samples[i], self._stamps[i] = sample_of(self._parameters[i]), _stamp(self._parameters[i])
 
     def changed(self) -> list[int]:
         """The parameters that certainly have other values. A cast does not count."""
-        return [i for i in range(len(self._parameters)) if self._differs(i)]
+        return [i for i in range(len(self._parameters)) if self.differs(i)]
 
     def written(self) -> dict[int, torch.dtype]:
         """The parameters that may have other values, each with its type at the last pull."""
-        found = (i for i, p in enumerate(self._parameters) if _stamp(p) != self._stamps[i] or self._differs(i))
+        found = (i for i, p in enumerate(self._parameters) if _stamp(p) != self._stamps[i] or self.differs(i))
         return {i: self._samples[i].dtype for i in found}
 
     @contextmanager
@@ -40,7 +41,8 @@ class EditWatch:
             self._parameters[i].detach().copy_(values)
             self._samples[i] = sample
 
-    def _differs(self, index: int) -> bool:
+    def differs(self, index: int) -> bool:
+        """Whether that parameter is among changed()."""
         now, before = sample_of(self._parameters[index]), self._samples[index]
         return not now.equal(before) and not now.nan_to_num().equal(before.to(now.dtype).nan_to_num())
 

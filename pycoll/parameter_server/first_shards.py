@@ -26,5 +26,5 @@ def first_shards(
     for shard in (shard for shard, its in holders.of.items() if holders.own in its):
         mine = [piece for piece in pieces if piece.server == shard]
         store = Shard(mine, optimizer, parameters, settings.workers, settings.pull_codec)
-        found[shard] = Dispatcher(shard, StalenessBound(settings.workers, settings.mode), store)
+        found[shard] = Dispatcher(shard, StalenessBound(settings.workers, settings.mode), store, settings.readers)
     return found

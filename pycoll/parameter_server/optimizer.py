@@ -49,8 +49,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
 
     By default every rank is both a worker and a server, and the script is the same as with
     :class:`DistributedOptimizer`. In mode "sync" the resulting parameters are also the same, up to rounding in sums.
-    Learning-rate schedulers work: servers use the first worker's parameter group options. Finish with ``close()`` or
-    the ``with`` block.
+    Learning-rate schedulers work: servers use the parameter group options of the first worker that has not closed.
+    Finish with ``close()`` or the ``with`` block, after which rank 0 has the final model.
 
     Args:
         delay: 0: step() returns with the parameters that result from this push. 1: step() returns at once, with those

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -25,11 +26,14 @@ from ..optim.parameters import describe
 from ..rank_states.checkpoint import warn_of_loss
 from ..trace.journal import journal
 from ..uncaught import uncaught_exception
-from .arguments import check_arrays, check_rebuilds, check_saved, is_served, named_of
+from .arguments import buffers_of, check_arrays, check_rebuilds, check_saved, is_served, named_of
+from .cache import Cache
 from .client import Client
 from .ending import Ending
+from .final_model import FinalModel
 from .first_shards import first_shards
 from .holders import Holders
+from .meeting import Meeting
 from .optimizer_state import check_cut
 from .server import Server
 from .settings import Settings
@@ -58,7 +62,8 @@ class ParameterServer(Ending):
     update of an element depends on others of its tensor (LAMB, Muon) sees pieces instead of tensors.
 
     Construction is collective: it checks that ranks agree, then broadcasts parameters and the optimizer's state from
-    rank 0. ``close()``, or leaving the ``with`` block, signals that this worker has finished.
+    rank 0. ``close()``, or leaving the ``with`` block, signals that this worker has finished. Rank 0's model then has
+    the final parameters, with every worker's updates.
 
     Args:
         optimizer: any of torch.optim, over CPU parameters of float32, float16 or bfloat16, the same on every rank; each
@@ -80,6 +85,8 @@ class ParameterServer(Ending):
         on_failure: with "continue", the survivors continue when ranks are lost. Each shard is then on two servers, if
             there are at least two: no acknowledged push is lost unless both are lost together.
         on_members: called after each membership change with the survivors' member numbers, in a thread.
+        buffers: ``model.buffers()``, for a model with BatchNorm. The final model then has those of the worker that
+            pushed last.
 
     Raises:
         InvalidArgument: an argument is invalid on some rank. MismatchError: ranks disagree. Both are raised on every
@@ -100,6 +107,7 @@ class ParameterServer(Ending):
         piece_bytes: int | None = None,
         on_failure: Literal["raise", "continue"] = "raise",
         on_members: Callable[[list[int]], object] | None = None,
+        buffers: Iterable[torch.Tensor] | None = None,
     ) -> None:
         parent = init() if comm is None else comm
         with agreement(parent, "ParameterServer") as facts:
@@ -107,6 +115,8 @@ class ParameterServer(Ending):
             self._settings = Settings.check(parent.size, *how)
             every = named_of(optimizer, named_parameters)
             check_rebuilds(optimizer)
+            self._buffers = buffers_of(buffers)
+            facts["buffers"] = "not given" if self._buffers is None else ", ".join(map(describe, self._buffers))
             facts.update(self._settings.facts(), optimizer=type(optimizer).__name__)
             facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(every))
             facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in every}))
@@ -116,14 +126,13 @@ class ParameterServer(Ending):
         self.mode = self._settings.mode
         comm = parent.dup()
         comm.timeout = parent.timeout
-        self._optimizer = optimizer  # not stepped: whose options count
         self._holders = Holders(comm, self._settings.servers, on_failure == "continue")
         self._rank = comm.rank
         parameters = [parameter for _, parameter in self._named]
         broadcast_model(comm, [parameter for _, parameter in every], 0)
         broadcast_state_dict(comm, optimizer, 0)
         note_first_broadcast(comm)
-        pieces = self._settings.cut(self._named)
+        self._pieces = pieces = self._settings.cut(self._named)
         try:
             for piece in pieces:
                 check_cut(optimizer.state.get(parameters[piece.parameter], {}), piece, parameters[piece.parameter])
@@ -132,19 +141,20 @@ class ParameterServer(Ending):
             raise
         self._worker: Worker | None = None
         self._server: Server | None = None
-        meeting = None
+        self._client: Client | None = None
+        self._meeting: Meeting | None = None
         if on_failure == "continue":
-            survival = Survival(self._holders, Recovery(comm, on_members), self._settings.workers, self._follow)
-            meeting = survival.meeting
+            survival = Survival(self._holders, Recovery(comm, on_members))
+            self._meeting = survival.meeting
         if self.is_server:
             mine = first_shards(self._holders, self._settings, pieces, optimizer, parameters)
-            self._server = Server(self._holders, mine, meeting)
-            if meeting:
+            self._server = Server(self._holders, mine, self._meeting)
+            if self._meeting:
                 survival.server = self._server
+        self._cache = Cache(pieces, parameters, self._settings.pull_codec if self.is_worker else None)
         if self.is_worker:
-            client = Client(self._holders, self._server, meeting)
-            self._worker = Worker(client, self._named, pieces, self._settings.codec, self._settings.pull_codec)
-            self._follow()
+            self._client = Client(self._holders, self._server, self._meeting)
+            self._worker = Worker(self._client, self._named, pieces, self._cache, optimizer, self._settings.codec)
             if self._server is not None:
                 self._server.start()
         self._closed = False
@@ -168,7 +178,7 @@ class ParameterServer(Ending):
         return self._rank in self._settings.workers
 
     def serve(self) -> None:
-        """Serves requests until all workers have closed. Call it on server-only ranks.
+        """Serves requests until all workers have closed. Call it on server-only ranks. Rank 0 then has the final model.
 
         Raises Timeout if workers wait for another worker, or no request arrives, for longer than the communicator's
         timeout; MismatchError if in mode sync a worker left after fewer pushes than another made; PeerFailed.
@@ -176,7 +186,17 @@ class ParameterServer(Ending):
         if self._server is None or self.is_worker:
             raise InvalidArgument(f"serve: rank {self._rank} is a worker; its server, if any, runs in a thread")
         with error_context(f"serve: rank {self._rank}", (PeerFailed,)):  # others are the server's own, and say so
-            self._server.run()
+            if self._rank not in self._settings.readers or self._client:
+                self._server.run()
+                return
+            self._server.serve_workers()
+        self._client = Client(self._holders, self._server, self._meeting)
+        self._server.start()  # Other ranks may still want their final model.
+        try:
+            self._finish("serve")
+        except BaseException as error:
+            self._fail(error)
+            raise
 
     def push(self, gradients: Mapping[str, torch.Tensor | None], wait: bool = True) -> Pending | None:
         """Sends gradients by name. Sparse ones (row-wise COO, as from ``nn.Embedding(sparse=True)``) are sent as rows.
@@ -262,7 +282,8 @@ class ParameterServer(Ending):
         return stats
 
     def close(self) -> None:
-        """Finishes this worker and waits for its pushes. A rank that also serves waits for the other workers too.
+        """Finishes this worker and waits for its pushes. Rank 0 and ranks that also serve wait for the other workers
+        too, and pull the final parameters.
 
         Raises any error that occurred.
         """
@@ -272,10 +293,8 @@ class ParameterServer(Ending):
         atexit.unregister(self._end)
         try:
             if self._worker is not None:
-                self._worker.leave()
-            if self._server is not None and self.is_worker:
-                with error_context(f"close: rank {self._rank}", (PeerFailed,)):
-                    self._server.join()
+                self._worker.leave(self._buffers)
+                self._finish("close")
         except BaseException as error:
             self._fail(error)
             raise
@@ -283,14 +302,29 @@ class ParameterServer(Ending):
 
     # Inside.
 
+    def _finish(self, call: str) -> None:
+        """Takes the final model if this rank is to have it, and waits for both threads."""
+        assert self._client
+        context = partial(error_context, f"{call}: rank {self._rank}", (PeerFailed,))
+        if self._server is not None:
+            with context():
+                self._server.await_workers()
+        if self._rank in self._settings.readers:
+            final = FinalModel(self._client, self._cache, self._named, self._pieces, self._buffers)
+            final.pull(call, self._holders.comm.timeout)
+        self._client.close()
+        if self._server is not None:
+            with context():
+                self._server.join()
+
     def _fail(self, error: BaseException) -> None:
         self._closed = True
         atexit.unregister(self._end)
         if self._server is not None:
             self._server.fail(error)
         announce(self._holders.comm, error)
-        if self._worker is not None:
-            self._worker.stop()
+        if self._client is not None:
+            self._client.close()
         if self._server is not None:
             with suppress(Exception):  # others raise it
                 self._server.join()
@@ -303,11 +337,6 @@ class ParameterServer(Ending):
                 self.close()
             except Exception as error:
                 log.warning("ParameterServer, at exit: rank %d: %s: %s", self._rank, type(error).__name__, error)
-
-    def _follow(self) -> None:
-        """Servers take the options of the first worker that there is."""
-        if self._worker and self._rank == self._workers_left()[0]:
-            self._worker.follow(self._optimizer)
 
     def _workers_left(self) -> list[int]:
         return [worker for worker in self._settings.workers if worker in self._holders.ranks]

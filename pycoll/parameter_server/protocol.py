@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -58,7 +59,10 @@ class Request:
     tables: list[int] = field(default_factory=list)  # parameters pushed by rows, also if none lies in a piece
     pull: list[tuple[int, np.ndarray | None]] | None = None  # pieces and rows
     base: int = 0  # version that the pushed gradients were computed from
-    leave: bool = False
+    leave: bool = False  # the worker has made its last push
+    buffers: list[Any] | None = None  # its model's, when it leaves
+    final: list[int] | None = None  # pieces that a rank reads as the server has them, after its last push if any
+    release: bool = False  # that rank has read all that it wants
     state: bool = False  # asks for the optimizer's state
     exact: list[int] = field(default_factory=list)  # pieces whose numbers are asked for as the server has them
     load: list[Loaded] | None = None  # of all of a server's pieces; waits until all workers ask to load
@@ -68,6 +72,11 @@ class Request:
     def copy(self) -> Request:
         """For a dispatcher in the same process, which takes it apart."""
         return replace(self)
+
+
+def rates_of(groups: Sequence[Mapping[str, Any]]) -> list[float]:
+    """The learning rate of each parameter group, or 0 if it has none."""
+    return [float(group.get("lr") or 0) for group in groups]
 
 
 @dataclass(frozen=True)
@@ -95,3 +104,6 @@ class Reply:
     shard: int = 0
     entries: list[Entry] = field(default_factory=list)
     state: dict[int, dict[str, Any]] | None = None
+    rates: list[float] | None = None  # the learning rates in force, where each push is an update
+    is_final: bool = False  # no update will follow
+    buffers: list[Any] | None = None  # of the worker that has pushed last

@@ -65,12 +65,33 @@ class Server:
         if self.error is not None:
             raise self.error
 
+    def await_workers(self) -> None:
+        """Until all have left the shards here, while the thread of start() keeps the deadlines. Raises its error."""
+        pause = _LOOK / 32
+        while self.error is None:
+            with self._lock:
+                if not self._workers():
+                    return
+            time.sleep(pause := min(2 * pause, _LOOK))
+        raise self.error
+
     def run(self) -> None:
-        """Serves until all workers have left. Raises what went wrong, which all ranks then raise."""
+        """Serves until no rank needs it any more. Raises what went wrong, which all ranks then raise."""
+        try:
+            self._run(self._present)
+        finally:
+            if self._meeting is not None:
+                self._meeting.leave()
+
+    def serve_workers(self) -> None:
+        """As run(), but only until all workers have left. start() must follow."""
+        self._run(self._workers)
+
+    def _run(self, awaited: Callable[[], set[int]]) -> None:
         try:
             while True:
                 try:
-                    self._serve()
+                    self._serve(awaited)
                     break
                 except PeerFailed as loss:
                     if self._meeting is None or self.error is not None:
@@ -80,12 +101,9 @@ class Server:
         except BaseException as error:
             self.fail(error)
             raise
-        finally:
-            if self._meeting is not None:
-                self._meeting.leave()
 
-    def _serve(self) -> None:
-        while self._present() or self.copies.are_under_way:
+    def _serve(self, awaited: Callable[[], set[int]]) -> None:
+        while awaited() or self.copies.are_under_way:
             if self._present() - {self._holders.own} or self.copies.are_under_way or self._has_copies():
                 message = self._next()
                 self._take(self._holders.ranks[message.source], loads(message.content))
@@ -165,9 +183,13 @@ class Server:
         """Of the shards that this rank answers for."""
         return [self.dispatchers[shard] for shard in self._holders.answers(self._holders.own)]
 
+    def _workers(self) -> set[int]:
+        """Those that have not left one of the shards here."""
+        return set().union(*(each.present() for each in list(self.dispatchers.values())))
+
     def _present(self) -> set[int]:
-        """Workers that have not left one of the shards here."""
-        return set().union(*(each.present() for each in self.dispatchers.values()))
+        """These, and the ranks that have yet to take the final model."""
+        return self._workers().union(*(each.readers for each in self.dispatchers.values()))
 
     def _has_copies(self) -> bool:
         """Whether this rank has copies of others' shards, or others of its own."""
@@ -182,7 +204,8 @@ class Server:
 
     def _handle(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> None:
         with self._lock:
-            self._called = time.monotonic()
+            if request.final != []:  # A rank that only asks whether the others have finished is no sign of their life.
+                self._called = time.monotonic()
             keeper = self._holders.copy_of(request.shard)
             if keeper is not None:
                 answer = self.copies.forwarded(worker, request, answer)
@@ -200,7 +223,7 @@ class Server:
             for each in mine:
                 each.check_deadline(timeout)
             if not any(each.waiting() for each in mine) and time.monotonic() - self._called > timeout:
-                silent = ", ".join(map(str, sorted(self._present())))
+                silent = ", ".join(map(str, sorted(self._workers() or self._present())))
                 raise Timeout(
                     f"parameter server, rank {self._holders.own}: no request from rank {silent} for {timeout:g} s"
                 )

@@ -61,6 +61,11 @@ class Settings:
             raise InvalidArgument(f"ParameterServer: rank {min(neither)} is neither a server nor a worker")
         return settings
 
+    @property
+    def readers(self) -> set[int]:
+        """The ranks that wait for the final model: rank 0, where scripts save, and the workers that serve."""
+        return {0} | (set(self.servers) & set(self.workers))
+
     def facts(self) -> dict[str, str]:
         """What ranks must agree upon: all of it."""
         return {field.name: str(getattr(self, field.name)) for field in fields(self)}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,15 +31,12 @@ class Survival:
 
     No push that was answered is lost: the copy had it. Pushes that were not are made again by their workers; they are
     numbered, so that none counts twice.
-
-    workers: ranks. changed: called when others are there than before.
     """
 
-    def __init__(self, holders: Holders, recovery: Recovery, workers: list[int], changed: Callable[[], None]) -> None:
+    def __init__(self, holders: Holders, recovery: Recovery) -> None:
         self.meeting = Meeting(self._regroup, lambda: holders.comm.timeout)
         self.server: Server | None = None
         self._holders, self._recovery = holders, recovery
-        self._workers, self._changed = workers, changed
 
     def _regroup(self) -> None:
         """Collective over those that are left. Nobody else uses the communicator of this rank meanwhile."""
@@ -56,7 +52,6 @@ class Survival:
         if self.server:
             self.server.dispatchers.update(arranged.received)
             self.server.copies.forget()
-        self._changed()
 
     def _arrange(self) -> _Arrangement:
         """Brings copies up to date, and makes those that are missing. Collective."""
@@ -75,7 +70,7 @@ class Survival:
             arranged.of[shard] = its
         if self.server:
             for dispatcher in self.server.dispatchers.values():
-                dispatcher.go_on([worker for worker in self._workers if worker in left])
+                dispatcher.go_on(left)
         servers = [server for server in self._holders.servers if server in left]
         for shard, its in arranged.of.items():
             if len(its) == 1 and len(servers) > 1:

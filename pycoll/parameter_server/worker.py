@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from typing import Any
@@ -11,6 +12,7 @@ import torch
 
 from ..arguments import wait_limit
 from ..codec import Codec
+from ..deprecated import level_of_program
 from ..errors import InvalidArgument, Timeout, error_context
 from ..optim.buckets import Named
 from .arguments import check_gradient, limits_of
@@ -19,10 +21,11 @@ from .client import Client
 from .edits import EditWatch
 from .optimizer_state import cut_state, join_state, options_of
 from .partition import Piece, as_rows, flat
-from .protocol import Entry, Loaded, Reply, Request
+from .protocol import Entry, Loaded, Reply, Request, rates_of
 from .residuals import Residuals
 
 Rows = list[tuple[int, "np.ndarray | None"]]  # pieces, and which of their rows; None: all
+_OVERRULED_FACTOR, _OVERRULED_PUSHES = 100, 10  # A warm-up passes such a ratio of rates within fewer pushes.
 
 
 class Pending:
@@ -59,22 +62,23 @@ class Worker:
         client: Client,
         named: Sequence[Named],
         pieces: Sequence[Piece],
+        cache: Cache,
+        optimizer: torch.optim.Optimizer,
         codec: Codec | None,
-        pull_codec: Codec | None,
     ) -> None:
-        self._client, self._named, self._pieces = client, named, pieces
+        """optimizer: servers learn of changes in the options of its groups."""
+        self._client, self._named, self._pieces, self._cache = client, named, pieces, cache
         self._by_name = {name: i for i, (name, _) in enumerate(named)}
         self._of = [[piece for piece in pieces if piece.parameter == i] for i in range(len(named))]
         self._residuals = Residuals(codec, stream=client.rank)
-        self._cache = Cache(pieces, [parameter for _, parameter in named], pull_codec)
-        self._optimizer: torch.optim.Optimizer | None = None
-        self._options = ""
+        self._optimizer, self._options = optimizer, ""
+        self._changed_options()
+        self._overruled: list[tuple[float, float]] | None = []  # the latest pushes' rates: its own, and the servers'
         self._pushes = 0
         self._edits: dict[int, list[tuple[Entry, str]]] = {}  # by server
 
     def watch(self) -> EditWatch:
-        """Starts to track what pulls write to the parameters."""
-        self._cache.watch = EditWatch([parameter for _, parameter in self._named])
+        """Tracks what pulls write to the parameters."""
         return self._cache.watch
 
     def upload(self, written: Mapping[int, torch.dtype]) -> None:
@@ -85,17 +89,13 @@ class Worker:
                 entry = Entry(piece.index, None, flat(piece.of(self._named[i][1])).copy())
                 self._edits.setdefault(piece.server, []).append((entry, str(dtype).removeprefix("torch.")))
 
-    def follow(self, optimizer: torch.optim.Optimizer) -> None:
-        """From now on servers learn of changes in the options of this optimizer's groups."""
-        self._optimizer = optimizer
-        self._changed_options()
-
     def start(self, call: str, gradients: Mapping[str, torch.Tensor | None] | None, wanted: Rows | None) -> Pending:
         """A push (of `gradients`), a pull (of `wanted`), or both. Raises InvalidArgument."""
         what = self._what(call)
         pushed = None if gradients is None else self._checked(gradients)
         options = None if gradients is None else self._changed_options()
-        versions = dict(self._cache.versions)
+        versions, rates = dict(self._cache.versions), rates_of(self._optimizer.param_groups)
+        self._warn_if_overruled()
         edits, self._edits = self._edits, {}
 
         def job() -> dict[int, Reply]:
@@ -117,6 +117,8 @@ class Worker:
             replies = self._client.ask(requests)
             for reply in replies.values():
                 self._cache.take(reply)
+            if pushed is not None:
+                self._compare_rates(rates, replies[self._client.servers[0]].rates or rates)
             return replies
 
         self._pushes += pushed is not None
@@ -222,17 +224,31 @@ class Worker:
         """Bytes to and from other ranks."""
         return self._client.stats()
 
-    def leave(self) -> None:
+    def leave(self, buffers: Sequence[torch.Tensor] | None) -> None:
         """Tells the servers that this worker has finished, behind all that was started."""
         requests = {server: Request(leave=True) for server in self._client.servers}
-        left = self._client.submit(lambda: self._client.ask(requests))
-        self.stop()
-        with error_context(self._what("close")):
-            left.result()
+        if buffers is not None:
+            requests[self._client.servers[0]].buffers = [buffer.detach().clone() for buffer in buffers]
+        self._ask("close", requests)
 
-    def stop(self) -> None:
-        """Ends the client's thread."""
-        self._client.close()
+    def _compare_rates(self, own: list[float], applied: list[float]) -> None:
+        if (overruled := self._overruled) is not None:
+            if max(own, default=0) > _OVERRULED_FACTOR * max(applied, default=0):
+                overruled.append((max(own), max(applied)))
+            else:
+                overruled.clear()
+
+    def _warn_if_overruled(self) -> None:
+        """Once, if the first worker's schedule has ended while this one still has steps to make."""
+        if len(latest := list(self._overruled or ())) >= _OVERRULED_PUSHES:
+            self._overruled = None
+            warnings.warn(
+                f"push: rank {self._client.rank} has the learning rate {latest[-1][0]:g}, but servers apply "
+                f"{latest[-1][1]:g} of a lower-ranked worker's schedule; close() a worker when it has finished, and "
+                "give every worker a schedule",
+                RuntimeWarning,
+                level_of_program(),
+            )
 
     def _entries(self, gradients: list[tuple[int, torch.Tensor]]) -> Iterator[tuple[int, Entry]]:
         """Each piece's entry, with its server."""
@@ -263,8 +279,6 @@ class Worker:
 
     def _changed_options(self) -> list[dict[str, Any]] | None:
         """The options of the groups if a scheduler, say, has changed them since the last call."""
-        if self._optimizer is None:
-            return None
         now = [options_of(group) for group in self._optimizer.param_groups]
         before, self._options = self._options, repr(now)
         return now if before != self._options else None

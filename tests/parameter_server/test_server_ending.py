@@ -1,0 +1,173 @@
+"""What a parameter server leaves in each rank's model, and whose schedule holds. test_saved_model.py has the table."""
+
+import logging.handlers
+import time
+import tracemalloc
+import warnings
+
+import pytest
+from support.launch import run_group
+from support.waiting import Flags
+
+torch = pytest.importorskip("torch")
+pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
+
+import pycoll  # noqa: E402
+from pycoll.parameter_server import final_model  # noqa: E402
+
+
+def serve(comm, kind=pycoll.ParameterServer, shape=(8, 4), **options):
+    named = {name: torch.nn.Parameter(torch.zeros(shape)) for name in ("weight", "table")}
+    return *named.values(), kind(torch.optim.SGD(named.values(), 1.0), named.items(), comm, **options)
+
+
+def push(server, times=1, shape=(8, 4)):
+    for _ in range(times):
+        server.push(dict.fromkeys(("weight", "table"), -torch.ones(shape)))
+
+
+def log_lines():
+    logging.getLogger("pycoll").addHandler(handler := logging.handlers.BufferingHandler(100))
+    handler.setLevel(logging.WARNING)
+    return lambda: "\n".join(record.getMessage() for record in handler.buffer)
+
+
+@pytest.mark.extended
+def test_rank_0_waits_beyond_the_timeout_for_a_straggler_that_pushes():
+    def body(comm):
+        comm.timeout = 2
+        weight, _, server = serve(comm, mode="async", servers=[1], workers=[0, 2])
+        with server:
+            if comm.rank == 1:
+                server.serve()
+            for _ in range(60 * (comm.rank == 2)):
+                push(server)
+                time.sleep(0.05)
+        assert (weight == (60 if comm.rank == 0 else 0)).all()
+
+    run_group(3, body)
+
+
+@pytest.mark.extended
+def test_rank_0_does_not_wait_for_ever_for_a_worker_that_waits_for_it():
+    closed = Flags()
+
+    def body(comm):
+        comm.timeout, said = 4, log_lines()
+        weight, _, server = serve(comm, mode="async", servers=[1], workers=[0, 2])
+        with server:
+            server.serve() if comm.rank == 1 else push(server)
+            if comm.rank == 2:
+                closed.wait(0)
+        closed.set(comm.rank)
+        assert comm.rank or ((weight == 2).all() and "neither push nor close" in said())
+
+    run_group(3, body)
+
+
+def test_a_worker_that_does_not_serve_closes_at_once():
+    closed = Flags()
+
+    def body(comm):
+        weight, _, server = serve(comm, mode="async", servers=[0], workers=[0, 1])
+        with server:
+            if comm.rank == 0:
+                closed.wait(1)
+            push(server)
+        closed.set(comm.rank)
+        assert (weight == (0 if comm.rank else 2)).all()
+
+    run_group(2, body)
+
+
+def test_only_rank_0_gets_a_table_that_was_pulled_by_rows():
+    def body(comm):
+        weight, table, server = serve(comm)
+        with server:
+            server.pull(rows={"table": torch.tensor([1])})
+            push(server)
+        assert (weight == 1).all() and (table == (0 if comm.rank else 1)).all()
+
+    run_group(2, body)
+
+
+@pytest.mark.parametrize(
+    "free", [lambda x: x.untyped_storage().resize_(0), lambda x: setattr(x, "data", torch.ones(0))]
+)
+def test_a_server_s_freed_table_stays_free_and_the_rest_comes_in_batches(free, monkeypatch):
+    shape = (4096, 256)
+    monkeypatch.setattr(final_model, "_BATCH_ELEMENTS", 1 << 15)
+
+    def body(comm):
+        weight, table, server = serve(comm, shape=shape, servers=[0, 1], workers=[1])
+        if comm.rank == 1:
+            push(server, shape=shape)
+            server.close()
+            return
+        free(table)
+        pull = final_model.FinalModel.pull
+        final_model.FinalModel.pull = lambda *given: (tracemalloc.start(), pull(*given))
+        with server:
+            server.serve()
+        assert (weight == 1).all() and table.untyped_storage().nbytes() == 0
+        assert tracemalloc.get_traced_memory()[1] < weight.nbytes / 4
+
+    run_group(2, body)
+
+
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_weights_that_the_script_loads_after_its_last_step_stay(mode):
+    def body(comm):
+        weight, table, optimizer = serve(comm, pycoll.PSOptimizer, mode=mode)
+        with optimizer:
+            weight.grad = table.grad = -torch.ones(8, 4)
+            optimizer.step()
+            weight.data.fill_(9)
+        assert (weight == 9).all() and (table == (1 if mode == "sync" else 2)).all()
+
+    run_group(2, body)
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+def test_a_dedicated_server_gets_buffers_or_says_that_it_lacks_them(is_given):
+    def body(comm):
+        net, said = torch.nn.BatchNorm1d(4), log_lines()
+        options = {"servers": [0], "workers": [1], "buffers": net.named_buffers() if is_given else None}
+        with pycoll.PSOptimizer(torch.optim.SGD(net.parameters(), 0.1), net.named_parameters(), comm, **options) as ps:
+            if ps.is_worker:
+                net(5 + torch.randn(8, 4)).sum().backward()
+                ps.step()
+            else:
+                ps.serve()
+        assert comm.rank or (net.running_mean.all() == is_given and ("buffers=" in said()) != is_given)
+
+    run_group(2, body)
+
+
+@pytest.mark.parametrize("closes", [True, False])
+def test_a_finished_schedule_gives_way_or_is_reported(closes):
+    reached = Flags()
+
+    def body(comm):
+        weight, _, optimizer = serve(comm, pycoll.PSOptimizer, mode="async", servers=[0], workers=[1, 2])
+        weight.grad = -torch.ones(8, 4)
+        with warnings.catch_warnings(record=True) as said, optimizer:
+            warnings.simplefilter("always")
+            optimizer.param_groups[0]["lr"] = [0, 0, 0.5][comm.rank]
+            if comm.rank == 0:
+                optimizer.serve()
+                assert (weight == 6 * closes).all()
+            elif comm.rank == 1:
+                optimizer.step()
+                if closes:
+                    optimizer.close()
+                reached.set(1)
+                reached.wait(2)
+            else:
+                reached.wait(1)
+                for _ in range(12):
+                    optimizer.step()
+                reached.set(2)
+                assert sum("but servers apply 0 " in str(each.message) for each in said) == (not closes)
+
+    run_group(3, body)
