@@ -14,6 +14,7 @@ from .clients import Clients, TorchClients
 from .deployed.deployment import Party, Server
 from .federation import Federation
 from .fusion import Distill, Fisher
+from .keras_clients import KerasClients
 from .method import Method, Secure
 from .optimizer import FedAdam, FedAvg, FedAvgM
 from .privacy import Central, Local, Privacy
@@ -33,6 +34,7 @@ __all__ = [
     "FedAvgM",
     "Federation",
     "Fisher",
+    "KerasClients",
     "Krum",
     "Local",
     "Mean",

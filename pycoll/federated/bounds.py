@@ -39,11 +39,14 @@ def finite_step(
         optimizer.state = dict(before) if is_built_in else copy.deepcopy(before)
         with np.errstate(over="ignore", invalid="ignore"):
             buffers = layout.buffer_updates(update) if layout else {}
+            plain = update[exact.size - (0 if layout else schema.model.statistics) :].copy()
             if is_built_in and scratch is not None:
                 stepped = np.multiply(optimizer.direction(update), optimizer.lr, out=scratch)
                 stepped += exact
             else:
                 stepped = step_of(optimizer, schema.model, exact, update)
+            if plain.size:  # Statistics skip the server's optimizer, as a layout's buffers do.
+                stepped[-plain.size :] = exact[-plain.size :] + plain
             if layout:
                 if is_lossless and layout.has_frozen and (names := layout.changes(stepped, exact)):
                     schema.model.warn_once(f"a round changes frozen {names[0]!r}, which is undone; {HOW_TO_AVERAGE}")

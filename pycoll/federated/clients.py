@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -31,7 +31,8 @@ class Clients(Protocol):
     """All clients of a federation, by number. A rank calls train() only for those that it hosts, a party for its own.
 
     Some methods need more of what TorchClients has: Fisher() needs fisher(); evaluate_every needs evaluate(), and the
-    names of its figures in `metrics`; count_labels needs label_counts().
+    names of its figures in `metrics`; count_labels needs label_counts(). A method configure(config) gets the values
+    of Federation.run(config=) before the calls of a round.
     """
 
     def __len__(self) -> int: ...
@@ -85,6 +86,8 @@ class TorchClients:
     metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None
     optimizer: Callable[..., torch.optim.Optimizer] | None = None
     buffers: Mapping[str, str] | None = None
+
+    _round_settings: ClassVar = ("lr", "epochs", "batch", "proximal")  # A server may set these for its clients.
 
     def __post_init__(self) -> None:
         from .model.forward import own_loss

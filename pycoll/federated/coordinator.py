@@ -36,14 +36,17 @@ class Coordinator:
         rate = method.sample.rate(self.cohort.count) if isinstance(method.privacy, Central) else 1
         return Mechanism.of(self.schema.method.privacy, method.privacy, rate)
 
-    def train(self, method: Method, number: int, link: Link, await_missing: Callable[[], list[int]]) -> Round:
+    def train(
+        self, method: Method, number: int, link: Link, await_missing: Callable[[], list[int]], config: bytes
+    ) -> Round:
         """Returns the last attempt at the round.
 
         await_missing: is called after a void attempt, and gives the clients that are there for another, if any.
         """
         random, sample, clients = self._sampler(method, number), method.sample, self.cohort.count
         mechanism, schema = self.mechanism(method), replace(self.schema, method=method)
-        begin = partial(Round, link, schema, cohort=self.cohort, record=partial(self.ledger.record_updates, mechanism))
+        record = partial(self.ledger.record_updates, mechanism)
+        begin = partial(Round, link, schema, cohort=self.cohort, record=record, config=config)
         report = Report(number, sample.draw(random, clients))
         for left in reversed(range(_ATTEMPTS)):
             self.ledger.record_round(mechanism)

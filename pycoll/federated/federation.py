@@ -7,6 +7,7 @@ import time
 import warnings
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +40,7 @@ from .rounds import Cohort, Report
 from .schema import Schema
 from .shared_model import HOW_TO_AVERAGE, SharedModel
 from .state_file import read_state, write_state
+from .steering import Config, Steering
 
 if TYPE_CHECKING:
     from .deployed.client import Client
@@ -123,12 +125,19 @@ class Federation:
             self._client = Client(deployment, self._schema, self._host, len(clients))
             self._ledger = self._client.ledger
         self._coordinator = Coordinator(self._schema, self._global, Cohort(self._clients, self.parties), self._ledger)
+        self._steering = Steering(clients, self._model, is_remote=bool(deployment) or self._size > 1)
+        self._config: Config | Callable[[int], Config] | None = None  # of the present run
+        self._runs, self._is_stopping = 0, False
         self._checked: Method | None = None
         self._check_method()
+        self._model.note_weights()
 
     @property
     def parameters(self) -> np.ndarray:
-        """The last round's result, in the form of the clients' parameters(). After run(), all ranks have it."""
+        """The last round's result, in the form of the clients' parameters(). After run(), all ranks have it.
+
+        The next round starts from what the server's program assigns or writes to it.
+        """
         return self._global.shown()
 
     @parameters.setter
@@ -154,33 +163,59 @@ class Federation:
             self._model.warn_once(f"{type(privacy).__name__} gets updates without frozen weights; {HOW_TO_AVERAGE}")
         return initial
 
-    def run(self, rounds: int, on_round: Callable[[Report], Any] | None = None) -> list[Report]:
+    def run(
+        self,
+        rounds: int,
+        on_round: Callable[[Report], Any] | None = None,
+        *,
+        config: Config | Callable[[int], Config] | None = None,
+    ) -> list[Report]:
         """Trains for `rounds` more rounds. Collective. Returns the reports on the server; other ranks get none.
 
         on_round: called by the server after each round, when `parameters` holds that round's result. An exception in
         it, or in a client's training, ends the run on all ranks.
 
+        config: plain values that the server sends with each round, or a function of the round's number that returns
+        them. "lr", "epochs", "batch" and "proximal" set those of the built-in clients; their configure() gets others.
+
         A deployed server that is started again counts the rounds in its state as done, and a party answers until the
         server's run ends. An exception ends only the process that it is raised in.
         """
         self._goal += check_whole("Federation.run", "rounds", rounds, 0)
+        self._config, self._runs, self._is_stopping = config, self._runs + bool(rounds), False
         if self._journal and rounds:
             self._resume(self._journal)
         with self._global.following():
             self._model.begin_run(self._comm, self._server, self.method, is_party=bool(self._client))
+        if self.is_server and rounds:
+            self._model.warn_if_loaded(self._global.rounded)
+        try:
+            return self._run(rounds, on_round)
+        finally:
+            self._model.note_weights()
+
+    def stop(self) -> None:
+        """Ends run() after the present round, as if that were its last. Call it on the server, as in `on_round`."""
+        if not self.is_server:
+            who = "a party" if self._client else f"rank {self._rank}"
+            raise InvalidArgument(f"Federation.stop: {who} is not the server, wanted a call there, as in on_round")
+        self._is_stopping = True
+
+    def _run(self, rounds: int, on_round: Callable[[Report], Any] | None) -> list[Report]:
         if self._journal:
             return self._serve_parties(self._journal, on_round) if rounds else []
         if self._client:
             if self.round < self._goal:
                 self.round, parameters = self._client.take_part(self.round)
                 self._global.receive(parameters)
+                self._goal = min(self._goal, self.round)  # The server may have stopped early.
             return []
         try:
             self._agree_on_round()
             if self.is_server:
                 return self._serve_ranks(rounds, on_round)
-            self._global.receive(self._host.serve(HostLink(self._comm, self._server)).copy())
-            self.round += rounds
+            self.round, parameters = self._host.serve(HostLink(self._comm, self._server))
+            self._global.receive(parameters.copy())
             return []
         except BaseException as error:
             if self._size > 1:
@@ -311,16 +346,24 @@ class Federation:
         hosts = [rank for rank in range(self._size) if rank != self._server]
         link: Link = RemoteLink(self._comm, hosts) if hosts else LocalLink(self._host.answer)
         reports = []
-        for _ in range(rounds):
-            reports.append(report := self._one_round(link))
+        for left in reversed(range(rounds)):
+            reports.append(report := self._one_round(link, is_last=not left))
             if report.void:
                 causes = [report.void, *(report.missing[client] for client in report.refused[:3])]
                 log.warning("federation: round %d is void: %s", report.round, "; ".join(causes))
             if on_round is not None:
-                on_round(reports[-1])
+                self._call(on_round, report)
             self._follow_program(has_model=not hosts and on_round is not None)
+            if self._is_stopping:
+                break
         link.stop(self.round, self._global.rounded)
         return reports
+
+    def _call(self, on_round: Callable[[Report], Any], report: Report) -> None:
+        self._model.note_weights()
+        with self._steering.around_callback():
+            on_round(report)
+        self._model.warn_if_loaded(self._global.written())
 
     def _follow_program(self, *, has_model: bool) -> None:
         """After on_round. has_model: whether it may have changed the very model that the clients train."""
@@ -334,37 +377,42 @@ class Federation:
 
     def _resume(self, journal: Journal) -> None:
         goal, file = self._goal, self._frozen_file
-        journal.resume(lambda state: self.load_state_dict(file.complete(state) if file else state), goal)
-        self._goal = goal
+        self._goal = journal.resume(
+            lambda state: self.load_state_dict(file.complete(state) if file else state), self._runs, goal
+        )
 
     def _serve_parties(self, journal: Journal, on_round: Callable[[Report], Any] | None) -> list[Report]:
-        goal, reports = self._goal, []
+        goal, reports, on_round = self._goal, [], on_round and partial(self._call, on_round)
         if self.round > goal:
             return []
         with journal.gateway() as gateway:
             reports += journal.announce(on_round)
-            while self.round < goal:
+            while self.round < goal and not self._is_stopping:
                 self._follow_program(has_model=False)
                 gateway.await_parties()
-                report = self._one_round(gateway, gateway.await_missing)
+                report = self._one_round(gateway, gateway.await_missing, is_last=self.round + 1 == goal)
                 if self._frozen_file:
                     self._frozen_file.write(self._global.rounded)
                 journal.commit(self._state(is_long=False), report, gateway)
                 reports += journal.announce(on_round)
             self._follow_program(has_model=False)
+            if self.round < goal:
+                journal.note_stop(self._state(is_long=False), self._runs, goal)
+                self._goal = self.round
             gateway.stop(self.round, self._global.rounded)
         return reports
 
-    def _one_round(self, link: Link, await_missing: Callable[[], list[int]] = list) -> Report:
+    def _one_round(self, link: Link, await_missing: Callable[[], list[int]] = list, *, is_last: bool) -> Report:
         begin, sent, received = time.monotonic(), link.sent, link.received
         self._check_method()
-        round = self._coordinator.train(self.method, self.round, link, await_missing)
+        config = self._steering.message(self._config, self.round)
+        round = self._coordinator.train(self.method, self.round, link, await_missing, config)
         report = round.report
         if self.method.count_labels and self.round == 0:
             round.count_labels()
         self.round += 1
         if self.method.evaluate_every and self.round % self.method.evaluate_every == 0:
-            round.evaluate(self._global.rounded)
+            round.evaluate(self._global.rounded, is_last=is_last or self._is_stopping)
         report.sent, report.received = link.sent - sent, link.received - received
         report.seconds = time.monotonic() - begin
         return report

@@ -26,10 +26,11 @@ class GlobalModel:
         self.exact = parameters.astype(np.float64) if is_server else parameters
         self.optimizer = copy.deepcopy(schema.method.optimizer)  # Its state is this federation's.
         self._shown: np.ndarray | None = None  # `rounded` with frozen weights, if the program has asked for it
+        self._is_lent = False  # The program may have written to `rounded`.
 
     def shown(self) -> np.ndarray:
         """The parameters in the form of the clients' parameters()."""
-        model = self._model
+        model, self._is_lent = self._model, True
         if not (model.base and model.shows_frozen) or self.rounded.size == max(model.lengths()):
             return self.rounded
         if not model.is_shared:  # The model's frozen weights may have changed since the last access.
@@ -39,10 +40,20 @@ class GlobalModel:
         return self._shown
 
     def assign(self, parameters: np.ndarray) -> None:
-        """The inverse of shown()."""
-        self.rounded, self._shown = self._model.exchanged(parameters), None
-        if np.size(parameters) > np.size(self.rounded):
-            self._shown = np.asarray(parameters)
+        """The inverse of shown(). Raises InvalidArgument."""
+        array = np.asarray(parameters)
+        taken = self._model.completed(array) if array.ndim == 1 and array.dtype.kind in "fiu" else None
+        if taken is None or taken.size != self._schema.count:
+            raise InvalidArgument(
+                f"Federation.parameters: got {array.dtype}{list(array.shape)}, wanted a flat array of "
+                f"{self.shown().size} numbers as the clients' parameters() gives it"
+            )
+        self.rounded, self._is_lent = np.ascontiguousarray(taken, self._schema.dtype), True
+        self._shown = array if array.size > taken.size else None
+
+    def written(self) -> np.ndarray:
+        """`rounded`, with what the program has written to the long form."""
+        return self.rounded if self._shown is None else self._model.exchanged(self._shown)
 
     def receive(self, parameters: np.ndarray) -> None:
         """Takes the server's result."""
@@ -53,7 +64,7 @@ class GlobalModel:
     def step(self, update: np.ndarray, scratch: np.ndarray | None) -> bool:
         """As finite_step(). Returns whether there was a step."""
         if stepped := finite_step(self.optimizer, self.exact, update, self._schema, scratch):
-            (self.exact, self.rounded), self._shown = stepped, None
+            (self.exact, self.rounded), self._shown, self._is_lent = stepped, None, False
         return bool(stepped)
 
     @contextmanager
@@ -68,6 +79,13 @@ class GlobalModel:
             self.rounded = shown.astype(self._schema.dtype, copy=False)
         if self.exact.size != self._schema.count:
             self._convert()
+        if self._is_lent and self._is_server:
+            self.exact = self._with_writes(self.rounded)
+
+    def _with_writes(self, rounded: np.ndarray) -> np.ndarray:
+        """`exact`, where the elements that the program has left alone keep their precision."""
+        is_written = self.exact.astype(rounded.dtype, copy=False) != rounded
+        return np.where(is_written, rounded, self.exact) if is_written.any() else self.exact
 
     def _take_writes(self) -> np.ndarray | None:
         shown, self._shown = self._shown, None
@@ -84,11 +102,13 @@ class GlobalModel:
 
     def state(self, residuals: dict[int, np.ndarray], kept: Callable[[Any], Any], *, is_long: bool) -> dict[str, Any]:
         """is_long: whether to include the frozen weights that the federation keeps. kept: is applied to each array."""
-        model = self._model
+        model, exact = self._model, self.exact
+        if self._is_lent and (written := self.written()).size == exact.size:
+            exact = self._with_writes(written)
         if is_long and model.layout and model.kept:
-            parameters, fitted = model.kept.added_to(np.asarray(self.exact, np.float64)), model.layout.widened
+            parameters, fitted = model.kept.added_to(np.asarray(exact, np.float64)), model.layout.widened
         else:
-            parameters, fitted, is_long = model.completed(np.asarray(self.exact, np.float64)), model.padded, False
+            parameters, fitted, is_long = model.completed(np.asarray(exact, np.float64)), model.padded, False
         return {
             "parameters": kept(parameters),
             "optimizer": {name: kept(fitted(array)) for name, array in self.optimizer.state.items()},

@@ -18,6 +18,7 @@ from .links import HostLink
 from .privacy import Local
 from .protocol import CHANGES_FROZEN, DROPPED, REFUSED, FrozenChanged, Kind, Reply, Request, Topic
 from .schema import Schema
+from .steering import configure
 from .training import Training, shaped
 
 if TYPE_CHECKING:
@@ -34,13 +35,13 @@ class Host:
         self._earlier: dict[int, np.ndarray] = {}  # the residuals from before a round that may be repeated
         self._secure: SecureClients  # of the sum under way
 
-    def serve(self, link: HostLink) -> np.ndarray:
-        """Answers until the server stops; the final parameters."""
+    def serve(self, link: HostLink) -> tuple[int, np.ndarray]:
+        """Answers until the server stops; its next round, and the final parameters."""
         while True:
             request = link.receive()
             if request.kind == Kind.STOP:
                 link.send(Reply(Kind.STOP, request.round, DROPPED))
-                return request.common.view(self._dtype)
+                return request.round, request.common.view(self._dtype)
             if link.overtaken():
                 continue
             for reply in self.answer(request):
@@ -58,6 +59,8 @@ class Host:
             assert settings is not None
             self._secure = SecureClients(settings, request.round)
         has_vector = request.kind in (Kind.PLAIN, Kind.MASKED)
+        if has_vector and request.config:
+            configure(self._clients, request.config, self._schema.model)
         dropout = None
         if has_vector and request.topic == Topic.UPDATE:
             dropout, earlier, self._earlier = self._method.dropout, self._earlier, {}
@@ -78,16 +81,16 @@ class Host:
             yield reply
 
     def _fill_vector(self, reply: Reply, request: Request, blob: np.ndarray) -> None:
-        client = reply.client
+        client, schema = reply.client, self._schema.with_form(request.form)
         if request.topic == Topic.UPDATE:
             try:
-                vector = self._update(client, request)
+                vector = self._update(client, request, schema.parameters_in(request.common))
             except FrozenChanged:
                 reply.samples = CHANGES_FROZEN
                 return
             weight = 1 if self._method.privacy else self._clients.samples(client)
         elif request.topic == Topic.METRICS:
-            vector, weight = self._metrics(self._schema.parameters_in(request.common), client)
+            vector, weight = self._metrics(schema.parameters_in(request.common), client)
         else:
             classes = self._method.count_labels
             vector, weight = shaped(client, "counted labels", self._clients.label_counts(client, classes), classes), 1
@@ -106,19 +109,19 @@ class Host:
             except Unreadable as error:
                 reply.samples = 1 + error.sender
         elif request.topic == Topic.UPDATE:
-            reply.samples, reply.body = weight, self._encoded(request.round, client, vector[: self._schema.count])
+            reply.samples, reply.body = weight, self._encoded(schema, request.round, client, vector[: schema.count])
             if vector.size > self._schema.count:
                 reply.body = np.concatenate([vector[self._schema.count :].view(np.uint8), reply.body])
         else:
             reply.samples, reply.body = weight, vector.view(np.uint8)
 
-    def _update(self, client: int, request: Request) -> np.ndarray | None:
+    def _update(self, client: int, request: Request, received: np.ndarray) -> np.ndarray | None:
         """What the client's training changed, clipped and made noisy as the method says; None if it is not finite.
 
         Its Fisher information follows, if the method wants that. Raises FrozenChanged.
         """
         model, round = self._schema.model, request.round
-        parameters, trained = self._training.train(client, self._schema.parameters_in(request.common), request)
+        parameters, trained = self._training.train(client, received, request)
         with np.errstate(over="ignore", invalid="ignore"):
             update = trained - parameters
         privacy, rule = self._method.privacy, self._method.aggregate
@@ -137,7 +140,7 @@ class Host:
         return update
 
     def _metrics(self, parameters: np.ndarray, client: int) -> tuple[np.ndarray | None, int]:
-        """In the schema's order, and the number of samples; None for those of a model that has diverged."""
+        """In the schema's order, and the number of samples; None for those that a secure sum cannot take."""
         with self._training.lent(parameters) as own:
             samples, means = self._clients.evaluate(client, own)
         if set(means) != set(self._schema.metrics):
@@ -146,19 +149,19 @@ class Host:
             )
         vector = np.array([means[name] if samples else 0 for name in self._schema.metrics], np.float64)
         secure = self._schema.secure(Topic.METRICS)
-        return vector if (np.abs(vector) * samples < (secure.range if secure else np.inf)).all() else None, samples
+        return vector if not secure or (np.abs(vector) * samples < secure.range).all() else None, samples
 
-    def _encoded(self, round: int, client: int, update: np.ndarray) -> np.ndarray:
+    def _encoded(self, schema: Schema, round: int, client: int, update: np.ndarray) -> np.ndarray:
         codec = self._method.codec
         if codec is None:
             return update.view(np.uint8)
         with CodecSpan("encode", codec):
-            update = np.ascontiguousarray(update, np.float32)
-            residual = self._residual(client, update) if self._method.feedback else None
-            wire = codecs.encode(update, codec.at(round), residual=residual, step=round, stream=client)
+            whole = np.ascontiguousarray(update, np.float32)
+            residual = self._residual(client, whole)[: schema.encoded] if self._method.feedback else None
+            wire = codecs.encode(whole[: schema.encoded], codec.at(round), residual=residual, step=round, stream=client)
             if residual is not None and not is_finite(residual):  # of an update beyond the codec's numbers
                 del self.residuals[client]
-        return wire
+        return schema.with_statistics(wire, update)
 
     def _residual(self, client: int, update: np.ndarray) -> np.ndarray:
         residual = self.residuals.get(client)

@@ -31,6 +31,10 @@ class Link(Protocol):
     def received(self) -> int:
         """Bytes."""
 
+    @property
+    def knows_forms(self) -> bool:
+        """False if a party runs a release that knows no Form."""
+
     def post(self, request: Request, record: Record) -> set[int]:
         """Sends it to all ranks that host one of its clients; the clients it goes to. Does not wait."""
 
@@ -45,6 +49,7 @@ class LocalLink:
     """To clients of this very rank. A reply is computed when it is asked for."""
 
     sent = received = 0
+    knows_forms = True
 
     def __init__(self, answer: Callable[[Request], Iterator[Reply]]) -> None:
         self._answer = answer
@@ -65,6 +70,8 @@ class LocalLink:
 
 class RemoteLink:
     """To the ranks `hosts`; client c is at hosts[c % len(hosts)]."""
+
+    knows_forms = True
 
     def __init__(self, comm: Communicator, hosts: list[int]) -> None:
         self._comm, self._hosts = comm, hosts

@@ -12,7 +12,7 @@ import numpy as np
 
 from ..errors import TransportError
 
-HEADER, COMMON = -2, -1  # keys of a message's parts; what is for one client has its number
+CONFIG, HEADER, COMMON = -3, -2, -1  # keys of a message's parts; what is for one client has its number
 NOTHING = np.empty(0, np.uint8)
 # In a reply's samples: the client has left the round; its update had elements that are not finite.
 DROPPED, REFUSED = -1, -2
@@ -46,6 +46,13 @@ class Frozen(IntFlag):
     OPEN = 4  # The server would, and repeat the round, if a client answered CHANGES_FROZEN.
 
 
+class Form(IntFlag):
+    """How a request's parameters, and the update that answers it, are laid out. Its bits share a byte with Frozen's."""
+
+    STATISTICS_APART = 8  # They come before a codec's payload, as they are. In it they would round weights to zero.
+    UNROUNDED = 16  # The parameters bypass the method's downlink.
+
+
 class FrozenChanged(Exception):
     """Stands for CHANGES_FROZEN, at a client and at the server."""
 
@@ -58,19 +65,26 @@ class Request:
     common: np.ndarray  # what is for all its clients
     topic: Topic = Topic.UPDATE
     frozen: Frozen = Frozen(0)  # noqa: RUF009
+    form: Form = Form(0)  # noqa: RUF009
+    config: bytes = b""  # JSON
+
+    @property
+    def flags(self) -> int:
+        return int(self.frozen) | int(self.form)
 
     def encode(self) -> np.ndarray:
         """The request as uint8[bytes]."""
-        header = np.array([self.kind, self.round, self.topic | self.frozen << 8], np.int64)
-        return pack({HEADER: header, COMMON: self.common, **self.clients})
+        header = np.array([self.kind, self.round, self.topic | self.flags << 8], np.int64)
+        config = {CONFIG: self.config} if self.config else {}
+        return pack({HEADER: header, COMMON: self.common, **self.clients, **config})
 
     @classmethod
     def decode(cls, message: np.ndarray) -> Request:
         """The inverse of encode(), without a copy. Raises TransportError."""
         parts = unpack(message)
         kind, round, topic = parts.pop(HEADER).view(np.int64).tolist()
-        common = parts.pop(COMMON)
-        return cls(Kind(kind), round, parts, common, Topic(topic & 255), Frozen(topic >> 8))
+        common, config = parts.pop(COMMON), parts.pop(CONFIG, NOTHING).tobytes()
+        return cls(Kind(kind), round, parts, common, Topic(topic & 255), *split_flags(topic >> 8), config)
 
     def reply(self, client: int, samples: int = DROPPED, why: str = "") -> Reply:
         return Reply(self.kind, self.round, client, samples, topic=self.topic, why=why)
@@ -105,6 +119,10 @@ class Reply:
         parts = unpack(message)
         kind, round, client, samples, topic = parts[HEADER].view(np.int64).tolist()
         return cls(Kind(kind), round, client, samples, parts[COMMON], Topic(topic))
+
+
+def split_flags(flags: int) -> tuple[Frozen, Form]:
+    return Frozen(flags & sum(Frozen)), Form(flags & sum(Form))
 
 
 def pack(blobs: Mapping[int, bytes | np.ndarray]) -> np.ndarray:

@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 
-from .. import codec as codecs
 from ..errors import TransportError
 from ..logger import log
 from .aggregate import Accumulator, TooFewUpdates, is_finite
@@ -27,6 +26,7 @@ from .protocol import (
     OUT_OF_RANGE,
     REFUSED,
     TOO_HEAVY,
+    Form,
     Frozen,
     FrozenChanged,
     Kind,
@@ -73,10 +73,14 @@ class Cohort:
 
 
 class Round:
-    """It fills in `report`. record: is told of clients before they are asked for an update."""
+    """It fills in `report`. record: is told of clients before they are asked for an update. config: as it travels."""
 
-    def __init__(self, link: Link, schema: Schema, report: Report, cohort: Cohort, record: Record) -> None:
-        self.report = report
+    def __init__(
+        self, link: Link, schema: Schema, report: Report, cohort: Cohort, record: Record, config: bytes
+    ) -> None:
+        self.report, self._config = report, config
+        if schema.model.statistics and (schema.method.codec or schema.method.downlink) and link.knows_forms:
+            schema = schema.with_form(Form.STATISTICS_APART)
         self._link, self._schema, self._method = link, schema, schema.method
         self._cohort, self._clients, self._parties, self._record = cohort, cohort.count, cohort.parties, record
 
@@ -106,20 +110,37 @@ class Round:
             report.void = f"all {clients} clients that reported have 0 samples, and {rule} weighs updates by samples"
         return None
 
-    def evaluate(self, parameters: np.ndarray) -> None:
+    def evaluate(self, parameters: np.ndarray, *, is_last: bool) -> None:
+        """is_last: the run ends with these parameters, so its report is to be of them, and not of their rounding."""
         report, names = self.report, self._schema.metrics
+        if is_last and self._method.downlink and self._link.knows_forms:
+            self._schema = self._schema.with_form(Form.UNROUNDED)
         common, everyone = self._schema.for_clients(parameters, report.round), list(range(self._clients))
-        total, weight = np.zeros(len(names)), 0
+        total, weights = np.zeros(len(names)), np.zeros(len(names))
         if self._method.secure:
-            total, weight, report.evaluated = self._secure_sum(Topic.METRICS, everyone, common) or (total, 0, [])
+            total, weights[:], report.evaluated = self._secure_sum(Topic.METRICS, everyone, common) or (total, 0, [])
         else:
             for reply in self._ask(Topic.METRICS, Kind.PLAIN, dict.fromkeys(everyone, NOTHING), common):
-                if reply.samples and reply.body.size == total.nbytes and is_finite(means := reply.body.view(float)):
-                    total, weight = total + reply.samples * means, weight + reply.samples
-                    report.client_metrics[reply.client] = dict(zip(names, means.tolist(), strict=True))
+                if reply.samples and reply.body.size == total.nbytes:
+                    self._add_metrics(reply, total, weights)
             report.evaluated = list(report.client_metrics)
-        if weight:
-            report.metrics = dict(zip(names, (total / weight).tolist(), strict=True))
+        if weights.any():
+            means = np.divide(total, weights, out=np.full_like(total, np.nan), where=weights > 0)
+            report.metrics = dict(zip(names, means.tolist(), strict=True))
+
+    def _add_metrics(self, reply: Reply, total: np.ndarray, weights: np.ndarray) -> None:
+        """A metric may be undefined at a client, as a recall is without positive cases. Its others still count."""
+        names, means = self._schema.metrics, reply.body.view(float)
+        with np.errstate(over="ignore"):
+            is_defined = np.isfinite(sums := reply.samples * means)
+        total += np.where(is_defined, sums, 0)
+        weights += reply.samples * is_defined
+        if is_defined.any():
+            self.report.client_metrics[reply.client] = dict(zip(names, means.tolist(), strict=True))
+        if lacking := ", ".join(repr(name) for name, has in zip(names, is_defined, strict=True) if not has):
+            self._schema.model.warn_once(
+                f"{self._name(reply.client)} has no finite {lacking}, and is left out of that mean"
+            )
 
     def count_labels(self) -> None:
         if summed := self._secure_sum(Topic.LABELS, list(range(self._clients)), NOTHING):
@@ -162,7 +183,7 @@ class Round:
                 return "sent Fisher information that is negative or not finite"
         if self._method.codec:
             try:
-                update = codecs.decode(body, np.empty(schema.count, np.float32))
+                update = schema.decoded(body)
             except TransportError as error:
                 return f"sent an update that does not decode: {error}"
         elif body.size == nbytes:
@@ -212,15 +233,23 @@ class Round:
 
     def _miss(self, topic: Topic, client: int, why: str, is_refused: bool = True) -> None:
         if topic == Topic.UPDATE:
-            who = f"party {self._parties[client]!r}" if self._parties else f"client {client}"
-            self.report.missing[client] = f"{who} {why}"
+            self.report.missing[client] = f"{self._name(client)} {why}"
             self.report.refused += [client] * is_refused
+        elif topic == Topic.METRICS and is_refused:
+            why = "has one that is not finite, or too large for a secure sum" if why == _NOT_FINITE else why
+            self._schema.model.warn_once(f"{self._name(client)} is left out of all metrics, since it {why}")
+
+    def _name(self, client: int) -> str:
+        return f"party {self._parties[client]!r}" if self._parties else f"client {client}"
 
     def _ask(self, topic: Topic, kind: Kind, clients: dict[int, np.ndarray], common: np.ndarray) -> Iterator[Reply]:
         """The replies of those who answer before the deadline. Plain ones come in the order of the clients' numbers,
         since a sum of floats depends on it."""
         frozen = self._schema.model.flags(self._method, is_deployed=bool(self._parties))
-        replies = self._replies(Request(kind, self.report.round, clients, common, topic, frozen))
+        config = self._config if kind in (Kind.PLAIN, Kind.MASKED) else b""
+        replies = self._replies(
+            Request(kind, self.report.round, clients, common, topic, frozen, self._schema.form, config)
+        )
         may_change = Frozen.OPEN in frozen and topic == Topic.UPDATE and kind in (Kind.PLAIN, Kind.MASKED)
         has_changed = False
         for reply in _in_order(replies, clients) if kind == Kind.PLAIN else replies:

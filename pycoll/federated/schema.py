@@ -8,11 +8,12 @@ from typing import Any
 import numpy as np
 
 from .. import codec as codecs
-from ..errors import InvalidArgument
+from ..codec import Codec
+from ..errors import InvalidArgument, TransportError
 from ..messages.fingerprint import fingerprint
 from .fusion import Fisher
 from .method import Method, Secure
-from .protocol import Kind, Topic
+from .protocol import Form, Kind, Topic
 from .shared_model import SharedModel
 
 _FIGURES = 2.0**32  # the largest count, or metric times samples, in a secure sum
@@ -21,18 +22,31 @@ _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry
 
 @dataclass(frozen=True)
 class Schema:
-    """dtype, initial_count: of the flat parameters. model: where they lie in a torch model."""
+    """dtype, initial_count: of the flat parameters. model: where they lie in a torch model. form: of one request."""
 
     method: Method
     dtype: np.dtype
     initial_count: int
     model: SharedModel
     metrics: tuple[str, ...] = ()
+    form: Form = Form(0)  # noqa: RUF009
 
     @property
     def count(self) -> int:
         """It grows if frozen weights start to travel."""
         return self.model.layout.count if self.model.layout else self.initial_count
+
+    @property
+    def encoded(self) -> int:
+        """So many of the first elements go through a codec, if there is one."""
+        return self.count - (self.model.statistics if Form.STATISTICS_APART in self.form else 0)
+
+    @property
+    def _downlink(self) -> Codec | None:
+        return None if Form.UNROUNDED in self.form else self.method.downlink
+
+    def with_form(self, form: Form) -> Schema:
+        return self if form == self.form else replace(self, form=form)
 
     @staticmethod
     def of(clients: Any, method: Method, parameters: np.ndarray, model: SharedModel | None = None) -> Schema:
@@ -90,15 +104,33 @@ class Schema:
 
     def for_clients(self, parameters: np.ndarray, round: int) -> np.ndarray:
         """The parameters as they travel in a round: uint8."""
-        if self.method.downlink is None:
+        if self._downlink is None:
             return parameters.view(np.uint8)
-        return codecs.encode(np.ascontiguousarray(parameters, np.float32), self.method.downlink, step=round)
+        weights = np.ascontiguousarray(parameters[: self.encoded], np.float32)
+        return self.with_statistics(codecs.encode(weights, self._downlink, step=round), parameters)
+
+    def with_statistics(self, payload: np.ndarray, array: np.ndarray) -> np.ndarray:
+        """The bytes of an array whose first elements are in the payload."""
+        rest = np.ascontiguousarray(array[self.encoded :], self.dtype)
+        return np.concatenate([rest.view(np.uint8), payload]) if rest.size else payload
+
+    def decoded(self, body: np.ndarray) -> np.ndarray:
+        """The inverse of with_statistics(), as float32. Raises TransportError."""
+        array, nbytes = np.empty(self.count, np.float32), self._statistics_bytes
+        if body.size < nbytes:
+            raise TransportError(f"it has {body.size} bytes, wanted {nbytes} of statistics and a payload")
+        codecs.decode(body[nbytes:], array[: self.encoded])
+        with np.errstate(over="ignore"):
+            array[self.encoded :] = body[:nbytes].view(self.dtype)
+        return array
+
+    @property
+    def _statistics_bytes(self) -> int:
+        return (self.count - self.encoded) * self.dtype.itemsize
 
     def parameters_in(self, common: np.ndarray) -> np.ndarray:
         """The inverse of for_clients(). Raises TransportError."""
-        if self.method.downlink is None:
-            return common.view(self.dtype)
-        return codecs.decode(common, np.empty(self.count, np.float32)).astype(self.dtype, copy=False)
+        return self.decoded(common).astype(self.dtype, copy=False) if self._downlink else common.view(self.dtype)
 
     def request_bytes(self, kind: Kind, topic: Topic, clients: int) -> tuple[range, range]:
         """The lengths that a request's part for one client may have, and those of its common part."""
@@ -106,8 +138,8 @@ class Schema:
         if kind in (Kind.KEYS, Kind.SHARES, Kind.UNMASK):
             return none, none if kind == Kind.KEYS else table
         nbytes = 0 if topic == Topic.LABELS else self.count * self.dtype.itemsize
-        if nbytes and kind != Kind.STOP and self.method.downlink:
-            nbytes = codecs.most_bytes(self.method.downlink, self.count)
+        if nbytes and kind != Kind.STOP and self._downlink:
+            nbytes = self._statistics_bytes + codecs.most_bytes(self._downlink, self.encoded)
         return table if kind == Kind.MASKED else none, range(nbytes, nbytes + 1)
 
     def reply_bytes(self, kind: Kind, topic: Topic, round: int, clients: int) -> int:
@@ -120,4 +152,4 @@ class Schema:
             return 8 * self.length(topic)
         codec, plain = self.method.codec, self.count * self.dtype.itemsize
         fisher = plain * isinstance(self.method.aggregate, Fisher)
-        return fisher + (codecs.most_bytes(codec.at(round), self.count) if codec else plain)
+        return fisher + (self._statistics_bytes + codecs.most_bytes(codec.at(round), self.encoded) if codec else plain)

@@ -9,10 +9,12 @@ import numpy as np
 
 from ..arguments import check_name
 from ..comm import Communicator
+from ..errors import InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement
 from .clients import TorchClients, bind_layout, is_customized, use_layout
 from .fusion import Distill
+from .keras_clients import KerasClients
 from .method import Method
 from .protocol import Frozen
 
@@ -50,6 +52,13 @@ class SharedModel:
         self.outline: dict[str, str] = {}
         if isinstance(clients, TorchClients):
             self._bind(clients, method, frozen or _default_role(clients))
+        elif isinstance(clients, KerasClients):
+            self._facts = clients._facts()
+            if method.privacy and clients._statistics:
+                raise InvalidArgument(
+                    "Federation: the model has BatchNormalization, whose statistics the noise of privacy would ruin; "
+                    "wanted GroupNormalization or LayerNormalization, or that layer with trainable=False"
+                )
 
     def _bind(self, clients: TorchClients, method: Method, role: str) -> None:
         from .model.frozen import FrozenWeights
@@ -83,6 +92,32 @@ class SharedModel:
     def kept(self) -> FrozenWeights | None:
         """The federation's own frozen weights, unless they travel."""
         return self.base if self.is_shared and not self.has_frozen else None
+
+    @property
+    def statistics(self) -> int:
+        """How many elements at the array's end are running statistics, and so far larger than weights may be."""
+        if self.layout:
+            return self.layout.statistics
+        return self._clients._statistics if isinstance(self._clients, KerasClients) else 0
+
+    def note_weights(self) -> None:
+        """Remembers how a federation leaves the clients' model. The clients keep it, since several may share them."""
+        if sample := self._sample():
+            vars(self._clients)["_last_sample"] = sample
+
+    def warn_if_loaded(self, parameters: np.ndarray) -> None:
+        """Programs also use the model to evaluate or to fine-tune, so its weights never replace the federation's."""
+        before, now = getattr(self._clients, "_last_sample", {}), self._sample()
+        if any(before.get(name, own) != own for name, own in now.items()) and now != self._sample(parameters):
+            self.warn_once(
+                "the model has got other weights, but the next round starts from Federation.parameters; to start from "
+                "the model's, set federation.parameters = clients.parameters()"
+            )
+
+    def _sample(self, parameters: np.ndarray | None = None) -> dict[str, bytes]:
+        if self.layout:
+            return self.layout.sample(parameters)
+        return self._clients._sample(parameters) if isinstance(self._clients, KerasClients) else {}
 
     def warn_once(self, sentence: str) -> None:
         if sentence not in self._warnings:

@@ -4,11 +4,16 @@ import functools
 import itertools
 import os
 import re
+import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from support.federations import identities
 from support.launch import check_command
+
+from pycoll.control.sockets import free_port
 
 RANKS = Path(__file__).with_name("ranks.py")
 BACKENDS = ("tensorflow", "jax", "torch")
@@ -34,12 +39,15 @@ TABLE = [
 ROWS = [("jax", "eager", "auto", "fit"), ("jax", "eager", "auto_reset", "own_loop")] if IS_QUICK else TABLE
 
 
-def run(backend, ranks, *arguments, **variables):
+def variables_of(backend):
     # Over TCP, since ranks that share memory use no codec. The frameworks would look for a cloud's metadata service.
     env = {"KERAS_BACKEND": backend, "PYCOLL_TRANSPORT": "tcp", "PYCOLL_HEARTBEAT": "120", "JAX_PLATFORMS": "cpu"}
-    env |= {"NO_GCE_CHECK": "true", "TPU_SKIP_MDS_QUERY": "1"}
+    return env | {"NO_GCE_CHECK": "true", "TPU_SKIP_MDS_QUERY": "1"}
+
+
+def run(backend, ranks, *arguments, **variables):
     command = [sys.executable, "-m", "pycoll.cli", "run", "-q", "-n", str(ranks), *map(str, arguments)]
-    done = check_command(command, 550, env=os.environ | env | variables)
+    done = check_command(command, 550, env=os.environ | variables_of(backend) | variables)
     return done.stdout
 
 
@@ -106,6 +114,27 @@ def test_drawn_programs_equal_one_process(backend, ranks, tmp_path):
     first = (BACKENDS.index(backend) * 2 + ranks - 2) * 50
     output = run(backend, ranks, RANKS.with_name("differential.py"), tmp_path, first, count)
     assert f"{count} of {count} programs agree" in output
+
+
+@pytest.mark.parametrize("backend", BACKENDS[1:] if IS_QUICK else BACKENDS)
+def test_a_federation_saves_what_it_reports(backend, tmp_path):
+    tests = os.pathsep.join(filter(None, [str(RANKS.parents[1]), os.environ.get("PYTHONPATH")]))
+    assert "federated" in run(backend, 3, RANKS.with_name("federation.py"), tmp_path, PYTHONPATH=tests)
+
+
+@pytest.mark.skipif(IS_QUICK, reason="five processes compile the model")
+def test_the_deployed_example_has_the_reports_of_its_simulation(tmp_path):
+    example, keys, port = RANKS.parents[2] / "examples" / "federated_keras.py", identities(tmp_path), free_port()
+    federate = [sys.executable, "-m", "pycoll.cli", "federate"]
+    options = {"env": os.environ | variables_of("jax")}
+    with ExitStack() as stack:
+        for name in "abcd":
+            join = [*federate, "join", "--server", f"127.0.0.1:{port}", "--identity", keys / name, example]
+            stack.callback(stack.enter_context(subprocess.Popen(join, **options)).kill)
+        serve = ["serve", "--host", "127.0.0.1", "--port", port, "--parties", "a,b,c,d", "--identity", keys / "server"]
+        done = check_command([*federate, *map(str, serve), "--least", "4", str(example)], 500, **options)
+    deployed, simulated = (re.findall(r"accuracy (\S+)%", text) for text in (done.stdout, run("jax", 1, example)))
+    assert deployed == simulated and len(deployed) < 30 and float(deployed[-1]) >= 95
 
 
 def test_the_oldest_keras(tmp_path):

@@ -22,11 +22,12 @@ from ...files import parse_json
 from ...logger import log
 from ...threads import start_thread
 from ..host import Host
-from ..protocol import DECLINED, DROPPED, Frozen, Kind, Reply, Request, Topic
+from ..protocol import DECLINED, DROPPED, Kind, Reply, Request, Topic, split_flags
 from ..schema import Schema
 from ..shared_model import WITH_FROZEN
+from ..steering import MOST_BYTES
 from .budget import Budget
-from .channel import FROZEN_WEIGHTS, MOST_TEXT, NOTICE, SERVICE, VERSION, Channel, Header, printable
+from .channel import CONFIG, EXTENSIONS, FROZEN_WEIGHTS, MOST_TEXT, NOTICE, SERVICE, VERSION, Channel, Header, printable
 from .deployment import Party, guard_of, key_of
 from .party_state import PartyState
 
@@ -97,7 +98,7 @@ class Client:
         assert isinstance(connection, SecureConnection)
         try:
             connection.most_bytes = most_bytes(SERVICE)
-            hello = {"protocol": VERSION, **self._schema.facts(), **self._schema.model.outline}
+            hello = {"protocol": VERSION, EXTENSIONS: 1, **self._schema.facts(), **self._schema.model.outline}
             connection.request("hello", json.dumps(hello).encode(), seconds)
             return Channel(connection, self._welcome(parse_json(connection.receive(seconds).decode())))
         except BaseException:
@@ -159,14 +160,22 @@ class Client:
                 raise ValueError(f"it announces {header.own} bytes of frozen weights, wanted {kept.nbytes}")
             model.take_frozen(channel.fill(np.empty(kept.nbytes, np.uint8)).view(kept.dtype), "the server")
             header = self._next_header(channel)
-        self._has_followed |= model.follow(frozen := Frozen(channel.flags & sum(Frozen)))
+        config = b""
+        if header.kind == CONFIG:
+            if header.own > MOST_BYTES or header.common:
+                raise ValueError(f"it announces {header.own} bytes of config, wanted at most {MOST_BYTES}")
+            config, header = channel.fill(np.empty(header.own, np.uint8)).tobytes(), self._next_header(channel)
+        frozen, form = split_flags(channel.flags)
+        self._has_followed |= model.follow(frozen)
         kind, topic = Kind(header.kind), Topic(header.topic)
         if not self._schema.allows(kind, topic) or header.client != self._client or header.round < 0:
             raise ValueError(
                 f"it asks client {header.client} for {kind.name} {topic.name} in round {header.round}, which the "
                 f"method of client {self._client} does not allow"
             )
-        own, common = self._schema.request_bytes(kind, Topic.UPDATE if kind == Kind.STOP else topic, self._clients)
+        own, common = self._schema.with_form(form).request_bytes(
+            kind, Topic.UPDATE if kind == Kind.STOP else topic, self._clients
+        )
         if header.own not in own or header.common not in common:
             raise ValueError(
                 f"it announces {header.own} and {header.common} bytes, wanted at most {own[-1]} and {common[-1]}"
@@ -174,7 +183,9 @@ class Client:
         blob = channel.fill(np.empty(header.own, np.uint8))
         if self._common.size != header.common:
             self._common = np.empty(header.common, np.uint8)
-        request = Request(kind, header.round, {self._client: blob}, channel.fill(self._common), topic, frozen)
+        request = Request(
+            kind, header.round, {self._client: blob}, channel.fill(self._common), topic, frozen, form, config
+        )
         return request, header.number
 
     def _next_header(self, channel: Channel) -> Header:

@@ -25,7 +25,7 @@ from ..links import Record
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
 from ..schema import Schema
 from ..shared_model import OUTLINE, WITH_FROZEN
-from .channel import SERVICE, VERSION, Channel, printable
+from .channel import EXTENSIONS, SERVICE, VERSION, Channel, printable
 from .deployment import Server, key_of
 from .reply_store import ReplyStore
 from .session import Session
@@ -60,6 +60,7 @@ class Gateway:
         self._posted, self._has_missed, self._is_open = 0.0, False, False
         self._warn_at = 0.0  # when the log next names those who have not answered
         self._sent = self._received = 0  # bytes of sessions that have ended
+        self.knows_forms = True  # until a party of an earlier release has come
 
     def __enter__(self) -> Gateway:
         host, port, parties = self.settings.host, self.settings.port, len(self._numbers)
@@ -133,7 +134,8 @@ class Gateway:
             self._warn_at = self._posted + min(self.settings.silence, _REMINDER)
             self._replies = deque(map(_late, self._replies))
             for client in request.clients:
-                if (session := self._sessions.get(client)) and not session.request:
+                session = self._sessions.get(client)
+                if session and not session.request and (session.has_extensions or not request.form):
                     session.assign(request)
                 else:
                     self._has_missed = True
@@ -251,7 +253,17 @@ class Gateway:
                 self._listener.hang_up(connection)
                 return
             client, silence = self._numbers[party], self.settings.silence
-            session = Session(self, Channel(connection, silence), client)
+            session = Session(self, Channel(connection, silence), client, has_extensions=EXTENSIONS in theirs)
+            self.knows_forms &= session.has_extensions
+            if (
+                not session.has_extensions
+                and model.statistics
+                and (self.schema.method.codec or self.schema.method.downlink)
+            ):
+                model.warn_once(
+                    f"party {party!r} runs an earlier pycoll, so codecs round running statistics with the weights, "
+                    "which can ruin the model; upgrade it"
+                )
             self._listener.release(connection)
             welcome = {"client": client, "clients": len(self._numbers), "silence": silence}
             frozen = kept.read() if (kept := model.kept) and not model.agrees_with(theirs, "frozen") else None

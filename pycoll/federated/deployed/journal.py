@@ -26,6 +26,7 @@ from .gateway import Gateway, least_of
 from .ledger_file import ledger_path, read_ledger, write_ledger
 
 VERSION = 2  # of the entry "server" in a state file
+STOPS_VERSION = 1  # of its optional entry "stops"
 
 
 def was_announced(marker: Path, round: int) -> bool:
@@ -63,6 +64,8 @@ class Journal:
         self._present = list(range(len(settings.parties)))
         self._unannounced: Report | None = None
         self._has_resumed = False
+        self._report: Report | None = None  # of the last round
+        self._stops: dict[tuple[int, int], int] = {}  # where runs have ended early, by their numbers and goals
 
     def gateway(self) -> Gateway:
         return Gateway(self._settings, self._schema, self._guard, self._counted, self._present)
@@ -73,11 +76,15 @@ class Journal:
             return None
         return read_state(self._path, self._keys, None, "Server")
 
-    def resume(self, load: Callable[[dict[str, Any]], object], goal: int) -> None:
-        """Gives the state in the file to `load`, the first time and if there is one. Raises InvalidArgument."""
+    def resume(self, load: Callable[[dict[str, Any]], object], run: int, goal: int) -> int:
+        """Gives the state in the file to `load`, the first time and if there is one. Raises InvalidArgument.
+
+        run: counts the program's calls of run(). Returns its goal, which is earlier if it was stopped before a restart.
+        """
         if not (self._marker and (state := self.pending())):
-            return
-        report = self._take(state.get("server"))
+            return self._stops.get((run, goal), goal)
+        self._report = report = self._take(state.get("server"))
+        goal = self._stops.get((run, goal), goal)
         load(state)
         self._has_resumed = True
         if was_announced(self._marker, report.round):
@@ -89,12 +96,20 @@ class Journal:
             else "has none left to train; to start over, remove that file"
         )
         log.warning("federation: %s has %d of %d rounds, and this run %s", self._path, report.round + 1, goal, rest)
+        return goal
+
+    def note_stop(self, state: dict[str, Any], run: int, goal: int) -> None:
+        """The run ends early with this state, and a restart is not to go on with it. Raises Error."""
+        self._stops[run, goal] = state["round"]
+        if self._report:
+            self._write(state, self._report)
 
     def commit(self, state: dict[str, Any], report: Report, gateway: Gateway) -> None:
         """Raises Error if the state cannot be written."""
         for client in report.reported:
             self._counted[client] = report.round
         self._present, self._unannounced, self._has_resumed = gateway.present(), report, True
+        self._report = report
         self._write(state, report)
         self._guard.record("round", **self._facts_of(report))
         for client, why in report.missing.items():
@@ -130,6 +145,8 @@ class Journal:
         if self._path:
             own = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
             own |= {"present": self._present, "report": asdict(report)}
+            if self._stops:
+                own["stops"] = {"version": STOPS_VERSION, "runs": [[*key, end] for key, end in self._stops.items()]}
             write_state(self._path, state | {"server": own}, self._keys, None, "Server")
 
     def _take(self, own: Any) -> Report:
@@ -146,6 +163,11 @@ class Journal:
             report.client_metrics = {int(client): means for client, means in report.client_metrics.items()}
             counted, present = [int(own["counted"][client]) for client in range(len(parties))], own["present"]
             present = [client for client in range(len(parties)) if client in present]
+            stops = own.get("stops", {"version": STOPS_VERSION, "runs": []})
+            check_version("Server", self._path, stops["version"], STOPS_VERSION)
+            self._stops = {(int(run), int(goal)): int(end) for run, goal, end in stops["runs"]}
+        except InvalidArgument:
+            raise
         except (AttributeError, LookupError, TypeError, ValueError):
             raise damaged("Server", self._path, "its entry 'server' is not what a server writes") from None
         if parties != list(self._settings.parties[: len(parties)]):

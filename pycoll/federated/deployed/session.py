@@ -14,7 +14,7 @@ import numpy as np
 
 from ...control.connection import Denied
 from ..protocol import CHANGES_FROZEN, NOTHING, Kind, Reply, Request
-from .channel import FROZEN_WEIGHTS, MOST_TEXT, NOTICE, Channel, Header, printable
+from .channel import CONFIG, FROZEN_WEIGHTS, MOST_TEXT, NOTICE, Channel, Header, printable
 from .reply_store import pieces
 
 _MOST_SAMPLES = 1 << 40  # so that the sum of all weights is exact
@@ -24,8 +24,8 @@ _LOOK = 1.0  # most seconds between two looks at whether an idle party may still
 class Session:
     """gateway: the Gateway, whose lock guards `request`: the one that the party has yet to answer."""
 
-    def __init__(self, gateway: Any, channel: Channel, client: int) -> None:
-        self.channel, self.client = channel, client
+    def __init__(self, gateway: Any, channel: Channel, client: int, *, has_extensions: bool) -> None:
+        self.channel, self.client, self.has_extensions = channel, client, has_extensions
         self.request: Request | None = None
         self.notices: deque[str] = deque(maxlen=1)
         self._gateway, self._wakeup = gateway, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -97,8 +97,15 @@ class Session:
     def _send(self, request: Request) -> None:
         if self.notices:
             self._send_notice(self.notices.pop())
+        if request.config and self.has_extensions:
+            self.channel.send(Header(CONFIG, 0, 0, self.client, 0), np.frombuffer(request.config, np.uint8))
+        elif request.config:
+            party = self._gateway.settings.parties[self.client]
+            self._gateway.schema.model.warn_once(
+                f"party {party!r} trains without the config, since its pycoll is too old"
+            )
         header = Header(request.kind, request.topic, request.round, self.client, self._gateway.counted[self.client])
-        self.channel.send(header, request.clients.get(self.client, NOTHING), request.common, flags=request.frozen)
+        self.channel.send(header, request.clients.get(self.client, NOTHING), request.common, flags=request.flags)
 
     def _receive(self, request: Request) -> Reply:
         """Nothing is allocated before the header has passed."""
@@ -114,7 +121,8 @@ class Session:
             )
         if not CHANGES_FROZEN <= header.number <= _MOST_SAMPLES:
             raise ValueError(f"it has {header.number} samples, wanted 0 to {_MOST_SAMPLES}")
-        most = gateway.schema.reply_bytes(request.kind, request.topic, request.round, len(parties))
+        schema = gateway.schema.with_form(request.form)
+        most = schema.reply_bytes(request.kind, request.topic, request.round, len(parties))
         if header.own > most or header.common:
             raise ValueError(f"it announces {header.own + header.common} bytes, wanted at most {most}")
         reply, self._cut_short = request.reply(self.client, header.number), f" within a reply of {header.own} bytes"

@@ -103,6 +103,22 @@ class Layout:
         """The parameters that require a gradient now, but did not at the start."""
         return {name for name, each in self.model.named_parameters() if each.requires_grad}.difference(self._trained)
 
+    @property
+    def statistics(self) -> int:
+        """The elements of the averaged buffers, with which the array ends."""
+        return self._length(self._averaged)
+
+    def sample(self, array: np.ndarray | None = None) -> dict[str, bytes]:
+        """The first elements of each trained parameter, or what writing this array would make of them."""
+        spans, found = self.spans(self.names), {}
+        for name, tensor in self.tensors(self._trained).items():
+            first = real(tensor)
+            first = first[(0,) * (first.dim() - 1)].reshape(-1)[:8] if first.numel() else first.reshape(-1)
+            if array is not None:
+                first = torch.tensor(array[spans[name]][: len(first)], device="cpu").to(first.dtype)
+            found[name] = first.cpu().double().numpy().tobytes()
+        return found
+
     def buffer_updates(self, update: np.ndarray) -> dict[str, np.ndarray]:
         """Copies the averaged buffers' parts of an update, which the server's step may overwrite."""
         spans = self.spans(self.names)

@@ -1,0 +1,111 @@
+"""Plain values that a server sends with each round, such as a learning rate. They travel as JSON."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from ..arguments import check_number, check_whole
+from ..errors import InvalidArgument
+from ..files import parse_json
+from .shared_model import SharedModel
+
+Config = Mapping[str, Any]
+MOST_BYTES = 1 << 16
+_PLAIN = (bool, int, float, str, type(None))
+
+
+class Steering:
+    """The server's side. is_remote: its clients train in other processes, which do not see what on_round changes."""
+
+    def __init__(self, clients: Any, model: SharedModel, *, is_remote: bool) -> None:
+        self._clients, self._model, self._is_remote = clients, model, is_remote
+        self._changed: set[str] = set()  # settings of the clients that on_round has changed
+
+    def message(self, config: Config | Callable[[int], Config] | None, round: int) -> bytes:
+        """Empty if there is nothing to send. Raises InvalidArgument."""
+        given = config(round) if callable(config) else {} if config is None else config
+        who = f"Federation.run: in round {round}, config"
+        if not isinstance(given, Mapping):
+            raise InvalidArgument(f"{who} is {given!r}, wanted a dict of plain values")
+        values = {name: getattr(self._clients, name) for name in self._changed} | dict(given)
+        values = {name: _unboxed(value) for name, value in values.items()}
+        _check(who, self._clients, values)
+        _warn_if_ignored(self._clients, values, self._model)
+        message = json.dumps(values).encode() if values else b""
+        if len(message) > MOST_BYTES:
+            raise InvalidArgument(f"{who} has {len(message)} bytes as JSON, wanted at most {MOST_BYTES}")
+        return message
+
+    @contextmanager
+    def around_callback(self) -> Iterator[None]:
+        """What is set on the clients inside reaches the other processes with the next round, or gets a warning."""
+        before = dict(getattr(self._clients, "__dict__", {})) if self._is_remote else {}
+        yield
+        for name, old in before.items():
+            new = _unboxed(getattr(self._clients, name, old))
+            is_plain = isinstance(new, _PLAIN) and isinstance(old := _unboxed(old), _PLAIN)
+            if name.startswith("_") or new is old or (is_plain and repr(new) == repr(old)):
+                continue
+            if is_plain and name in _settings_of(self._clients):
+                self._changed.add(name)
+            elif is_plain or callable(new):
+                self._model.warn_once(
+                    f"on_round has set the clients' {name!r} only on the server, where no client trains; send values "
+                    "with run(config=)"
+                )
+
+
+def configure(clients: Any, message: bytes, model: SharedModel) -> None:
+    """The clients' side. Nothing but the clients gets the values, so none reaches a method or a party's privacy limits.
+
+    Raises InvalidArgument.
+    """
+    who = "Federation.run: the server's config"
+    try:
+        values = parse_json(message.decode())
+    except ValueError:
+        values = None
+    if not isinstance(values, dict):
+        raise InvalidArgument(f"{who} is not a JSON object, wanted a dict of plain values")
+    _check(who, clients, values)
+    _warn_if_ignored(clients, values, model)
+    for name in values.keys() & _settings_of(clients):
+        setattr(clients, name, values.pop(name))
+    if values and hasattr(clients, "configure"):
+        clients.configure(values)
+
+
+def _settings_of(clients: Any) -> tuple[str, ...]:
+    """The attributes of pycoll's own clients that a server may set."""
+    return getattr(type(clients), "_round_settings", ())
+
+
+def _unboxed(value: Any) -> Any:
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def _check(who: str, clients: Any, values: Config) -> None:
+    for name, value in values.items():
+        is_finite = not isinstance(value, float) or math.isfinite(value)
+        if not (isinstance(name, str) and isinstance(value, _PLAIN) and is_finite):
+            raise InvalidArgument(
+                f"{who} has {name!r:.80}: {value!r:.80}, wanted a string with a finite number, string, bool or None"
+            )
+        if name in _settings_of(clients) and name in ("epochs", "batch"):
+            check_whole(who, name, value, int(name == "batch"))
+        elif name in _settings_of(clients):
+            check_number(who, name, value, least=0)
+
+
+def _warn_if_ignored(clients: Any, values: Config, model: SharedModel) -> None:
+    if not hasattr(clients, "configure") and (names := sorted(values.keys() - _settings_of(clients))):
+        model.warn_once(
+            f"{type(clients).__name__} ignores {names[0]!r:.80} of the server's config, since it has no method "
+            f"configure(config); it takes {', '.join(_settings_of(clients)) or 'nothing'} without one"
+        )

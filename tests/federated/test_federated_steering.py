@@ -1,0 +1,245 @@
+"""What a server's program changes between rounds takes effect, or is reported."""
+
+import json
+import shutil
+from functools import partial
+
+import numpy as np
+import pytest
+from released import HERE
+from support.federations import NAMES, Deployment, Waves, identities
+from support.launch import run_group
+from support.secure_jobs import well
+from workers.federated_ranks import Alone
+
+import pycoll
+from pycoll import federated
+from pycoll.federated import Federation, Method
+from pycoll.federated.deployed import client as party_module
+from pycoll.federated.steering import configure
+
+STOPPED = HERE / "stops-1" / "state"
+
+
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory):
+    return identities(tmp_path_factory.mktemp("keys"))
+
+
+class Adding:
+    """Each round adds `step`."""
+
+    metrics, step = ("accuracy", "recall"), 1.0
+
+    def __len__(self):
+        return len(NAMES)
+
+    def parameters(self):
+        return np.zeros(4, np.float32)
+
+    def samples(self, client):
+        return 1
+
+    def configure(self, config):
+        self.step = config["step"]
+
+    def train(self, client, parameters, round):
+        return parameters + self.step
+
+    def evaluate(self, client, parameters):
+        return 10, {"accuracy": client / 10, "recall": np.nan if client == 4 else 0.5}
+
+
+def torch_clients(has_norm=False, **options):
+    torch = pytest.importorskip("torch")
+    pytest.importorskip("torch._dynamo")
+    torch.manual_seed(0)
+    norm = [torch.nn.BatchNorm1d(8)] * has_norm
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), *norm, torch.nn.Linear(8, 3))
+    data = [(100 * has_norm + torch.randn(20, 4) * (1 + 99 * has_norm), torch.randint(3, (20,))) for _ in NAMES]
+    return federated.TorchClients(model, torch.nn.functional.cross_entropy, data, test=data, **options)
+
+
+# ---- Weights
+
+
+@pytest.mark.parametrize("write", [lambda f, x: setattr(f, "parameters", x), lambda f, x: np.copyto(f.parameters, x)])
+def test_written_parameters_are_trained_and_saved(write):
+    federation = Federation(Adding(), comm=Alone())
+    write(federation, np.full(4, 10.0))
+    assert (federation.state_dict()["parameters"] == 10).all()
+    federation.run(3, lambda report: report.round == 1 and write(federation, np.arange(4)))
+    assert federation.parameters.tolist() == [1, 2, 3, 4] and federation.parameters.dtype == np.float32
+
+
+def test_reading_or_writing_some_parameters_keeps_the_precision_of_the_others():
+    plain, written = (Federation(Waves(), comm=Alone()) for _ in range(2))
+    plain.run(2), written.run(2, lambda _: written.parameters)
+    written.parameters[0] = 5
+    ours, theirs = (each.state_dict()["parameters"] for each in (written, plain))
+    assert ours[0] == 5 and (ours[1:] == theirs[1:]).all() and (ours != ours.astype(np.float32)).any()
+
+
+@pytest.mark.parametrize("given", [np.zeros(5), np.zeros((2, 2)), {"weight": 1}, None])
+def test_parameters_that_do_not_fit_are_refused(given):
+    with pytest.raises(pycoll.InvalidArgument, match="wanted a flat array of 4 numbers"):
+        Federation(Adding(), comm=Alone()).parameters = given
+
+
+@pytest.mark.parametrize("when", ["before", "between", "on_round", "never"])
+def test_weights_loaded_into_the_model_get_a_warning(when, caplog):
+    clients = torch_clients()
+    federation, other = Federation(clients, comm=Alone()), Federation(clients, comm=Alone())
+
+    def load(now):
+        clients.assign(federation.parameters + (now == when))
+
+    load("before")
+    federation.run(2, lambda _: load("on_round"))
+    other.run(1)
+    load("between")
+    federation.run(1)
+    assert caplog.text.count("federation.parameters = clients.parameters()") >= (when != "never")
+    assert when != "never" or not caplog.text
+
+
+@pytest.mark.parametrize("method", [Method(downlink="int4"), Method(codec="int4", feedback=False)])
+def test_codecs_do_not_round_statistics_with_the_weights(method):
+    exact, rounded = (Federation(torch_clients(has_norm=True), each, Alone()) for each in (Method(), method))
+    before = exact.parameters.copy()
+    exact.run(1), rounded.run(1)
+    last_layer = slice(-16 - 27, -16)
+    moved, came = ((each.parameters - before)[last_layer] for each in (exact, rounded))
+    assert np.linalg.norm(came - moved) < 0.7 * np.linalg.norm(moved)
+
+
+def test_the_last_report_is_of_the_result_and_not_of_its_rounding():
+    federation = Federation(clients := Waves(), Method(downlink="int4", evaluate_every=1), Alone())
+    report = federation.run(2)[-1]
+    assert report.client_metrics[0] == clients.evaluate(0, federation.parameters)[1]
+
+
+# ---- Metrics
+
+
+@pytest.mark.parametrize("secure", [None, federated.Secure()])
+def test_an_undefined_metric(secure, caplog):
+    report = Federation(Adding(), Method(secure=secure, evaluate_every=1), Alone()).run(2)[-1]
+    assert report.metrics == pytest.approx({"accuracy": 0.15 if secure else 0.2, "recall": 0.5}, abs=1e-6)
+    assert len(caplog.messages) == 1 and "client 4" in caplog.text and (secure or "'recall'" in caplog.text)
+
+
+# ---- Config
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_config_and_stop_on_any_number_of_ranks(ranks):
+    def body(comm):
+        federation = Federation(Adding(), comm=comm)
+        reports = federation.run(9, lambda r: r.round == 2 and federation.stop(), config=lambda r: {"step": 10**r})
+        assert len(reports) == 3 * (comm.rank == 0) and federation.round == 3 and (federation.parameters == 111).all()
+        federation.run(2, config={"step": np.float32(0.5)})
+        assert federation.round == 5 and (federation.parameters == 112).all()
+        if comm.rank:
+            with pytest.raises(pycoll.InvalidArgument, match="is not the server"):
+                federation.stop()
+
+    run_group(ranks, body)
+
+
+def test_a_rate_that_on_round_sets_reaches_other_ranks():
+    def result(comm, config=None):
+        federation = Federation(clients := torch_clients(), comm=comm)
+        halve = None if config else lambda _: setattr(clients, "lr", clients.lr / 2)
+        federation.run(3, halve, config=config)
+        return federation.parameters
+
+    def body(comm):
+        wanted = result(Alone())
+        assert (result(comm) == wanted).all() and (result(comm, lambda r: {"lr": 0.1 / 2**r}) == wanted).all()
+        assert (result(comm, {"lr": 0.1}) != wanted).any()
+
+    torch_clients()
+    run_group(3, body)
+
+
+def test_what_cannot_take_effect_is_reported():
+    def body(comm):
+        clients = torch_clients()
+        federation = Federation(clients, comm=comm)
+        federation.run(2, lambda _: setattr(clients, "momentum", 0.5), config={"learning_rate": 0.1})
+        said = " ".join(federation._model._warnings)
+        assert "ignores 'learning_rate'" in said and ("'momentum' only on the server" in said) == (comm.rank == 0)
+
+    torch_clients()
+    run_group(2, body)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [[1], {"a": [1]}, {1: 1}, {"a": np.nan}, {"a": object()}, {"a": "x" * 70_000}, {"lr": -1}, {"epochs": 1.5}],
+)
+def test_other_values_are_refused_before_the_round(config):
+    federation = Federation(torch_clients(), comm=Alone())
+    with pytest.raises(pycoll.InvalidArgument, match="in round 0, config"):
+        federation.run(1, config=config)
+    assert federation.round == 0
+
+
+@pytest.mark.parametrize(
+    "message", [b"\x80\x04K\x01.", b"[]", b'{"lr": NaN}', b'{"batch": 0}', b'{"a": {}}', b"[" * 9999]
+)
+def test_a_party_refuses_what_is_not_plain(message):
+    clients = torch_clients()
+    with pytest.raises(pycoll.InvalidArgument, match="the server's config"):
+        configure(clients, message, Federation(clients, comm=Alone())._model)
+
+
+def test_no_value_reaches_privacy_or_a_seed():
+    pytest.importorskip("dp_accounting.rdp")
+    method, results = Method(privacy=federated.Local(1.0, 2.0, seed=1), seed=0), []
+    for config in None, {"privacy": None, "noise": 0, "clip": 1e9, "seed": 5, "budget": 1e9, "_round_settings": "seed"}:
+        federation = Federation(torch_clients(), method, Alone())
+        federation.run(2, config=config)
+        results.append((federation.parameters.tobytes(), federation.epsilon(1e-5)))
+    assert results[0] == results[1]
+
+
+# ---- Deployed
+
+
+def steer(site, name, state=None):
+    server = partial(federated.Server, site.port, identity=site.keys / name, state=state, **site.settings)
+    role = server() if name == "server" else federated.Party(site.address, site.keys / name)
+    federation = Federation(Adding(), site.method, deployment=role)
+    federation.run(9, lambda report: report.round == 2 and federation.stop(), config=lambda round: {"step": 10**round})
+    print(json.dumps([federation.round, round(float(federation.parameters[0]))]))
+
+
+def outcomes(site, state=None):
+    for name in "server", *NAMES:
+        site.fork(name, partial(steer, site, name, state))
+    ends = [site.end(name) for name in ("server", *NAMES)]
+    well(ends)
+    return [json.loads(next(line for line in end.stdout.splitlines() if line.startswith("["))) for end in ends], ends
+
+
+@pytest.mark.parametrize("secure", [None, federated.Secure()])
+def test_a_deployed_run_ends_early_and_stays_ended_after_a_restart(keys, tmp_path, secure):
+    for _ in range(2):
+        with Deployment(keys, tmp_path, Method(secure=secure)) as site:
+            assert outcomes(site, tmp_path / "state")[0] == [[3, 111]] * 6
+
+
+def test_the_stored_state_of_a_stopped_run(keys, tmp_path):
+    """It is the state of the test above."""
+    shutil.copy(STOPPED, tmp_path)
+    with Deployment(keys, tmp_path) as site:
+        assert outcomes(site, tmp_path / "state")[0] == [[3, 111]] * 6
+
+
+def test_a_party_of_an_earlier_release_takes_part_and_is_named(keys, tmp_path, monkeypatch):
+    monkeypatch.setattr(party_module, "EXTENSIONS", "nothing")
+    with Deployment(keys, tmp_path, Method(downlink="int8", evaluate_every=1)) as site:
+        results, ends = outcomes(site)
+    assert results == [[3, 3]] * 6 and "party 'a' trains without the config" in ends[0].stderr
