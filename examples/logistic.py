@@ -1,26 +1,39 @@
-"""Logistic regression on a libsvm file, of which every rank reads a part.
+"""Logistic regression on a sparse libsvm file with two or more classes, of which every rank reads a part.
 
-    pycoll run -n 2 examples/logistic.py --verify
+    pycoll run -n 2 examples/logistic.py --save out/model.txt --verify
+    python examples/logistic.py --model out/model.txt --predictions out/labels.txt
 
 --file names a file that all ranks can read; without it, scikit-learn's breast cancer data are written to one. A rank
 reads the lines that begin in its range of bytes, by `mapreduce.libsvm`, which needs fsspec.
 
-The training is Newton's method: in a round every rank sums loss, gradient and Hessian over its lines and one
-`allreduce` adds up the ranks' sums. All ranks get the same bits, so all go the same step and stop after the same round.
-The Hessian is dense, which limits the features to 20,000. --verify fits the whole file with scikit-learn, and compares.
+The objective is the sum of all lines' losses plus l2 / 2 times the squared coefficients, without the intercepts. As in
+Spark, the penalty is on the coefficients of standardized features, unless you pass --no-standardize. Rank 0 runs
+SciPy's trust-region Newton method. For each gradient and Hessian-vector product, it broadcasts a vector, and a `reduce`
+adds up the ranks' results.
+
+The saved model is a table for `numpy.loadtxt`: a row for each feature, and the intercepts last. It applies to the raw
+features: the scores are `x @ w[:-1] + w[-1]`. Two classes have one column, and a positive score means the larger label.
+More have a column each, and the highest score wins. The first line, a comment, lists the labels.
 """
 
 import argparse
+import gzip
+import json
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
+from scipy import optimize, sparse, special
 
 import pycoll
 from pycoll import mapreduce
 
 SAMPLE = Path("out/breast_cancer.libsvm")
-MOST_FEATURES = 20_000  # their Hessian has 3.2 GB
+VERSION = 2  # Version 1 has no first line, and its coefficients are those of standardized features.
+MOST_FEATURES = 2**31 - 1
+BLOCKS = {"block": 1 << 20, "most": 1 << 28}
+GRADIENT, HESSIAN, STOP = range(3)
 
 
 def write(path):
@@ -31,137 +44,282 @@ def write(path):
     dump_svmlight_file(*load_breast_cancer(return_X_y=True), str(path), zero_based=False)
 
 
+# ---- The data
+
+
 def read(path, part, parts):
-    """Labels and {index: value} of each line whose first byte is in range `part` of `parts` of the file."""
-    source = mapreduce.libsvm(path)
+    """The labels and sparse features of the lines whose first byte is in range `part` of `parts` of the file."""
+    source, blocks = mapreduce.libsvm(path), [([], [], np.empty(0, int), [])]
     nbytes = sum(split.nbytes for split in source.splits())
-    labels, rows = [], []
     for split in source.splits(-(-nbytes // parts))[part::parts]:  # a compressed file is one split
-        for samples in source.read(split, block=1 << 20, most=1 << 28):
-            for label, indices, values in samples:
-                if not np.isfinite([label, *values]).all():
-                    raise ValueError(f"{path}: a line has a NaN or an infinity")
-                labels.append(label)
-                rows.append(dict(zip(indices.tolist(), values.tolist(), strict=True)))
-    if any(min(row, default=1) < 1 for row in rows):
-        raise ValueError(f"{path}: columns must count from 1")
-    return np.array(labels), rows
+        for samples in filter(None, map(list, source.read(split, **BLOCKS))):
+            labels, indices, values = zip(*samples, strict=True)
+            blocks.append((labels, list(map(len, indices)), np.concatenate(indices), np.concatenate(values)))
+    labels, lengths, indices, values = map(np.concatenate, zip(*blocks, strict=True))
+    if flaw_of(labels, indices, values):
+        raise first_bad_line(path, flaw_of)
+    shape = len(labels), indices.max(initial=0)
+    x = sparse.csr_array((values, indices - 1, np.append(0, np.cumsum(lengths, dtype=int))), shape)
+    if not x.has_canonical_format:  # Of a feature that a line has twice, the last value holds.
+        places = np.stack([np.repeat(np.arange(len(labels)), lengths.astype(int)), x.indices])[:, ::-1]
+        places, last = np.unique(places, axis=1, return_index=True)
+        x = sparse.csr_array((values[::-1][last], tuple(places)), shape)
+    return labels, x
 
 
-def matrix(rows, columns):
-    """Rows of features, then a column of ones for the intercept."""
-    x = np.zeros((len(rows), columns + 1))
-    x[:, -1] = 1
-    for i, row in enumerate(rows):
-        x[i, np.array(list(row), int) - 1] = list(row.values())
-    return x
+def flaw_of(label, indices, values):
+    if not (np.isfinite(label).all() and np.isfinite(values).all()):
+        return "has a NaN or an infinity, wanted finite numbers"
+    if indices.min(initial=1) < 1 or indices.max(initial=1) > MOST_FEATURES:
+        return f"has a column out of range: columns must count from 1, up to {MOST_FEATURES}"
+    return ""
 
 
-def load(comm, path):
-    """This rank's rows, and their labels as -1 and 1."""
-    labels, rows = read(path, comm.rank, comm.size)
-    columns = comm.allreduce(np.array([max((max(row, default=0) for row in rows), default=0)]), "max")[0]
-    low, high = comm.allreduce(np.array([-labels, labels]).max(1, initial=-np.inf), "max") * [-1, 1]
-    if low > high:
-        raise ValueError(f"{path}: it has no samples")
-    if low == high:
-        raise ValueError(f"{path}: all labels are {low:g}, wanted two different ones")
-    if not np.isin(labels, [low, high]).all():
-        raise ValueError(f"{path}: more than two labels")
-    if columns > MOST_FEATURES:
-        raise ValueError(f"{path}: {columns} features, wanted at most {MOST_FEATURES}, since the Hessian is dense")
-    return matrix(rows, columns), np.where(labels == high, 1.0, -1.0)
+def first_bad_line(path, flaw_of):
+    """Reads the file again, since a rank does not know how many lines come before its own."""
+    samples, text = mapreduce.libsvm(path), mapreduce.text(path)
+    for split in samples.splits(sys.maxsize):
+        lines = enumerate((line for block in text.read(split, **BLOCKS) for line in block), 1)
+        numbers = (number for number, line in lines if line.partition("#")[0].split())
+        for number, sample in zip(numbers, (s for block in samples.read(split, **BLOCKS) for s in block), strict=True):
+            if flaw := flaw_of(*sample):
+                return ValueError(f"{split.url}: line {number} {flaw}")
+    return ValueError(f"{path}: it has changed while it was read")
 
 
-def standardize(comm, x):
-    """Every feature gets mean 0 and deviation 1 over the lines of all ranks; returns the number of lines."""
-    count = comm.allreduce(np.array([len(x)]))[0]
-    features = x[:, :-1]
-    features -= comm.allreduce(features.sum(0)) / count
-    deviation = np.sqrt(comm.allreduce((features**2).sum(0)) / count)
-    features /= np.where(deviation > 0, deviation, 1)
-    return count
+def union(comm, values):
+    return np.unique(np.concatenate(comm.allgather_object(np.unique(values))))
 
 
-def fit(comm, x, y, l2, rounds=50):
-    """Minimises sum(log(1 + exp(-y x w))) + l2 / 2 |w|², the intercept free. y: -1 or 1. Returns w."""
-    penalty = np.full(x.shape[1], l2)
-    penalty[-1] = 0
-    w, step, lowest = np.zeros(x.shape[1]), np.zeros(x.shape[1]), np.inf
-    for iteration in range(rounds):
-        margin = y * (x @ w)
-        p = np.exp(-np.logaddexp(0, margin))  # the probability of the other label
-        loss, gradient, hessian = np.logaddexp(0, -margin).sum(keepdims=True), x.T @ (-y * p), (x.T * (p * (1 - p))) @ x
-        comm.allreduce([loss, gradient, hessian])
-        loss = loss[0] + penalty @ w**2 / 2
-        gradient += penalty * w
+def classes_of(comm, path, labels):
+    classes = union(comm, labels)
+    if len(classes) == 1:
+        raise ValueError(f"{path}: all labels are {classes[0]:g}, wanted two different ones")
+    if len(classes) > 2 and (classes % 1).any():
+        raise first_bad_line(path, lambda label, *_: label % 1 and f"has the label {label:g}, wanted a class number")
+    return classes
+
+
+def with_columns(x, columns):
+    """Only these columns, which include all that have a value. Features that no line has then take no memory."""
+    return sparse.csr_array((x.data, np.searchsorted(columns, x.indices), x.indptr), (x.shape[0], len(columns)))
+
+
+def moments(comm, x, count):
+    """Each column's mean and deviation over the lines of all ranks. A constant one gets the deviation 1."""
+
+    def total(values):
+        return comm.allreduce(np.bincount(x.indices, values, x.shape[1]).astype(float))
+
+    mean = total(x.data) / count
+    squares = total((x.data - mean[x.indices]) ** 2) + (count - total(None)) * mean**2
+    deviation = np.sqrt(squares / count)
+    return mean, np.where(deviation > 1e-12 * abs(mean), deviation, 1)
+
+
+# ---- Training
+
+
+class Loss:
+    """The sum over the lines of all ranks, for raw coefficients w. Rank 0 calls ask(), and the others serve()."""
+
+    def __init__(self, comm, x, y, classes):
+        self.comm, self.x, self.shape = comm, x, (x.shape[1] + 1, classes if classes > 2 else 1)
+        self.targets = y[:, None] == np.arange(classes)[-self.shape[1] :]
+
+    def ask(self, what, w):
+        """The loss and its gradient at w, or else 0 and the product of w with the Hessian of the last gradient."""
+        return self.answer(self.comm.broadcast(np.append(w, what)))
+
+    def serve(self):
+        while self.answer(self.comm.broadcast(np.empty(np.prod(self.shape) + 1))):
+            pass
+
+    def answer(self, message):
+        what, w = message[-1], message[:-1].reshape(self.shape)
+        if what == STOP:
+            return None
+        scores, loss, is_binary = self.x @ w[:-1] + w[-1], 0.0, self.shape[1] == 1
+        if what == GRADIENT:
+            log_sums = np.logaddexp(0, scores) if is_binary else special.logsumexp(scores, 1, keepdims=True)
+            self.p, loss = np.exp(scores - log_sums), (log_sums - (scores * self.targets).sum(1, keepdims=True)).sum()
+            slopes = self.p - self.targets
+        else:
+            slopes = self.p * (scores - (self.p * scores).sum(1, keepdims=True))
+        sums = np.concatenate([(self.x.T @ slopes).ravel(), slopes.sum(0), [loss]])
+        self.comm.reduce(sums)
+        return sums[-1], sums[:-1].reshape(self.shape)
+
+
+def fit(loss, count, mean, deviation, penalty):
+    """Returns w and the objective. penalty: the weight of each squared raw coefficient."""
+    # The solver's variables belong to centred features, and are scaled so that the first Hessian has a unit diagonal.
+    scale = np.append(count / 4 * deviation**2 + penalty, count / 4)[:, None] ** -0.5
+    penalty, last, rounds = np.append(penalty, 0)[:, None], {}, iter(range(sys.maxsize))
+
+    def raw(variables):
+        w = variables.reshape(loss.shape) * scale
+        w[-1] -= mean @ w[:-1]
+        return w
+
+    def with_penalty(what, variables):
+        value, slopes = loss.ask(what, w := raw(variables))
+        slopes[:-1] -= mean[:, None] * slopes[-1]
+        slopes += (pull := penalty * w)
+        slopes *= scale
+        return value + np.vdot(pull, w) / 2, slopes.ravel()
+
+    def objective(variables):
+        value, gradient = with_penalty(GRADIENT, variables)
+        last["variables"] = variables.copy()
+        print(f"{next(rounds):5}  {value:12.6f}  {abs(gradient).max():12.2e}")
+        return value, gradient
+
+    def hessian_times(variables, direction):
+        if not np.array_equal(variables, last["variables"]):  # The solver has rejected its last step.
+            objective(variables)
+        return with_penalty(HESSIAN, direction)[1]
+
+    options = {"gtol": 2e-5 / count**0.5, "initial_trust_radius": count**0.5, "max_trust_radius": 1e12, "maxiter": 200}
+    start = np.zeros(np.prod(loss.shape))
+    found = optimize.minimize(objective, start, (), "trust-ncg", True, None, hessian_times, options=options)
+    loss.ask(STOP, start)
+    if not np.linalg.norm(found.jac) <= 1e-3:  # Rounding may end the search a little before its tolerance.
+        raise ValueError(f"no minimum was found, wanted a larger --l2: {found.message}")
+    return raw(found.x), found.fun
+
+
+def train(comm, x, labels, classes, count, arguments):
+    """The table of coefficients, on all ranks."""
+    columns = union(comm, x.indices)
+    used, begin = with_columns(x, columns), time.perf_counter()
+    loss, (mean, deviation) = (
+        Loss(comm, used, np.searchsorted(classes, labels), len(classes)),
+        moments(comm, used, count),
+    )
+    if comm.rank == 0:
+        print("round          loss      gradient")
+        penalty = arguments.l2 * (deviation**2 if arguments.standardize else np.ones_like(deviation))
+        w, objective = fit(loss, count, mean, deviation, penalty)
+        print(f"objective {objective:.10g} after {time.perf_counter() - begin:.2f} s")
+    else:
+        loss.serve()
+        w = np.empty(loss.shape)
+    table = np.zeros((x.shape[1] + 1, loss.shape[1]))
+    table[np.append(columns, -1)] = comm.broadcast(w)
+    return table
+
+
+# ---- The model
+
+
+def save(path, w, classes):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    np.savetxt(path, w, "%.17g", header=json.dumps({"version": VERSION, "labels": classes.tolist()}))
+
+
+def load(comm, path, x, labels, count):
+    """The coefficients and the classes."""
+    try:
+        with (gzip.open if path.suffix == ".gz" else open)(path, "rt") as file:  # savetxt compresses by the name.
+            first = file.readline()
+        about = json.loads(first[1:]) if first.startswith("#") else {"version": 1, "labels": union(comm, labels)}
+        if about["version"] > VERSION:
+            raise ValueError(f"it has version {about['version']}, wanted at most {VERSION}")
+        w, classes = np.loadtxt(path, ndmin=2), np.array(about["labels"], float)
+        if len(classes) != max(w.shape[1], 2) or not (w.size and np.isfinite(w).all()):
+            raise ValueError(f"it has {w.shape} coefficients for {len(classes)} labels")
+    except (KeyError, TypeError, ValueError) as error:
+        raise ValueError(f"{path}: wanted a file of --save: {error}") from None
+    x.resize(x.shape[0], len(w) - 1)  # A feature that training has not seen has no effect.
+    if about["version"] == 1:
         if comm.rank == 0:
-            print(f"{iteration:5}  {loss:12.6f}  {np.abs(gradient).max():12.2e}")
-        if np.abs(gradient).max() < 1e-8:
-            return w
-        if loss > lowest * (1 + 1e-12):  # too far: half the way back
-            step /= 2
-            w -= step
-            continue
-        lowest = loss
-        step = -np.linalg.solve(hessian + np.diag(penalty), gradient)
-        w = w + step
-    raise RuntimeError(f"no minimum in {rounds} rounds")
+            print(f"{path} is of an earlier release, and is right only if --file is the file that it was trained on")
+        mean, deviation = moments(comm, x, count)
+        w[:-1] /= deviation[:, None]
+        w[-1] -= mean @ w[:-1]
+    return w, classes
 
 
-def verify(path, l2, w):
-    """The largest difference from scikit-learn's coefficients, fitted by another method to what it reads itself."""
+def predict(x, w, classes):
+    scores = x @ w[:-1] + w[-1]
+    return classes[scores.argmax(1) if len(classes) > 2 else (scores[:, 0] > 0).astype(int)]
+
+
+def verify(path, l2, w, standardize=True):
+    """The largest difference from scikit-learn's coefficients, fitted by another method to what it reads itself.
+
+    With `standardize`, they are those of the standardized features.
+    """
     from sklearn.datasets import load_svmlight_file
     from sklearn.linear_model import LogisticRegression
     from sklearn.preprocessing import StandardScaler
 
     try:
-        x, y = load_svmlight_file(str(path))
+        x, y = load_svmlight_file(str(path), zero_based=False)
     except ValueError as error:
         raise ValueError(f"{path}: scikit-learn cannot read it for --verify: {error}") from None
-    x = StandardScaler().fit_transform(x.toarray())
-    model = LogisticRegression(C=1 / l2, solver="lbfgs", tol=1e-8, max_iter=10_000).fit(x, y)
-    return np.abs(np.append(model.coef_, model.intercept_) - w).max()
+    is_small = np.prod(x.shape) < 1e7
+    scaler = StandardScaler(with_mean=is_small, with_std=standardize)
+    x = scaler.fit_transform(x.toarray() if is_small else x)
+    solver = "lbfgs" if is_small and standardize else "newton-cg"
+    model = LogisticRegression(C=1 / l2, solver=solver, tol=1e-12, max_iter=10_000).fit(x, np.unique(y, False, True)[1])
+    w = w.reshape(len(w), -1)
+    intercepts = w[-1] + (scaler.mean_ @ w[:-1] if is_small else 0)
+    ours = np.vstack([w[:-1] * (scaler.scale_[:, None] if standardize else 1), intercepts])
+    return abs(np.vstack([model.coef_.T, model.intercept_]) - ours).max()
 
 
 def main():
     parser = argparse.ArgumentParser(description="Logistic regression on a libsvm file, partitioned over ranks.")
-    parser.add_argument("--file", type=Path, help=f"two labels; columns from 1 (default: {SAMPLE})")
-    parser.add_argument("--l2", type=float, default=1.0, help="weight of the squared coefficients (1)")
-    parser.add_argument("--save", type=Path, metavar="FILE", help="write the coefficients, the intercept last")
-    parser.add_argument("--verify", action="store_true", help="compare with scikit-learn; fails beyond 1e-4")
+    add = parser.add_argument
+    add("--file", type=Path, help=f"two or more labels; columns from 1 (default: {SAMPLE})")
+    add("--l2", type=float, default=1.0, help="weight of the squared coefficients: 1 / C of scikit-learn (1)")
+    add("--no-standardize", dest="standardize", action="store_false", help="penalize the raw features' coefficients")
+    add("--save", type=Path, metavar="FILE", help="write the raw features' coefficients, the intercept last")
+    add("--model", type=Path, metavar="FILE", help="apply this saved model to --file, instead of training")
+    add("--predictions", type=Path, metavar="FILE", help="write the predicted label of each sample")
+    add("--verify", action="store_true", help="compare with scikit-learn; fails beyond 1e-4")
     arguments = parser.parse_args()
+    if not 0 <= arguments.l2 < np.inf or (arguments.verify and not arguments.l2):
+        parser.error(f"--l2 is {arguments.l2}, wanted a finite number of at least 0, and above 0 for --verify")
     path = arguments.file or SAMPLE
     try:
-        train(path, arguments)
+        run(path, arguments)
     except (ValueError, OSError, pycoll.Error) as error:
         sys.exit(f"logistic.py: {error}")
     except MemoryError as error:
-        sys.exit(f"logistic.py: {path} is too large for dense rows and a dense Hessian: {error}")
+        sys.exit(f"logistic.py: {path} has too many features or classes: {error}")
 
 
-def train(path, arguments):
+def run(path, arguments):
     with pycoll.init() as comm:
         if comm.rank == 0 and not arguments.file and not path.exists():
             write(path)
         comm.barrier()
-        x, y = load(comm, path)
-        shares = comm.gather(np.array([len(y)]))
-        count = standardize(comm, x)
+        labels, x = read(path, comm.rank, comm.size)
+        shares, widths = np.array(comm.allgather_object(x.shape)).T
+        if not (count := shares.sum()):
+            raise ValueError(f"{path}: it has no samples")
+        x.resize(x.shape[0], widths.max())
         if comm.rank == 0:
-            print(
-                f"{count} lines, {x.shape[1] - 1} features over {comm.size} ranks: {' '.join(map(str, shares))} lines"
-            )
-            print("round          loss      gradient")
-        w = fit(comm, x, y, arguments.l2)
-        right = comm.allreduce(np.array([np.sum((x @ w > 0) == (y > 0))]))[0]
-        rank = comm.rank
+            print(f"{count} lines, {x.shape[1]} features over {comm.size} ranks: {' '.join(map(str, shares))} lines")
+        if arguments.model:
+            w, classes = load(comm, arguments.model, x, labels, count)
+        else:
+            classes = classes_of(comm, path, labels)
+            w = train(comm, x, labels, classes, count, arguments)
+        predicted = predict(x, w, classes)
+        right = comm.allreduce(np.array([np.sum(predicted == labels)]))[0]
+        predictions, rank = comm.gather_object(predicted if arguments.predictions else None), comm.rank
     if rank == 0:
         print(f"{right} of {count} lines on the right side, {right / count:.2%}")
         if arguments.save:
-            np.savetxt(arguments.save, w)
+            save(arguments.save, w, classes)
+        if arguments.predictions:
+            np.savetxt(arguments.predictions, np.concatenate(predictions), "%.17g")
         if arguments.verify:
-            difference = verify(path, arguments.l2, w)
+            difference = verify(path, arguments.l2, w, arguments.standardize)
             print(f"largest difference from scikit-learn's coefficients: {difference:.1e}")
             sys.exit(bool(difference >= 1e-4))
 

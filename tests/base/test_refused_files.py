@@ -180,7 +180,7 @@ def test_files_of_the_logistic_example(tmp_path, monkeypatch, capsys):
     for name, data, cause in (
         ("mistyped.svm", None, "matches no file"),
         ("empty.svm", b"", "it has no samples"),
-        ("wide.svm", b"1 47236:1\n-1 1:1\n", "47236 features, wanted at most 20000"),
+        ("wide.svm", b"1 1:1\n-1 4723600000000:1\n", "line 2 has a column out of range"),
     ):
         with pytest.raises(SystemExit, match=f"{name}.* {cause}"):
             train(name, data)

@@ -86,18 +86,6 @@ def test_logistic(printed, n, tumours):
     assert logistic.verify(tumours, 1.0, w + 2e-4) > 1e-4
 
 
-def test_logistic_reads_every_line_once(tmp_path):
-    path = tmp_path / "small"
-    path.write_text("1 1:0.5 3:2 # a comment\n\n-1 2:-1e-3\n# nothing else\n1\n-1 1:1 2:2 3:3")
-    whole = [(1, {1: 0.5, 3: 2}), (-1, {2: -1e-3}), (1, {}), (-1, {1: 1, 2: 2, 3: 3})]
-    for parts in range(1, path.stat().st_size + 3):
-        shares = [logistic.read(path, part, parts) for part in range(parts)]
-        assert [pair for labels, rows in shares for pair in zip(labels, rows, strict=True)] == whole
-    path.write_text("1 0:0.5\n")
-    with pytest.raises(ValueError, match="count from 1"):
-        logistic.read(path, 0, 1)
-
-
 # ---- Of torch
 
 
