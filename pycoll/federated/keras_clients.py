@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, ClassVar
 
@@ -12,6 +13,7 @@ import numpy as np
 
 from ..arguments import check_number, check_whole
 from ..errors import InvalidArgument
+from .seeds import seeded
 
 Data = Sequence[Any] | Mapping[int, Any]
 
@@ -109,10 +111,12 @@ class KerasClients:
             numbers = np.random.SeedSequence([self.seed, round, client, i]).generate_state(1) >> 1
             state.assign(np.array([numbers[0], 0], state.dtype))  # Dropout draws from these.
         generator = np.random.default_rng([self.seed, round, client])
-        for _ in range(self.epochs if count else 0):
+        for epoch in range(self.epochs if count else 0):
             order = generator.permutation(count)
             x, y, *rest = keras.tree.map_structure(lambda array, order=order: array[order], arrays)
-            model.fit(x, y, self.batch, sample_weight=next(iter(rest), None), shuffle=False, verbose=0)
+            with _seeding_torch(model, self.seed, round, client, epoch) as callbacks:
+                options = {"sample_weight": next(iter(rest), None), "callbacks": callbacks}
+                model.fit(x, y, self.batch, shuffle=False, verbose=0, **options)
         return self.parameters()
 
     def evaluate(self, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
@@ -177,6 +181,16 @@ def _numpy(x: Any) -> np.ndarray:
 
     is_keras = isinstance(x, keras.Variable) or keras.ops.is_tensor(x)
     return np.asarray(keras.ops.convert_to_numpy(x) if is_keras else x)
+
+
+@contextmanager
+def _seeding_torch(model: Any, *numbers: int) -> Iterator[list[Any]]:
+    """Callbacks for fit(). On torch, Dropout draws from torch's own generator, and so does the first fit()'s set-up."""
+    import keras
+
+    with ExitStack() as stack:
+        seeding = keras.callbacks.LambdaCallback(on_train_begin=lambda _: stack.enter_context(seeded(model, *numbers)))
+        yield [seeding] if keras.backend.backend() == "torch" else []
 
 
 def _statistics_of(model: Any) -> list[Any]:

@@ -91,6 +91,8 @@ class LowRankWork:
         """The all-reduces have the communicator's timeout."""
         if not self.done():
             self._overlap.finish()
+        if not self.done():
+            raise Error(f"wait: on rank {self._comm.rank} an exception has interrupted the mean of these gradients")
         if self._error:
             raise self._error
 

@@ -11,16 +11,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from ..comm import Communicator
 from .auto_codec import is_networked
 from .compression import Compression
-
-if TYPE_CHECKING:
-    from .low_rank_mean import LowRankWork
 
 
 class BucketOverlap:
@@ -32,7 +29,7 @@ class BucketOverlap:
         gains = self._is_low_rank or (compression is not None and not compression.codec.needs_matrices)
         self._may_open = gains and not continues
         self._duplicate: Communicator | None = None
-        self.unfinished: list[LowRankWork] = []  # They are in the order of their starts.
+        self.unfinished: list[Any] = []  # These are the LowRankWorks, in the order of their starts.
 
     def open(self, comm: Communicator, gradients: torch.Tensor) -> None:
         """Makes the duplicate once, if these gradients gain by it. Collective, and then it blocks."""

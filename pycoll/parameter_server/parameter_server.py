@@ -195,7 +195,8 @@ class ParameterServer(Ending):
         try:
             self._finish("serve")
         except BaseException as error:
-            self._fail(error)
+            self._server.fail(error)
+            self._client.close()
             raise
 
     def push(self, gradients: Mapping[str, torch.Tensor | None], wait: bool = True) -> Pending | None:

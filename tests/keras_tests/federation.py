@@ -1,14 +1,9 @@
-"""A Keras model in a federation, on a backend other than torch's. check_keras.py starts it, with torch hidden."""
+"""A Keras model in a federation, which needs torch only as its backend. check_keras.py starts it."""
 
-import os
 import sys
 
-import numpy as np
-
-if os.environ["KERAS_BACKEND"] != "torch":
-    sys.modules["torch"] = None
-
 import keras
+import numpy as np
 import pytest
 from workers.federated_ranks import Alone
 
@@ -37,7 +32,10 @@ def train(clients, comm):
     return federation.run(6, config=lambda round: {"lr": 0.02 * 0.9**round}), federation.parameters
 
 
+had_torch = "torch" in sys.modules
 comm, clients = pycoll.init(), build()
+with pytest.raises(pycoll.InvalidArgument, match="only for torch"):
+    pycoll.DistributedOptimizer(keras.optimizers.SGD(), codec="lowrank:0.5")
 first = clients.parameters()
 reports, parameters = train(clients, comm)
 if comm.rank == 0:
@@ -49,6 +47,8 @@ if comm.rank == 0:
     clients.assign(first)
     assert np.array_equal(train(clients, Alone())[1], parameters)
 
+    assert had_torch or "torch" not in sys.modules
+
     private = federated.Method(privacy=federated.Local(1.0, 1.0))
     for words, call in {
         "BatchNormalization": lambda: federated.Federation(clients, private, Alone()),
@@ -58,8 +58,6 @@ if comm.rank == 0:
     }.items():
         with pytest.raises(pycoll.InvalidArgument, match=words):
             call()
-    with pytest.raises(pycoll.InvalidArgument, match="only for torch"):
-        pycoll.DistributedOptimizer(keras.optimizers.SGD(), codec="lowrank:0.5")
     print("federated")
 
 if comm.rank == 0 and keras.backend.backend() == "torch":
