@@ -20,6 +20,7 @@ STEPS, BAD, SPIKE = 8, (0, 3), 1e4
 # gradient, twice in six steps. With int4 it is one rank's half of the mean.
 TOLERANCES = {"int8": 0.08, "int4": 0.3, "elias:2": 0.25}
 # Its model is wide enough for factors, and the inputs have few directions, as the gradients of real models have.
+# The tolerance is one step's error without feedback: 1.2 * 2**-3 for each of two factors at three bits.
 LOW_RANK, LOW_RANK_TOLERANCE, LOW_RANK_WIDTH = "lowrank:0.5", 0.2, 128
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
