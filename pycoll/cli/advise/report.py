@@ -9,10 +9,10 @@ from functools import partial
 from typing import NamedTuple
 
 from ...codec import Codec, TopK, parse
-from ...gradients.candidates import EXTRA_STEPS, NONE, WORTHWHILE, best_of
+from ...gradients.candidates import EXTRA_STEPS, LOW_RANK, NONE, WORTHWHILE, best_of
 from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, is_replayed, total
-from .evidence import TOLERANCE, Benchmark, Result, keeps_quality
+from .evidence import LOW_RANK_LOSS, TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
 SLOWEST, FASTEST = 1e2, 1e13  # bytes a second between which a break-even is looked for
@@ -173,6 +173,12 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
     if any(codec.is_sparse for codec in codecs.values()):
         lines.append("Top-k of raw gradients raises the loss or diverges, so it needs error_reset=True.")
     others = [*(row for row in rows[2:] if codecs[row.name] not in CANDIDATES), *paying]
+    for row in [row for row in rows[2:] if codecs[row.name] == parse(LOW_RANK) and row.exposed < best.exposed]:
+        others.remove(row)
+        lines.append(
+            f'codec="{LOW_RANK}" takes {duration(row.exposed)} per step, and computes for {duration(row.kernels)}. '
+            f"{LOW_RANK_LOSS}"
+        )
     if faster := [row for row in others if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
         lines.append(f"Faster, but not shown to keep the {benchmark.measure}: {prices}.")
