@@ -1,1 +1,1 @@
-"""MapReduce, the task pool and the parameter server."""
+"""MapReduce, the task pool, the parameter server and logistic regression."""
