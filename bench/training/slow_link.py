@@ -4,23 +4,23 @@
     sudo .venv/bin/python bench/slow_link.py --plot out/slow-link.png
 
 With --model, an ordinary DDP script fine-tunes all of a pretrained language model on two emulated hosts, with
-PYCOLL_CODEC=auto, over plain Gloo, with torch's fp16 and PowerSGD hooks, and on one host alone. An existing --json
-file is resumed. The exit code is 1 if a distributed peer reaches the dense loss first. A second table has what the
-second machine gains in tokens a second, and where the time of a step goes. --gain measures only that, in a few minutes,
-and also with gradient_as_bucket_view=True and with DistributedOptimizer.
+PYCOLL_CODEC=auto or each of --codecs, over plain Gloo, with torch's fp16 and PowerSGD hooks, and on one host alone.
+A time is a method's steps to the dense loss, multiplied by its median step on that link after a warm-up. An existing
+--json file is resumed. The exit code is 1 if a peer reaches the dense loss first, or one machine from 100 Mbit/s on.
+A second table has what the second machine gains in tokens a second, and where the time of a step goes. --gain measures
+only that, in a few minutes. Without --codecs, it adds gradient_as_bucket_view=True and DistributedOptimizer.
 
 Without it, the hosts train the small diffusion model of docs/performance/training.md, which needs Debian's
 dataset-fashion-mnist. Evaluations are not timed. Compressed runs get a longer schedule, so that they can reach the
 loss at which dense training ends. The exit code is 1 if one of Gloo's hooks does so before PYCOLL_DDP_CODEC.
 
-{"schema": "pycoll-finetune/1", "environment", "settings", "runs": see training/finetune/results.py}
+{"schema": "pycoll-finetune/2", "environment", "settings", "runs": see training/finetune/results.py}
 {"schema": "pycoll-slow-link/1", "environment", "settings", "curves": {method: [[seconds, held-out loss]]}}
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
 import math
 import os
 import time
@@ -42,7 +42,6 @@ import _pycoll_torch
 import pycoll
 
 from .finetune import report, steps
-from .finetune.results import ALONE, AUTO, VIEWS, WRAPPER
 from .finetune.runs import Measurement
 from .suite.tasks import TASKS, Task, loss_of
 
@@ -70,17 +69,14 @@ def main() -> None:
 def measure_gain(args: argparse.Namespace) -> None:
     measurement = Measurement(args)
     measurement.run_steps()
-    find, cells = measurement.results.find, itertools.product(args.rates, (ALONE, AUTO, VIEWS, WRAPPER))
-    print(steps.table((rate, find(method=method, rate=rate), find(method=ALONE, rate=rate)) for rate, method in cells))
+    print(steps.table(measurement.results))
 
 
 def finetune(args: argparse.Namespace) -> None:
     measurement = Measurement(args)
     measurement.run_all()
     results = measurement.results
-    cells = ((rate, method) for rate in results.rates for method in results.methods(rate))
-    rows = ((rate, results.clocks(method, rate), results.clocks(ALONE, rate)) for rate, method in cells)
-    print(results.table(), steps.table(rows), sep="\n\n")
+    print(results.table(), steps.table(results), sep="\n\n")
     if args.plot:
         report.plot(results, args.plot)
     report.judge(results)
@@ -170,9 +166,7 @@ def parse() -> argparse.Namespace:
     parser = parser_with_json(__doc__)
     add = parser.add_argument
     add("--rate", default="100mbit", help="the rate of each host's link, without --model")
-    add(
-        "--codecs", nargs="+", choices=CODECS.values(), help="compare only these; dense training gets an unlimited link"
-    )
+    add("--codecs", nargs="+", help="compare only these; without --model, dense training gets an unlimited link")
     add(
         "--steps", type=int, help=f"steps of dense training; {TASKS['denoise'].steps}, or {FINETUNE_STEPS} with --model"
     )
@@ -183,10 +177,12 @@ def parse() -> argparse.Namespace:
     add("--text", type=Path, default=JARGON_FILE, help="a text file, which may be compressed with gzip")
     add("--rates", nargs="+", default=["100mbit", "1gbit"], help="rates of each host's link")
     add("--seeds", nargs="+", type=int, default=[0, 1])
-    add("--powersgd-ranks", nargs="+", type=int, default=[4, 16, 64], help="the first seed tries each")
+    add("--powersgd-ranks", nargs="+", type=int, default=[4, 16, 64], help="of torch's hook")
     add("--sequences", type=int, help="of 128 tokens, on each host in a step (default: 2)")
     add("--gain", action="store_true", help=f"only measure steps, {GAIN_STEPS} for each seed")
     args = parser.parse_args()
     if not args.model and (args.gain or args.sequences):
         parser.error("--gain and --sequences need --model")
+    if not args.model and (unknown := set(args.codecs or ()) - set(CODECS.values())):
+        parser.error(f"without --model, --codecs takes {', '.join(CODECS.values())}, but got {', '.join(unknown)}")
     return args

@@ -10,24 +10,33 @@ from harness.hosts import missing
 from support.launch import run_command
 from training.finetune import steps
 from training.finetune.results import Results
+from training.finetune.runs import runs_of
+
+DENSE = [(4, 3.0), (8, 2.0)]
 
 
-def run(method, rate, seconds, losses=(), seed=0):
-    return {"method": method, "rate": rate, "seed": seed, "seconds": seconds, "losses": list(losses), "bytes": 0}
+def run(method, rate, seconds, losses=(), codecs=()):
+    logged = [f'codec="auto" trains with codec="{codec}", since' for codec in codecs]
+    usage = {"cpu_seconds": [(0.8 * each, 0.1) for each in seconds], "peak_mib": 2500, "bytes": 22e6}
+    return {"method": method, "rate": rate, "seed": 0, "seconds": seconds, "losses": losses, "logged": logged} | usage
 
 
 RESULTS = Results(
     [
-        run("gloo", "1gbit", [2] * 8, [(4, 3.0), (8, 2.0)]),
-        run("gloo", "100mbit", [30, 20, 10, 15, 94]),
-        run("fp16", "1gbit", [1.9] * 8, [(4, 3.0), (8, 2.0)]),
-        run("fp16", "100mbit", [6] * 5),
-        run("powersgd:4", "1gbit", [1] * 12, [(4, 3.0), (8, 2.5), (12, 2.1)]),
-        run("powersgd:16", "1gbit", [1.1] * 12, [(4, 3.0), (8, 2.4), (12, 2.0)]),
-        run("powersgd:16", "100mbit", [20, 20, 2, 2, 2]),
-        run("auto", "100mbit", [20] + [3] * 11, [(4, 3.0), (8, 2.1), (12, 1.7)]),
-        run("auto", "1gbit", [1.5] * 8, [(4, 3.0), (8, 2.0)]),
-        run("alone", "none", [1] * 12, [(4, 3.0), (8, 2.2), (12, 1.8)]),
+        run("gloo", "1gbit", [2, 2, 9], DENSE),
+        run("gloo", "100mbit", [10]),
+        run("gloo", "20mbit", [50]),
+        run("alone", "none", [1], [(4, 3.0), (8, 2.6), (20, 2.0)]),
+        run("alone-global", "none", [1.9]),
+        *(run("fp16", rate, [pace]) for rate, pace in (("1gbit", 1.6), ("100mbit", 6), ("20mbit", 26))),
+        run("powersgd:4", "1gbit", [1], [(4, 3.0), (8, 2.5), (12, 2.1)]),
+        run("powersgd:16", "1gbit", [1.1], [(4, 3.0), (8, 2.4), (12, 2.0)]),
+        *(run(f"powersgd:{rank}", rate, [2]) for rank in (4, 16) for rate in ("100mbit", "20mbit")),
+        run("auto", "1gbit", [1.25], DENSE, ["int4", "elias:3"]),
+        run("auto", "100mbit", [1.5], [(4, 3.0), (8, 2.1), (12, 1.7)], ["elias:2"]),
+        run("auto", "20mbit", [4], codecs=["elias:2"]),
+        run("lowrank:0.5", "1gbit", [1.5], [(8, 2.2), (12, 1.8)]),
+        *(run("lowrank:0.5", rate, [1.6]) for rate in ("100mbit", "20mbit")),
     ]
 )
 
@@ -35,43 +44,41 @@ RESULTS = Results(
 @pytest.mark.parametrize(
     ("method", "rate", "seconds"),
     [
-        ("gloo", "1gbit", 16),
-        ("gloo", "100mbit", 169 + 3 * 10),  # The measured steps count as they were, and the others as the fastest.
-        ("auto", "100mbit", 20 + 8 * 3),
-        ("auto", "1gbit", 12),
+        ("gloo", "1gbit", 8 * 2),
+        ("gloo", "100mbit", 8 * 10),
+        ("fp16", "100mbit", 8 * 6),
+        ("auto", "1gbit", 8 * 1.25),
+        ("auto", "100mbit", 9 * 1.5),
+        ("auto", "20mbit", 9 * 4),  # The curve is that of the same codec, and not that of the fastest link.
         ("powersgd:4", "1gbit", math.inf),
-        ("powersgd:16", "100mbit", 40 + 10 * 2),
-        ("alone", "100mbit", 10),
+        ("powersgd:16", "100mbit", 12 * 2),
+        ("alone", "100mbit", 20),
+        ("alone-global", "100mbit", 8 * 1.9),
     ],
 )
 def test_seconds_to_the_dense_loss(method, rate, seconds):
-    assert RESULTS.seconds(method, rate) == [pytest.approx(seconds)]
+    assert RESULTS.seconds(method, rate) == pytest.approx(seconds)
 
 
-def test_a_busy_machine_counts_against_pycoll_but_not_against_a_peer():
-    busy = [run(method, "1gbit", [4] * 8, [(4, 3.0), (8, 2.0)], seed=1) for method in ("gloo", "auto")]
-    results = Results([*RESULTS.runs, *busy])
-    assert (results.seconds("gloo", "1gbit"), results.seconds("auto", "1gbit")) == ([16, 16], [12, 32])
+def test_each_side_gets_its_fastest_method():
+    assert RESULTS.contenders("1gbit") == ["alone-global", "gloo", "fp16", "auto"]
+    assert RESULTS.contenders("20mbit") == ["alone-global", "gloo", "powersgd:16", "lowrank:0.5"]
 
 
-def test_a_peer_that_took_turns_with_pycoll_has_that_clock_and_keeps_its_rank():
-    turns = [run(method, "1gbit", [9, 9, 2, 3, 8]) | {"in_turns": True} for method in ("fp16", "powersgd:16", "alone")]
-    results = Results([*RESULTS.runs, run("powersgd:64", "1gbit", [2] * 8, [(4, 3.0), (8, 2.0)]), *turns])
-    assert (results.seconds("fp16", "1gbit"), results.seconds("alone", "1gbit")) == ([31 + 3 * 3], [31 + 5 * 3])
-    assert results.best_power_sgd("1gbit") == "powersgd:16" and results.seconds("alone", "100mbit") == [10]
+def test_a_job_is_divided_among_its_links_without_its_warm_up():
+    seconds = [90, 91, 10, 11, 12, 50, 51, 52, 1, 2]
+    printed = {"seconds": seconds, "bytes": seconds, "cpu_seconds": [(each, 0) for each in seconds], "losses": DENSE}
+    runs = runs_of(printed, "powersgd:4", ["1gbit", "100mbit", "20mbit"], 0)
+    found = [(each["rate"], each["seconds"], each["bytes"], each["losses"]) for each in runs]
+    assert found == [("1gbit", [1, 2], 1.5, DENSE), ("100mbit", [10, 11, 12], 11, []), ("20mbit", [50, 51, 52], 51, [])]
+    assert runs_of(printed, "auto", ["1gbit"], 0)[0]["seconds"] == seconds[4:]
 
 
-def test_the_closest_peer_is_the_fastest_distributed_one_at_its_best_rank():
-    assert [RESULTS.closest_peer(rate) for rate in RESULTS.rates] == ["fp16", "powersgd:16"]
-
-
-def test_the_gain_and_the_parts_of_a_step_leave_out_the_first_steps():
-    alone = [run("alone", "none", [9, 9, 2, 2, 3])]
-    usage = {"cpu_seconds": [(5, 5), (5, 5), (2.1, 0.2), (2.0, 0.1), (2.2, 0.3)], "peak_mib": 2500, "bytes": 22e6}
-    pair = [run("auto", "100mbit", [20, 20, 2.5, 2.4, 4]) | usage]
-    assert steps.table([("100mbit", alone, alone), ("100mbit", pair, alone)]).splitlines()[2:] == [
-        "| 100 Mbit/s | one machine | 1.00 | 2.00 |  |  |  | 0 |  |",
-        "| 100 Mbit/s | `--codec auto` | 1.60 | 2.50 | 2.10 | 0.20 | 0.20 | 22 | 2,500 |",
+def test_the_gain_and_the_parts_of_a_step():
+    results = Results([run("alone", "none", [2, 2, 3]), run("auto", "100mbit", [2.5, 2.4, 4])])
+    assert steps.table(results).splitlines()[2:] == [
+        "|  | one machine | 1.00 | 2.00 | 1.60 | 0.10 | 0.30 | 22 | 2,500 |",
+        "| 100 Mbit/s | `--codec auto` | 1.60 | 2.50 | 2.00 | 0.10 | 0.40 | 22 | 2,500 |",
     ]
 
 
@@ -84,13 +91,14 @@ def test_a_tiny_model_is_measured_and_resumed(tmp_path):
     config = transformers.GPT2Config(vocab_size=4, n_layer=1, n_embd=64, n_head=2, bos_token_id=0, eos_token_id=0)
     transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
     (text := tmp_path / "text").write_text("aab " * 3000)
-    options = ["--model", tmp_path, "--text", text, "--steps", "8", "--seeds", "0", "--rates", "20mbit"]
+    options = ["--model", tmp_path, "--text", text, "--steps", "8", "--seeds", "0", "--rates", "5mbit", "1gbit"]
     options += ["--powersgd-ranks", "4", "--json", tmp_path / "runs.json", "--plot", tmp_path / "plot.png"]
     first, again = (run_command([sys.executable, BENCH / "slow_link.py", *options], 500) for _ in range(2))
     runs = json.loads((tmp_path / "runs.json").read_text())["runs"]
-    assert [each["method"] for each in runs if "in_turns" in each] == ["gloo", "fp16", "powersgd:4", "alone", "auto"]
-    runs = [each for each in runs if each["losses"]]
-    assert [each["method"] for each in runs] == ["gloo", "powersgd:4", "fp16", "auto", "alone"], first
-    assert all(each["losses"][-1][1] < each["losses"][0][1] for each in runs)
-    assert runs[3]["logged"] and (tmp_path / "plot.png").exists()
-    assert first.stdout.endswith(again.stdout) and again.stdout.startswith("| link |"), again
+    results = Results(runs)
+    assert results.methods == ["gloo", "alone", "alone-global", "auto", "fp16", "powersgd:4"], first
+    assert all(each["losses"][-1][1] < each["losses"][0][1] for each in runs if each["losses"])
+    (slow,) = results.timed("gloo", "5mbit")
+    assert min(slow["seconds"]) > 0.8 * 8 * slow["bytes"] / 5e6, "the link did not slow down"
+    assert results.timed("auto", "5mbit")[0]["logged"] and (tmp_path / "plot.png").exists()
+    assert first.stdout.endswith(again.stdout) and again.stdout.startswith("| method |"), again

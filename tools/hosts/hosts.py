@@ -84,6 +84,10 @@ class Hosts:
         """The command line that runs `command` on one host."""
         return [SCRIPT, "in", self.names[host], *command]
 
+    def rate_change(self, rate: str) -> list[str]:
+        """The command line that gives near hosts another rate. It also works on one of them."""
+        return [SCRIPT, "rate", self.group, str(self.count), rate]
+
     @staticmethod
     def address(host: int) -> str:
         return f"10.231.0.{host + 1}"

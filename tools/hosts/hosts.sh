@@ -4,6 +4,7 @@
 #                         "1gbit,1gbit" gives each host eth0 and eth1, of networks of their own
 #                         hosts.sh up lab 4 100mbit 25ms 0.1%: far from each other, DELAY one way; needs a C++ compiler
 #   hosts.sh in HOST COMMAND...           runs a command on lab0, lab1, ...: with that host name, and its own /dev/shm and $TMPDIR
+#   hosts.sh rate NAME COUNT RATE         changes the rate of near hosts' first link
 #   hosts.sh stop NAME                    ends what still runs on them
 #   hosts.sh down NAME                    stops and removes them
 # NAME ends in a letter.
@@ -15,18 +16,31 @@ subnet=10.231. most=64 temporary=/var/tmp/pycoll-host
 
 shape() { # shape NAMESPACE DEVICE: what the device sends, at $rate
   [ "$rate" = none ] && return
-  # A token bucket; its burst is what a fast link sends between two ticks of a coarse clock, its queue a switch's memory.
-  ip netns exec "$1" tc qdisc add dev "$2" root handle 1: tbf rate "$rate" burst "$burst" latency "$queue"
-}
-
-join() { # by a switch whose ports are shaped
-  local name=$1 count=$2 line=$3 i
-  rate=$4
   case $rate in
     *mbit) burst=16kb queue=100ms ;; # a longer burst would let whole messages through at once
     [1-9][0-9]gbit) burst=1mb queue=10ms ;;
     *) burst=128kb queue=10ms ;;
   esac
+  # A token bucket; its burst is what a fast link sends between two ticks of a coarse clock, its queue a switch's memory.
+  tc -n "$1" qdisc replace dev "$2" root handle 1: tbf rate "$rate" burst "$burst" latency "$queue"
+}
+
+change_rate() {
+  local name=$1 count=$2 i
+  rate=$3
+  for ((i = 0; i < count; i++)); do
+    if [ "$rate" = none ]; then
+      tc -n "$name$i" qdisc del dev eth0 root
+      tc -n "$name-switch" qdisc del dev "port0-$i" root
+    fi
+    shape "$name$i" eth0
+    shape "$name-switch" "port0-$i"
+  done
+}
+
+join() { # by a switch whose ports are shaped
+  local name=$1 count=$2 line=$3 i
+  rate=$4
   ip -n "$name-switch" link add "switch$line" type bridge
   ip -n "$name-switch" link set "switch$line" up
   for ((i = 0; i < count; i++)); do
@@ -117,7 +131,8 @@ case ${1:-} in
   up) shift && up "$@" ;;
   in) shift && in_host "$@" ;;
   enter) shift && enter "$@" ;;
+  rate) shift && change_rate "$@" ;;
   stop) stop $(spaces "$2" | grep -v -- -switch) ;;
   down) down "$2" ;;
-  *) sed -n '2,9s/^# \?//p' "$0" >&2; exit 2 ;;
+  *) sed -n '2,10s/^# \?//p' "$0" >&2; exit 2 ;;
 esac

@@ -1,46 +1,76 @@
-"""The plot of a fine-tuning's results, and their targets."""
+"""The plots of a fine-tuning's results, and their targets."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 
+from harness.hosts import bits
 from harness.targets import Targets
 
-from .results import AUTO, DENSE, Results, name_of, rate_name
+from .results import AUTO, Results, is_codec, name_of, rate_name
 
-COLOURS = ("tab:gray", "tab:orange", "tab:green", "tab:blue", "tab:purple")
+COLOURS = ("tab:purple", "tab:gray", "tab:orange", "tab:blue")  # in the order of Results.contenders()
 
 
 def plot(results: Results, path: Path) -> None:
-    """A panel for each rate, with the first seed's runs."""
+    """The loss against time, with a panel for each rate and the first seed's runs."""
     from matplotlib.figure import Figure
 
     seed = results.seeds[0]
-    figure = Figure((5 * len(results.rates), 3.8), dpi=110, layout="constrained")
+    figure = Figure((4 * len(results.rates), 3.8), dpi=110, layout="constrained")
     panels = figure.subplots(1, len(results.rates), sharey=True, squeeze=False)[0]
     for axes, rate in zip(panels, results.rates, strict=True):
         axes.axhline(results.dense_loss(seed), color="black", linewidth=0.8, linestyle=":", label="the dense loss")
-        for method, colour in zip(results.methods(rate), COLOURS, strict=True):
+        ends = []
+        for method, colour in zip(results.contenders(rate), COLOURS, strict=True):
             course = results.course(method, rate, seed)
             is_reached = math.isfinite(course.seconds)
-            label = name_of(method).strip("`") + (f": {course.seconds:.0f} s" if is_reached else ": not reached")
-            curve = [(course.seconds_at(step), loss) for step, loss in course.losses]
-            axes.plot(*zip(*curve, strict=True), color=colour, linewidth=2.4 if method == AUTO else 1.2, label=label)
+            label = name_of(method).strip("`") + (f": {course.seconds:,.0f} s" if is_reached else ": not reached")
+            curve = [(step * course.pace, loss) for step, loss in course.losses]
+            width = 2.4 if is_codec(method) else 1.2
+            axes.plot(*zip(*curve, strict=True), color=colour, linewidth=width, label=label)
+            ends.append(curve[-1][0])
             if is_reached:
                 axes.plot(course.seconds, course.dense_loss, "o", color=colour, markeredgecolor="white", zorder=3)
-        axes.set(title=f"Two hosts at {rate_name(rate)}", xlabel="seconds of training", xlim=(0, None))
-        axes.legend(fontsize=8)
+        # The slowest curve would otherwise squeeze the others into a corner.
+        last = min(max(ends), 1.5 * sorted(ends)[-2])
+        axes.set(title=f"Two hosts at {rate_name(rate)}", xlabel="seconds of training", xlim=(0, 1.03 * last))
+        axes.legend(fontsize=8, loc="upper right")
         axes.grid(alpha=0.3)
     panels[0].set_ylabel("held-out loss")
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path)
 
 
+def plot_gains(batches: Mapping[int, Results], path: Path) -> None:
+    """The gain of pycoll's options against the link's rate. batches: the results by a host's tokens in a step."""
+    from matplotlib.figure import Figure
+
+    figure = Figure((8.5, 3.8), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    for (tokens, results), colour in zip(batches.items(), ("tab:blue", "tab:orange"), strict=True):
+        for method in filter(is_codec, results.methods):
+            points = [(bits(rate), results.gain(method, rate)) for rate in results.rates]
+            label = f"{tokens:,} tokens a host, {name_of(method).strip('`')}"
+            axes.plot(*zip(*points, strict=True), "o-" if method == AUTO else "s--", color=colour, label=label)
+    axes.axhspan(0, 1, color="0.92", label="slower than one machine")
+    axes.set(xscale="log", ylim=(0, 2), xlabel="rate of each host's link", ylabel="tokens a second, over one machine's")
+    axes.set_title("What a second machine gains on distilgpt2")
+    axes.set_xticks([bits(rate) for rate in results.rates], [rate_name(rate) for rate in results.rates])
+    axes.minorticks_off()
+    axes.legend(fontsize=9, loc="lower right")
+    axes.grid(alpha=0.3)
+    figure.savefig(path)
+
+
 def judge(results: Results) -> NoReturn:
     targets = Targets()
     for rate in results.rates:
-        for peer, least in {results.closest_peer(rate): 1, DENSE: 5 if rate == "100mbit" else 1}.items():
-            targets.check(f"{rate_name(rate)}, speedup over {name_of(peer)}", results.speedup(peer, rate), least=least)
+        alone, *peers, own = results.contenders(rate)
+        for other in peers + [alone] * (bits(rate) >= 100e6):
+            speedup = results.seconds(other, rate) / results.seconds(own, rate)
+            targets.check(f"{rate_name(rate)}, speedup of {name_of(own)} over {name_of(other)}", speedup, least=1)
     targets.exit()

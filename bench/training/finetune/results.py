@@ -1,57 +1,73 @@
 """The runs of a result file as times to the dense loss.
 
-A run has a `method`, `rate` and `seed`, the `seconds` of each step, its `losses` as pairs of step and held-out loss,
-the median `bytes` of a step, and what pycoll `logged`. A run without losses only measures a peer's pace.
-Since 0.6.0 it also has `peak_mib`, and the `cpu_seconds` of each step: those of the script's thread, and of all others.
-Runs of one seed that have `in_turns` alternated on the same cores.
+A run is the part of a job that had one link. It has a `method`, `rate` and `seed`, the `seconds` and `cpu_seconds` of
+each step after the job's warm-up, the median `bytes` of a step, the job's `peak_mib`, and what pycoll `logged`.
+`cpu_seconds` are those of the script's thread and of all others. The run on a job's fastest link also has the seconds
+of the `warm_up` steps, and the job's `losses` as pairs of step and held-out loss, if it was evaluated.
+
+A method is one of the constants below, "powersgd:RANK", or a value of PYCOLL_CODEC.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
+import re
 import statistics
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any
 
-SCHEMA = "pycoll-finetune/1"
-DENSE, FP16, POWER_SGD, AUTO, ALONE = "gloo", "fp16", "powersgd", "auto", "alone"
+from harness.hosts import bits
+
+SCHEMA = "pycoll-finetune/2"
+DENSE, FP16, POWER_SGD, AUTO = "gloo", "fp16", "powersgd", "auto"
+ALONE, GLOBAL_BATCH = "alone", "alone-global"
 VIEWS, WRAPPER = "views", "wrapper"
-NAMES = {DENSE: "Gloo", FP16: "Gloo's fp16 hook", AUTO: "`--codec auto`", ALONE: "one machine"}
+NAMES = {DENSE: "Gloo", FP16: "fp16 hook", ALONE: "one machine", GLOBAL_BATCH: "one machine, global batch"}
 NAMES |= {VIEWS: "`--codec auto` with bucket views", WRAPPER: '`DistributedOptimizer` with `"auto"`'}
-FIRST_STEPS = 2  # They map memory, and DDP rebuilds its buckets. PowerSGD's hook sends dense gradients in them.
 Run = dict[str, Any]
 
 
+def is_hook(method: str) -> bool:
+    return method == FP16 or method.startswith(f"{POWER_SGD}:")
+
+
+def is_alone(method: str) -> bool:
+    return method in (ALONE, GLOBAL_BATCH)
+
+
+def is_codec(method: str) -> bool:
+    return method not in NAMES and not is_hook(method)
+
+
 def name_of(method: str) -> str:
-    return NAMES.get(method) or f"Gloo's PowerSGD hook of rank {method.partition(':')[2]}"
+    if method in NAMES:
+        return NAMES[method]
+    return f"PowerSGD hook, rank {method.partition(':')[2]}" if is_hook(method) else f"`--codec {method}`"
 
 
 def rate_name(rate: str) -> str:
-    return f"{rate[:-4]} {rate[-4].upper()}bit/s"
+    return "unlimited" if rate == "none" else f"{rate[:-4]} {rate[-4].upper()}bit/s"
 
 
-def pace_of(run: Run) -> float:
-    """The seconds of a step. A short run may still be warming up, so its fastest step counts."""
-    steady = run["seconds"][FIRST_STEPS:]
-    return statistics.median(steady) if run["losses"] or run.get("in_turns") else min(steady)
+def choices_of(run: Run) -> list[str]:
+    """The codecs that "auto" has trained with, in order."""
+    return re.findall(r'trains with codec="([^"]+)"', "\n".join(run["logged"]))
+
+
+def pace_of(runs: Iterable[Run]) -> float:
+    """The median seconds of a step."""
+    return float(statistics.median(seconds for run in runs for seconds in run["seconds"]))
 
 
 @dataclass(frozen=True)
 class Course:
-    """A method's training under one seed. `clock` is the run that timed it, which may have fewer steps."""
+    """A method's loss curve under one seed, and its seconds a step on one link."""
 
     losses: list[tuple[int, float]]
-    clock: Run
+    pace: float
     dense_loss: float
-
-    @property
-    def pace(self) -> float:
-        return pace_of(self.clock)
-
-    def seconds_at(self, step: float) -> float:
-        timed = self.clock["seconds"][: int(step)]
-        return sum(timed) + (step - len(timed)) * self.pace
 
     @property
     def steps(self) -> float:
@@ -65,7 +81,7 @@ class Course:
 
     @property
     def seconds(self) -> float:
-        return self.seconds_at(self.steps) if math.isfinite(self.steps) else math.inf
+        return self.steps * self.pace
 
 
 class Results:
@@ -78,77 +94,73 @@ class Results:
 
     @property
     def rates(self) -> list[str]:
-        return list(dict.fromkeys(run["rate"] for run in self.runs if run["method"] == AUTO))
+        return sorted({run["rate"] for run in self.runs if not is_alone(run["method"])}, key=bits)
+
+    @property
+    def methods(self) -> list[str]:
+        return list(dict.fromkeys(run["method"] for run in self.runs))
 
     def find(self, **wanted: Any) -> list[Run]:
         return [run for run in self.runs if wanted.items() <= run.items()]
 
+    def timed(self, method: str, rate: str) -> list[Run]:
+        return self.find(method=method) if is_alone(method) else self.find(method=method, rate=rate)
+
+    def gain(self, method: str, rate: str) -> float:
+        """Tokens a second, over those of one machine with one host's batch."""
+        batches = 1 if method == ALONE else 2
+        return batches * pace_of(self.timed(ALONE, rate)) / pace_of(self.timed(method, rate))
+
     def dense_loss(self, seed: int) -> float:
-        return next(run["losses"][-1][1] for run in self.find(method=DENSE, seed=seed) if run["losses"])
+        return self.losses(DENSE, "", seed)[-1][1]
+
+    def losses(self, method: str, rate: str, seed: int) -> list[tuple[int, float]]:
+        """Only under "auto" does the curve depend on the link, through the codecs that are chosen. Empty if unknown.
+
+        The global batch on one machine is dense training. The fp16 hook gets that curve too, which favours the hook.
+        """
+        runs = self.find(method=DENSE if method in (FP16, GLOBAL_BATCH) else method, seed=seed)
+        if method == AUTO:
+            own = self.find(method=AUTO, rate=rate, seed=seed)
+            runs = own + [run for run in runs if any(choices_of(run) == choices_of(each) for each in own)]
+        return next((run["losses"] for run in runs if run["losses"]), [])
 
     def course(self, method: str, rate: str, seed: int) -> Course:
-        """pycoll has its own run, whose codec depends on the link.
+        return Course(self.losses(method, rate, seed), pace_of(self.timed(method, rate)), self.dense_loss(seed))
 
-        A peer's losses do not, so it gets the clock of the run that took turns with pycoll's, or else its fastest.
-        """
-        if method == AUTO:
-            (own,) = self.find(method=AUTO, rate=rate, seed=seed)
-            return Course(own["losses"], own, self.dense_loss(seed))
-        course, beside = (
-            self._at_its_fastest(method, rate, seed),
-            self.find(method=method, rate=rate, seed=seed, in_turns=True),
+    def seconds(self, method: str, rate: str) -> float:
+        """To the dense loss, as the mean of the seeds."""
+        return statistics.mean(self.course(method, rate, seed).seconds for seed in self.seeds)
+
+    def contenders(self, rate: str) -> list[str]:
+        """The fastest way to use one machine, plain Gloo, torch's fastest hook, and pycoll's fastest option."""
+        alone, hook, codec = (
+            min(filter(kind, self.methods), key=lambda method: self.seconds(method, rate))
+            for kind in (is_alone, is_hook, is_codec)
         )
-        return replace(course, clock=beside[0]) if beside else course
-
-    def _at_its_fastest(self, peer: str, rate: str, seed: int) -> Course:
-        """A busy machine then never favours pycoll."""
-        losses = next(run["losses"] for run in self.find(method=peer, seed=seed) if run["losses"])
-        runs = [run for run in self.find(method=peer, rate="none" if peer == ALONE else rate) if "in_turns" not in run]
-        return Course(losses, min(runs, key=pace_of), self.dense_loss(seed))
-
-    def seconds(self, method: str, rate: str) -> list[float]:
-        return [self.course(method, rate, seed).seconds for seed in self.seeds]
-
-    def clocks(self, method: str, rate: str) -> list[Run]:
-        return [self.course(method, rate, seed).clock for seed in self.seeds]
-
-    def speedup(self, peer: str, rate: str) -> float:
-        return sum(self.seconds(peer, rate)) / sum(self.seconds(AUTO, rate))
-
-    def best_power_sgd(self, rate: str) -> str:
-        """The rank that is fastest under the first seed, or has the lowest loss if none reaches the dense one."""
-
-        def cost(method: str) -> tuple[float, float]:
-            course = self._at_its_fastest(method, rate, self.seeds[0])
-            return course.seconds, course.losses[-1][1]
-
-        return min((run["method"] for run in self.find(rate=rate) if run["method"].startswith(POWER_SGD)), key=cost)
-
-    def methods(self, rate: str) -> list[str]:
-        return [DENSE, FP16, self.best_power_sgd(rate), AUTO, ALONE]
-
-    def closest_peer(self, rate: str) -> str:
-        """The fastest of the other distributed methods."""
-        return min(self.methods(rate)[:3], key=lambda method: sum(self.seconds(method, rate)))
+        return [alone, DENSE, hook, codec]
 
     def table(self) -> str:
-        """A row for each rate and method. Where a cell has several figures, they are those of the seeds."""
-        lines = ["| link | method | MB a step | seconds a step | steps to the dense loss | seconds to the dense loss |"]
-        lines.append("| --- " * 6 + "|")
-        for rate in self.rates:
-            for method in self.methods(rate):
-                courses = [self.course(method, rate, seed) for seed in self.seeds]
-                cells = [
-                    rate_name(rate),
-                    name_of(method),
-                    f"{statistics.mean(each.clock['bytes'] for each in courses) / 1e6:.0f}",
-                    f"{statistics.mean(each.pace for each in courses):.1f}",
-                    ", ".join(_figure(each.steps, each.losses[-1][0]) for each in courses),
-                    ", ".join(_figure(each.seconds, each.seconds_at(each.losses[-1][0])) for each in courses),
-                ]
-                lines.append(f"| {' | '.join(cells)} |")
-        return "\n".join(lines)
+        """A row for each method, and a column for each rate. Several figures in a cell are those of the seeds."""
+        rates = self.rates
+        lines = [["method", "MB a step", "steps", *map(rate_name, rates)], ["---"] * (3 + len(rates))]
+        for method in self.methods:
+            sent = (f"{self.timed(method, rate)[0]['bytes'] / 1e6:.0f}" for rate in rates)
+            courses = [[self.course(method, rate, seed) for seed in self.seeds] for rate in rates]
+            steps = (", ".join(_figure(each.steps, each.losses[-1][0]) for each in row) for row in courses)
+            times = (
+                ", ".join(_figure(each.seconds, each.losses[-1][0] * each.pace) for each in row)
+                + f" ({row[0].pace:.1f})"
+                for row in courses
+            )
+            lines.append([name_of(method), _by_rate(sent), _by_rate(steps), *times])
+        return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _by_rate(cells: Iterable[str]) -> str:
+    every = list(cells)
+    return every[0] if len(set(every)) == 1 else " / ".join(every)
 
 
 def _figure(value: float, end_of_run: float) -> str:
-    return f"{value:.0f}" if math.isfinite(value) else f"over {end_of_run:.0f}"
+    return f"{value:,.0f}" if math.isfinite(value) else f"over {end_of_run:,.0f}"

@@ -1,6 +1,6 @@
 """Fine-tunes all of a language model with DDP over Gloo. It knows nothing of pycoll, unless it is to use the wrapper.
 
-Rank 0 prints JSON: the seconds of each step, pairs of step and held-out loss, the median bytes of a step, the CPU
+Rank 0 prints JSON: the seconds of each step, pairs of step and held-out loss, the bytes of each step, the CPU
 seconds of its own thread and of all others in each step, and its peak memory.
 """
 
@@ -11,6 +11,7 @@ import gzip
 import json
 import os
 import resource
+import subprocess
 import time
 from pathlib import Path
 from typing import Any
@@ -63,15 +64,10 @@ def bytes_sent() -> int:
     return int(Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()[8])
 
 
-def await_turn(pipes: list[Path], *, has_turn: bool) -> None:
-    """Jobs that share the cores pass a byte around a ring of named pipes, and only its holder trains."""
+def run_between_steps(command: list[str]) -> None:
     dist.barrier()
     if dist.get_rank() == 0:
-        own, following = pipes
-        if has_turn:
-            following.write_bytes(b".")
-        with own.open("rb", buffering=0) as pipe:
-            pipe.read(1)
+        subprocess.run(command, check=True, timeout=60)
     dist.barrier()
 
 
@@ -90,12 +86,10 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
         optimizer = pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec="auto")
     torch.manual_seed(size * args.seed + rank)
     seconds, sent, losses, cpu = [], [], [], []
-    if args.pipes:  # The first round only shows that all jobs have loaded their models.
-        await_turn(args.pipes, has_turn=False)
     dist.barrier()
     for step, batch in enumerate(batches, 1):
-        if step in args.turns:
-            await_turn(args.pipes, has_turn=True)
+        if command := args.before.get(str(step)):
+            run_between_steps(command)
         begin, before, own, whole = time.perf_counter(), bytes_sent(), time.thread_time(), time.process_time()
         optimizer.zero_grad()
         model(batch, labels=batch).loss.backward()
@@ -113,7 +107,7 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
     if any(each != sums[0] for each in sums):
         raise SystemExit("the ranks ended with different weights")
     usage = {"cpu_seconds": cpu, "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10}
-    return {"seconds": seconds, "losses": losses, "bytes": sorted(sent)[len(sent) // 2], **usage}
+    return {"seconds": seconds, "losses": losses, "bytes": sent, **usage}
 
 
 def main() -> None:
@@ -128,8 +122,7 @@ def main() -> None:
     add("--evaluate", action="store_true")
     add("--until", type=float, default=0, help="go on after --steps until the held-out loss has been this low")
     add("--most-steps", type=int, help="but no longer than this")
-    add("--pipes", type=Path, nargs=2, help="take turns with other jobs: this job's named pipe, and the next one's")
-    add("--turns", type=int, nargs="+", default=[], help="the steps with which its turns begin")
+    add("--before", type=json.loads, default={}, help="JSON with the command that rank 0 runs before a step")
     args = parser.parse_args()
     transformers.logging.set_verbosity_error()
     dist.init_process_group("gloo")
