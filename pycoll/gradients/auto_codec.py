@@ -188,7 +188,8 @@ class AutoCodec(Codec):
         # The probe counts as computation, since it has waited for a GPU's backward pass.
         step = unseen_step(comm, work, self._link, time.perf_counter() - begin)
         if (choice := choose(self._link, self._weighed(step), work, self.choice)) != self.choice:
-            self.announce(comm.rank, choice, f"a step would send for about {_duration(step.sending)} without a codec")
+            cause = f"sending a step's gradients would take about {_duration(step.sending)} without compression"
+            self.announce(comm.rank, choice, cause)
         self.timer.reset(time.perf_counter() - since)
         return choice
 
@@ -254,7 +255,7 @@ class AutoCodec(Codec):
             return ""
         self._retry_at |= {codec: _BACKOFF_FACTOR * self._steps, former: 0}
         now, then = _duration(step.seconds), _duration(before.seconds)
-        return f"{self.choice} did not pay: a step took {now} with it, and {then} before"
+        return f"{self.choice} did not pay off: a step took {now}, compared with {then} before the change"
 
     def _weighed(self, step: Step) -> Step:
         """Without the codecs that did not pay, and in favour of the present one."""
@@ -282,8 +283,8 @@ class AutoCodec(Codec):
         if waiting > step.seconds / 2 and not self._has_suggested:
             self._has_suggested = True
             log.warning(
-                '%s: a step of %s still waits %s for the link with %s; codec="%s" sends about a quarter of the bytes, '
-                "but takes more computation",
+                '%s: under codec="auto", a step of %s still waits %s for the network with %s; consider codec="%s", '
+                "which sends about a quarter as many bytes but needs more computation",
                 *(self.who, _duration(step.seconds), _duration(waiting), self.choice, LOW_RANK),
             )
 
@@ -304,7 +305,8 @@ class AutoCodec(Codec):
         """Takes the choice of a checkpoint, and warns once of error reset that the program has not allowed."""
         self.choice = choice
         if choice.error_reset and not self._error_reset:
-            self.announce(rank, choice, "the checkpoint had chosen that; new runs need error_reset=True for it")
+            cause = "the checkpoint was saved with error reset; a new run uses error reset only with error_reset=True"
+            self.announce(rank, choice, cause)
 
     def resume_averaging(self, choice: Choice | None) -> None:
         """For a front end without error reset. Its strongest codec stands in for a choice that it lacks."""
@@ -326,25 +328,26 @@ def read_choice(state: Entries, key: str = "auto") -> Choice | None:
 
 def _obstacle(comm: Communicator, work: Workload) -> str:
     if not (work.is_networked or is_networked(comm)):
-        return "its ranks share memory"
+        return "all ranks share memory"
     if not any(work.sizes):
-        return "it compresses only matrices of 16- or 32-bit floats from 4 KiB on, and the model trains none"
-    return "invariant sums take no codec" if variables.flag("PYCOLL_INVARIANT") else ""
+        return "the model trains no matrix of 16- or 32-bit floats of at least 4 KiB, and only those are compressed"
+    return "PYCOLL_INVARIANT rules out compression" if variables.flag("PYCOLL_INVARIANT") else ""
 
 
 def _cause(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
     if link is None:
-        return f"gradients travel for only {_duration(step.sending)} of a step of {_duration(step.seconds)}"
+        return f"communication takes only {_duration(step.sending)} of a step of {_duration(step.seconds)}"
     if not link.is_slow:
-        return "the link is about as fast as the processors can compress"
+        return "the network sends gradients about as fast as the processors can compress them"
     dense, shortest = step.predicted[NONE], min(step.predicted.values())
     if choice.error_reset:
-        return f"a step computes for {_duration(step.compute)}, and takes {_duration(shortest)} with averaged gradients"
+        compute, averaged = _duration(step.compute), _duration(shortest)
+        return f"a step computes for only {compute}, but takes at least {averaged} with averaged gradients"
     if choice.codec == NONE:
-        return f"a step takes about {_duration(dense)}, and at best {_duration(shortest)} with a codec"
-    return (
-        f"a step takes about {_duration(step.predicted[choice.codec])} with it, and {_duration(dense)} without a codec"
-    )
+        best = _duration(shortest)
+        return f"a step takes about {_duration(dense)} without compression, compared with at best {best} with a codec"
+    chosen = _duration(step.predicted[choice.codec])
+    return f"a step takes about {chosen} with this codec, compared with {_duration(dense)} without compression"
 
 
 def _duration(seconds: float) -> str:

@@ -91,11 +91,11 @@ class UseWatch:
             return
         self._is_settled = True
         if self._option.variable != CODEC and sharded_shapes():
-            cause = f"it does not reach FSDP2; use --codec or {CODEC} instead"
+            cause = f"this variable applies only to DistributedDataParallel; for FSDP2, use --codec or {CODEC} instead"
         else:
             models = "DistributedDataParallel" + " or FSDP2" * (self._option.variable == CODEC)
             cause = (
-                f"no model has trained under {models}, and it cannot find the gradients of DeepSpeed, FSDP1 or "
+                f"no model has trained under {models}, and pycoll cannot find the gradients of DeepSpeed, FSDP1 or "
                 f'averaging by hand; use {models}, or pycoll.DistributedOptimizer(codec="{self._option.codec}")'
             )
-        self._option.say(f"it has compressed nothing, since {cause}")
+        self._option.say(f"the option has compressed nothing, since {cause}")

@@ -139,7 +139,7 @@ def test_error_reset_of_a_checkpoint_goes_on_with_one_warning_and_does_not_come_
         resumed.broadcast_state(1)
         train(comm.rank, model, resumed, range(16))
         assert "error_reset" in resumed.state_dict()["pycoll"]
-        assert ["since the checkpoint had chosen that" in line for line in log.lines] == [True] * (comm.rank == 0)
+        assert ["since the checkpoint was saved with" in line for line in log.lines] == [True] * (comm.rank == 0)
         for choice, wanted in (INT8, INT8), (RESET, INT4):
             choices.append(choice)
             train(comm.rank, model, resumed, range(8))

@@ -182,7 +182,7 @@ def test_it_sees_a_link_recover_just_after_a_change_on_a_busy_machine(simulation
 @pytest.mark.parametrize(("compute", "shown"), [(0.05, r"\d+ ms"), (12.0, r"1\d s")])
 def test_the_log_gives_long_steps_in_seconds(simulation, caplog, compute, shown):
     simulation.train(1, 1e7, compute, LARGE_LAST)
-    assert re.search(f"a step takes about {shown} with it", caplog.text), caplog.text
+    assert re.search(f"a step takes about {shown} with this codec", caplog.text), caplog.text
 
 
 def test_a_choice_that_did_not_pay_is_taken_back_and_seldom_tried_again(simulation, caplog):

@@ -22,7 +22,7 @@ with Hosts(2, "none") as hosts:
         script = draw(seed)
         is_valid, faults, lines = try_script(script, hosts)
         counts["compared" if is_valid else "refused by torch"] += 1
-        counts["with a codec"] += is_valid and any("compresses its" in line or "with it," in line for line in lines)
+        counts["with a codec"] += is_valid and any("compresses its" in line or "this codec," in line for line in lines)
         counts["different"] += is_valid and bool(faults)
         if not is_valid:
             print(f"seed {seed} does not end on Gloo: {faults[0].strip().splitlines()[-1][:160]}", flush=True)
