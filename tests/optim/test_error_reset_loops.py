@@ -1,4 +1,4 @@
-"""The loops that error reset changes, written as docs/optimizers.md advises."""
+"""The loops that error reset changes, written as docs/error-reset.md advises."""
 
 import pytest
 
