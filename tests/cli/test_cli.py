@@ -52,9 +52,10 @@ def flags(vendor: str, version: tuple[int, ...], ranks: int, cores: int, **more:
 
 
 def test_flags_of_open_mpi():
-    assert flags("Open MPI", (5, 0, 11), 2, 2) == "mpirun --with-ft ulfm --bind-to core -x A=b -n 2 x"
+    rest = "-x OMPI_MCA_btl_tcp_flags=send,inplace,need-ack,need-csum,hetero-rdma -x A=b"
+    assert flags("Open MPI", (5, 0, 11), 2, 2) == f"mpirun --with-ft ulfm --bind-to core {rest} -n 2 x"
     crowded = flags("Open MPI", (5, 0, 11), 3, 2)
-    assert crowded == "mpirun --with-ft ulfm --map-by :OVERSUBSCRIBE --bind-to none -x A=b -n 3 x"
+    assert crowded == f"mpirun --with-ft ulfm --map-by :OVERSUBSCRIBE --bind-to none {rest} -n 3 x"
     assert "--map-by slot:PE=4 --bind-to core" in flags("Open MPI", (5, 0, 11), 2, 8)
     assert flags("Open MPI", (4, 1, 6), 2, 2).startswith("mpirun --mca orte_enable_recovery 1 ")
     assert "--host a:1,b:1" in flags("Open MPI", (5, 0, 11), 2, 2, hosts="a:1,b:1")

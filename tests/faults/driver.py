@@ -18,6 +18,7 @@ from support.namespaces import Forks, Hosts, missing
 
 import pycoll
 from pycoll.cli.run.launch import RANK_SCRIPT
+from pycoll.cli.run.mpirun import TCP_WITHOUT_PUT
 
 from . import rank
 from .injection import Injection
@@ -120,7 +121,8 @@ def between_hosts(injection: Injection, count: int = HOSTS) -> Record:
     fields = json.dumps(asdict(injection))
     with Hosts(count) as hosts, TemporaryDirectory() as folder:
         # As `pycoll run` starts it, for Open MPI ends all ranks of a host where one ends with another exit code than 0.
-        command = ["env", f"PYCOLL_RUN_DIR={folder}", "sh", RANK_SCRIPT, sys.executable, str(RANK), fields]
+        variables = (f"{name}={value}" for name, value in (TCP_WITHOUT_PUT | {"PYCOLL_RUN_DIR": folder}).items())
+        command = ["env", *variables, "sh", RANK_SCRIPT, sys.executable, str(RANK), fields]
         ended = hosts.run(hosts.ranks(Path(sys.prefix), injection.size // count, command, survive=True), LIMIT)
     return Record(f"{ended.stdout}\n{ended.stderr}", ended.returncode is None, sees_stops=False)
 

@@ -67,6 +67,18 @@ def test_a_rank_that_is_lost_over_tcp(end, words):
     assert not silent or all(float(seconds) > 0.4 for _, seconds, _ in raised), result
 
 
+@pytest.mark.slow
+@pytest.mark.mpi
+@pytest.mark.skipif(not available("mpi") or mpi_kind() != "openmpi", reason="needs Open MPI")
+def test_a_sender_over_mpi_raises_if_its_receiver_dies_in_a_long_transfer():
+    """With its default flags, Open MPI 5.0 deadlocks within the sender's call."""
+    with Hosts(2, "1gbit") as hosts:
+        run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "mpi", "--hosts", ",".join(hosts.names)]
+        run += ["--env", "OMPI_MCA_btl_tcp_if_include=eth0", WORKER.replace("hosts.py", "receiver_dies.py")]
+        result = hosts.run(hosts.on(0, ["env", f"PRTE_MCA_plm_ssh_agent={LAUNCHER}", *run]), DEADLINE)
+    assert re.search(r"raised: broadcast .* rank 1 on host", result.stdout), result
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("how", "fates"),

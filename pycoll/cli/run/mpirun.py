@@ -20,6 +20,9 @@ from . import slurm
 AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{suffix}": "1" for prefix in ("OMPI", "PRTE") for suffix in ("", "_CONFIRM")}
 _MARK = "pycoll-argument="  # which rank.sh takes off
 _PML = "OMPI_MCA_pml"
+# Open MPI's default without "put". If the receiver of a put over TCP dies, the sender of Open MPI 5.0 takes a lock that
+# it holds already, and never returns from MPI.
+TCP_WITHOUT_PUT = {"OMPI_MCA_btl_tcp_flags": "send,inplace,need-ack,need-csum,hetero-rdma"}
 
 
 @dataclass(frozen=True)
@@ -123,7 +126,7 @@ def _command(
 
 def uses_ulfm(mpi: Mpi, env: Mapping[str, str]) -> bool:
     """env: what the ranks get beyond our environment. ULFM hangs or crashes over any PML but ob1."""
-    return mpi.has_ulfm and (_allows(_site_pml(mpi, env), "ob1") if mpi.ulfm is None else mpi.ulfm)
+    return mpi.has_ulfm and (_allows(_site_parameter(mpi, env, _PML), "ob1") if mpi.ulfm is None else mpi.ulfm)
 
 
 def marked(program: Sequence[str], *, is_shown: bool) -> list[str]:
@@ -168,18 +171,19 @@ def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:
     return ",".join(map(str, hosts))
 
 
-def _site_pml(mpi: Mpi, env: Mapping[str, str]) -> str:
-    """The PMLs that Open MPI may select, such as "ucx" or "^cm"; "" if nothing restricts them."""
+def _site_parameter(mpi: Mpi, env: Mapping[str, str], variable: str) -> str:
+    """An MCA parameter that is a list, such as "ucx" or "^cm"; "" if neither its variable nor a file sets it."""
     env = {**os.environ, **env}
-    if _PML in env:
-        return env[_PML]
+    if variable in env:
+        return env[variable]
+    line = rf"^[ \t]*{variable.removeprefix('OMPI_MCA_')}[ \t]*=[ \t]*([\w,^-]*)"
     prefix = Path(env.get("OPAL_PREFIX") or Path(mpi.mpirun).resolve().parent.parent)
     folders = [prefix / "etc", *(sorted(Path("/etc").glob("openmpi*")) if prefix.is_relative_to("/usr") else ())]
     usual = [Path(env.get("HOME", "/"), ".openmpi/mca-params.conf"), *(f / "openmpi-mca-params.conf" for f in folders)]
     named = env.get("OMPI_MCA_mca_base_param_files")
     for file in map(Path, named.split(",")) if named else usual:
         with suppress(OSError):
-            if found := re.findall(r"^[ \t]*pml[ \t]*=[ \t]*([\w,^]*)", file.read_text("latin-1"), re.MULTILINE):
+            if found := re.findall(line, file.read_text("latin-1"), re.MULTILINE):
                 return found[-1]
     return ""
 
@@ -191,9 +195,10 @@ def _allows(selection: str, component: str) -> bool:
 
 def _open_mpi(mpi: Mpi, at: Placement, env: Mapping[str, str], inherited: Iterable[str]) -> list[str]:
     if uses_ulfm(mpi, env):
-        flags, pml = ["--with-ft", "ulfm"], _site_pml(mpi, env)
+        flags, pml = ["--with-ft", "ulfm"], _site_parameter(mpi, env, _PML)
         if pml and (_allows(pml, "ucx") or _allows(pml, "cm")):  # --with-ft makes ob1 only the default.
             env = {**env, _PML: "ob1"}
+        env = {name: value for name, value in TCP_WITHOUT_PUT.items() if not _site_parameter(mpi, env, name)} | {**env}
     elif mpi.has_ulfm:
         flags = ["-x", "OMPI_MCA_mpi_ft_enable=0"]  # Ranks read this too.
     else:
