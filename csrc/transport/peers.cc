@@ -2,6 +2,8 @@
 
 #include <sched.h>
 
+#include <algorithm>
+
 #include "core/deadline.h"
 #include "core/interrupt.h"
 #include "core/wait_clock.h"
@@ -75,6 +77,13 @@ void Peers::expire(const std::vector<int>& awaited) {
   std::string statuses;
   for (const int peer : awaited)
     if (peer != kAnySource) statuses += concat("; ", status(peer));
+  // A message is often late because its sender waits for a third rank. The others' last calls show such a chain.
+  constexpr int kMostOthers = 6;
+  for (int other = 0, shown = 0; !in_collective() && other < size() && shown < kMostOthers; ++other) {
+    if (other == rank_ || std::ranges::find(awaited, other) != awaited.end() || !started(other)) continue;
+    statuses += concat("; ", status(other));
+    ++shown;
+  }
   fail({Failure::Kind::timeout, -1, "", "",
         concat(current(), ": rank ", world_rank(rank_), " exceeded its timeout waiting for ", names_of(awaited),
                statuses)});

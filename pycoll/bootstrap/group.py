@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import os
+import re
 import secrets
 import socket
 from collections.abc import Callable, Sequence
@@ -33,6 +34,7 @@ from .segment import SharedSegment
 from .tcp_link import Processes, boot_id, join, known_links, network_namespace
 
 _MOST_OVERFLOW = 1 << 30  # bytes of a rank's messages that wait in shared memory for busy neighbours
+_BOOT_ID = re.compile(r" [0-9a-f]{8}-[0-9a-f-]{27} ")  # in a node_key(), unless it is hidden
 
 
 @dataclass(frozen=True)
@@ -220,8 +222,8 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
             link.drop_inbox(address[1])
         raise
     # Containers on one kernel are different nodes, but share its cores.
-    boot = _if_shown(boot_id)
-    sharers = neighbours if boot == "hidden" else [i for i, peer in enumerate(roster.peers) if boot in peer.node]
+    boot = _BOOT_ID.search(roster.peers[rank].node)  # Reading the file again could fail for lack of a descriptor.
+    sharers = [i for i, peer in enumerate(roster.peers) if boot[0] in peer.node] if boot else neighbours
     machine = {i: Allowance(int(core_masks[i], 16), roster.peers[i].quotas) for i in {*neighbours, *sharers}}
     set_codec_threads(settings.codec_threads, machine[rank], list(machine.values()))
     if is_throttled:

@@ -240,7 +240,7 @@ def _want_all_well(facts: list[dict[str, Any]]) -> None:
 
 
 def boot_id() -> str:
-    """Raises OSError. Each new group reads it, and a Path and a text file would take several times as long."""
+    """Raises OSError. A Path and a text file would take several times as long."""
     with open("/proc/sys/kernel/random/boot_id", "rb", buffering=0) as file:  # noqa: PTH123
         return file.read(64).decode()
 

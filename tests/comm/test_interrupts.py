@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from faults.kinds import duplicate, no_threads, without_threads
+from faults.kinds import duplicate, no_threads, without_descriptors, without_threads
 from support.launch import available, run_forked, run_group, run_ranks
 from support.starts import Start, over_ranks
 from support.waiting import NEVER, Flags, is_stopped, until
@@ -215,6 +215,37 @@ def test_a_rank_without_descriptors_calls_nobody_dead():
     for outcome in run_forked(3, body, timeout=60):
         assert "made" in outcome.output or "TransportError" in outcome.output, outcome.output
         assert "PeerFailed" not in outcome.output, outcome.output
+
+
+@pytest.mark.parametrize("spare", range(4))
+def test_a_leader_with_few_descriptors_left_raises_no_bare_error(spare):
+    """One descriptor may suffice for the group's memory, and leave none for what follows."""
+
+    class Spare(random.Random):
+        def randrange(self, _):
+            return spare
+
+    def body(comm):
+        comm.barrier()
+        with contextlib.suppress(pycoll.TransportError):
+            (duplicate if comm.rank else without_descriptors)(comm, Spare())
+
+    run_group(2, body)
+
+
+def test_the_timeout_of_a_message_names_the_rank_that_its_sender_waits_for():
+    flags = Flags()
+
+    def body(comm):
+        comm.barrier()
+        if comm.rank == 0:
+            return flags.wait(1, 2)
+        comm.timeout = 0.2 if comm.rank == 2 else NEVER
+        with pytest.raises(pycoll.Timeout, match=r"waiting for rank 1; .*rank 0 last called barrier"):
+            comm.sendrecv(np.ones(1), 0, np.empty(1), comm.rank - 1)
+        flags.set(comm.rank)
+
+    run_group(3, body)
 
 
 def test_a_rank_that_becomes_another_program_is_missed(tmp_path):
