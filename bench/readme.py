@@ -1,4 +1,4 @@
-"""Measures every figure of the README, and writes its tables and its plot. Needs root and an idle machine.
+"""Measures every figure of the README, and writes its tables and plots. Needs root and an idle machine.
 
     sudo make bench-readme
 
@@ -21,15 +21,21 @@ from collectives.everyday.results import comparisons_of, faults_of
 from harness import BENCH, ROOT, machine
 from harness.command import fail, parser_of
 from harness.document import write
-from harness.hosts import require_hosts
-from training.finetune.results import ALONE, DENSE, Results, name_of, rate_name
+from harness.hosts import bits, require_hosts
+from training.finetune import report, steps
+from training.finetune.results import GLOBAL_BATCH, POWER_SGD, Results, name_of, rate_name
 from training.suite.report import Report
 from training.suite.tasks import ORDINARY_TASKS
 from workloads.results import cells_by_setting
 
-RESULTS, PLOT = BENCH / "results" / "readme", ROOT / "docs" / "images" / "slow-link.png"
+RESULTS, IMAGES = BENCH / "results" / "readme", ROOT / "docs" / "images"
+FINETUNE = (
+    "slow_link.py --model distilbert/distilgpt2 --rates 20mbit 100mbit 1gbit --seeds 0 --codecs auto lowrank:0.5 "
+    "--timeout 3000"
+)
 RUNS = {
-    "finetune": "slow_link.py --model distilbert/distilgpt2 --plot {folder}/plot.png",
+    "finetune": f"{FINETUNE} --sequences 8",
+    "small-batch": f"{FINETUNE} --gain --steps 9",
     "calls": "ordinary.py --settings shm2,mpi,10gbit,2x4-mpi --arrays numpy-float32 --runs 3",
     "fsdp": "apps.py --settings 2x4 --workloads fsdp_step",
     "ddp": "apps.py --settings hosts --workloads ddp_step",
@@ -40,23 +46,32 @@ CALLS = {
     "10gbit": ("All calls over MPI", "2 hosts, 10 Gbit/s"),
 }
 SUITE = BENCH / "results" / "2027-01-02-training-suite.json"
-TRAINING_PAGE = ROOT / "docs" / "performance" / "training.md"
-TRAINING_TABLE = re.compile(r"^\| link \| method \| .*(\n\|.*)+", re.MULTILINE)
-TABLE = re.compile(r"^\| what \| where \| .*\n(\|.*\n)+\n.*\n", re.MULTILINE)
+README, TRAINING_PAGE = ROOT / "README.md", ROOT / "docs" / "performance" / "training.md"
+OVERVIEW = ROOT / "docs" / "performance.md"
+TOKENS = 128  # of a sequence
 
 
 def measure(folder: Path) -> None:
     for name, line in RUNS.items():
-        script, *options = line.format(folder=folder).split()
-        file = folder / f"{name}.json"
-        # The fine-tuning resumes its own file, and draws the plot last.
-        last = folder / "plot.png" if name == "finetune" else file
-        if not last.exists():
+        script, *options = line.split()
+        file, is_finetuning = folder / f"{name}.json", line.startswith(FINETUNE)
+        if is_finetuning or not file.exists():  # A fine-tuning resumes its own file.
             subprocess.run([sys.executable, BENCH / script, *options, "--json", file], timeout=4 * 3600)
         # A benchmark's status also counts its speed targets, so only its file tells whether the results are right.
-        document = json.loads(file.read_text()) if last.exists() else {"failures": ["it did not finish"]}
-        if faults := (faults_of(document) if name == "calls" and file.exists() else document.get("failures")):
+        document = json.loads(file.read_text()) if file.exists() else {"failures": ["it did not finish"]}
+        if is_finetuning and file.exists():
+            faults = [] if is_complete(document) else ["it did not finish"]
+        else:
+            faults = faults_of(document) if name == "calls" and file.exists() else document.get("failures")
+        if faults:
             fail(f"{script} failed: {faults[0]}; to repeat it, delete {file}")
+
+
+def is_complete(finetuned: dict[str, Any]) -> bool:
+    """Whether the file has the last job: that of the last codec or hook, on the slowest link."""
+    settings = finetuned["settings"]
+    last = settings["codecs"][-1] if settings["gain"] else f"{POWER_SGD}:{settings['powersgd_ranks'][-1]}"
+    return bool(Results(finetuned["runs"]).find(method=last, rate=min(settings["rates"], key=bits)))
 
 
 def keep_only_medians(file: Path) -> None:
@@ -69,14 +84,45 @@ def keep_only_medians(file: Path) -> None:
     write(file, document)
 
 
-def finetuning() -> Results:
-    return Results(json.loads((RESULTS / "finetune.json").read_text())["runs"])
+def stored(name: str) -> dict[str, Any]:
+    return dict(json.loads((RESULTS / f"{name}.json").read_text()))
 
 
-def table() -> str:
-    """The README's table and the line below it, from the stored results."""
-    found = {name: json.loads((RESULTS / f"{name}.json").read_text()) for name in RUNS}
-    rows = [("finetune", *row) for row in training_rows(finetuning())]
+def finetuning(name: str = "finetune") -> Results:
+    return Results(stored(name)["runs"])
+
+
+def tables() -> dict[tuple[Path, str], str]:
+    """What each marked part of a page should hold, from the stored results."""
+    return {
+        (README, "headline"): headline(finetuning()),
+        (README, "other results"): other_results(),
+        (TRAINING_PAGE, "times"): finetuning().table(),
+        (TRAINING_PAGE, "steps"): steps.table(finetuning()),
+        (TRAINING_PAGE, "steps of the small batch"): steps.table(finetuning("small-batch")),
+        (OVERVIEW, "conditions"): conditions(),
+    }
+
+
+def marked(name: str) -> re.Pattern[str]:
+    """The lines between a page's comment and the next empty line."""
+    return re.compile(rf"(?<=<!-- bench/readme\.py writes: {name} -->\n).+(\n.+)*")
+
+
+def headline(results: Results) -> str:
+    lines = ["| link | one machine | Gloo | torch's best hook | pycoll |", "| --- " * 5 + "|"]
+    for rate in results.rates:
+        alone, _, hook, own = methods = results.contenders(rate)
+        times = [results.seconds(method, rate) for method in methods]
+        cells = [f"**{each:,.0f} s**" if each == min(times) else f"{each:,.0f} s" for each in times]
+        notes = ["global batch" * (alone == GLOBAL_BATCH), "", name_of(hook).replace(" hook", ""), name_of(own)]
+        cells = [f"{cell} ({note})" if note else cell for cell, note in zip(cells, notes, strict=True)]
+        lines.append(f"| {rate_name(rate)} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def other_results() -> str:
+    found, rows = {name: stored(name) for name in RUNS}, []
     for name, what, where in (
         ("fsdp", "An FSDP2 step with little compute", "2 hosts of 4 ranks, 100 Mbit/s"),
         ("ddp", "An uncompressed DDP step", "2 hosts, 1 Gbit/s"),
@@ -90,36 +136,26 @@ def table() -> str:
         rows.append(("calls", what, where, PEERS[peer], f"**{score.mean:.2f}×**; worst call {score.worst.value:.2f}×"))
     lines = ["| what | where | closest peer | pycoll |", "| --- | --- | --- | --- |"]
     lines += [f"| [{what}](bench/results/readme/{name}.json) | {' | '.join(cells)} |" for name, what, *cells in rows]
-    return "\n".join([*lines, loss_row(), "", conditions(found), ""])
-
-
-def training_rows(results: Results) -> list[tuple[str, str, str, str]]:
-    rows = []
-    for rate in results.rates:
-        peer = results.closest_peer(rate)
-        closest, dense, alone = (f"{results.speedup(each, rate):.2f}×" for each in (peer, DENSE, ALONE))
-        speed = f"**{closest}**; {dense} beside plain Gloo, {alone} beside one machine"
-        rows.append(("Fine-tuning distilgpt2 with `--codec auto`", f"2 hosts, {rate_name(rate)}", name_of(peer), speed))
-    return rows
+    return "\n".join([*lines, loss_row()])
 
 
 def loss_row() -> str:
     """From the training suite, which takes too long to run with the rest."""
-    report = Report(json.loads(SUITE.read_text())["runs"])
-    losses = {task: report.loss(task, "dense codec=elias:2") for task in ORDINARY_TASKS}
+    suite = Report(json.loads(SUITE.read_text())["runs"])
+    losses = {task: suite.loss(task, "dense codec=elias:2") for task in ORDINARY_TASKS}
     worst = max(losses, key=losses.__getitem__)
     span = f"**{round(min(losses.values()), 1) + 0:.1f} to {losses[worst]:.1f} % higher**; worst task: {worst}"
     what = f"[Held-out loss at two bits, on {len(losses)} small tasks]({SUITE.relative_to(ROOT)})"
     return f"| {what} | 2 or 4 hosts | dense training | {span} |"
 
 
-def conditions(found: dict[str, Any]) -> str:
+def conditions() -> str:
+    found = {name: stored(name) for name in RUNS}
     place, torch = found["calls"]["environment"], found["finetune"]["environment"]["torch"]
     mpi = re.findall(r"\d+\.\d+\.\d+", found["calls"]["versions"]["openmpi"])
-    places = [*found["finetune"]["runs"], *(document["environment"] for document in found.values())]
-    commits = list(dict.fromkeys(each["commit"][:7] for each in places if "commit" in each))
+    commits = list(dict.fromkeys(document["environment"]["commit"][:7] for document in found.values()))
     return (
-        f"Speeds were measured at commit{'s' * (len(commits) > 1)} {', '.join(commits)} "
+        f"The README's speeds were measured at commit{'s' * (len(commits) > 1)} {', '.join(commits)} "
         f"on {place['cores']} cores of an {place['machine']}, "
         f"with torch {torch.partition('+')[0]}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
     )
@@ -127,20 +163,24 @@ def conditions(found: dict[str, Any]) -> str:
 
 def main() -> None:
     parser = parser_of(__doc__)
-    parser.add_argument("--stored", action="store_true", help="only write the table, from the stored results")
+    parser.add_argument(
+        "--stored", action="store_true", help="only write the tables and plots, from the stored results"
+    )
     if not parser.parse_args().stored:
         require_hosts()
         if (place := machine.describe())["changed"] or not place["commit"]:
             fail("wanted a git checkout without uncommitted changes; commit or stash them first")
         measure(folder := ROOT / "out" / "readme" / str(place["commit"]))
-        shutil.copy(folder / "plot.png", PLOT)
         for name in RUNS:
             shutil.copy(folder / f"{name}.json", RESULTS)
         keep_only_medians(RESULTS / "calls.json")
-    readme = ROOT / "README.md"
-    readme.write_text(TABLE.sub(lambda _: table(), readme.read_text()))
-    TRAINING_PAGE.write_text(TRAINING_TABLE.sub(lambda _: finetuning().table(), TRAINING_PAGE.read_text()))
-    print(table())
+    for (page, name), text in tables().items():
+        page.write_text(marked(name).sub(text, page.read_text()))
+    report.plot(finetuning(), IMAGES / "slow-link.png")
+    names = "finetune", "small-batch"
+    batches = {TOKENS * stored(name)["settings"]["sequences"]: finetuning(name) for name in names}
+    report.plot_gains(batches, IMAGES / "second-machine.png")
+    print(headline(finetuning()), other_results(), sep="\n\n")
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ include_patterns = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
+    "tests/README.md",
     "bench/README.md",
     "bench/results/README.md",
     "tests/*/README.md",

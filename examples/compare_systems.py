@@ -5,7 +5,7 @@
     python examples/compare_systems.py --link 100mbit --plot    # 4 hosts on links of 100 Mbit/s; as root
 
 It starts its own ranks, or runs on those of `pycoll run`. A step's computation is the network's own and a sleep, so
-that two cores are enough for all. docs/systems.md says which system is for what. The table has, for each system:
+that two cores are enough for all. docs/choosing.md says which system is for what. The table has, for each system:
 
     to 95 %        seconds until the test accuracy first was that high
     seconds        from the first step until all ranks have the same model; samples/s is of all ranks in that time

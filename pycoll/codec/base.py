@@ -13,8 +13,8 @@ class Codec(Versioned):
     """Base class of all codecs.
 
     A subclass provides `core`, and overrides the properties below that differ for it. Optimizers and collectives read
-    these properties and never test a codec's class. They also read two optional attributes: `block`, the number of
-    elements that share a scale, and `ratio`, the fraction of the elements that a sparse codec sends.
+    these properties, so a new codec needs no change in them. They also read two optional attributes: `block`, the
+    number of elements that share a scale, and `ratio`, the fraction of the elements that a sparse codec sends.
     """
 
     core: _core.Encoder

@@ -1,4 +1,4 @@
-"""The all-reduces of PowerSGD with a budget of bits, whose factors are quantized. docs/codecs.md has the method."""
+"""The all-reduces of PowerSGD with a budget of bits, whose factors are quantized. See docs/codec-internals.md."""
 
 from __future__ import annotations
 

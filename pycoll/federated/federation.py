@@ -195,7 +195,7 @@ class Federation:
             self._model.note_weights()
 
     def stop(self) -> None:
-        """Ends run() after the present round, as if that were its last. Call it on the server, as in `on_round`."""
+        """Ends run() after the present round, with that round's result. Call it on the server, as in `on_round`."""
         if not self.is_server:
             who = "a party" if self._client else f"rank {self._rank}"
             raise InvalidArgument(f"Federation.stop: {who} is not the server, wanted a call there, as in on_round")

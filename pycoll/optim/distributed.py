@@ -98,7 +98,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             parameter changes, and keeps the rest in the weights of its next forward pass. Between steps, all ranks
             have the same model. `codec` then compresses these changes; by default it sends 50 times fewer bytes than
             dense gradients on up to four ranks. With ``codec="auto"`` it only allows error reset, which is then used
-            while the link is too slow for int4.
+            while the link is too slow for two bits.
 
     Raises:
         InvalidArgument: an argument is invalid; the message names it.

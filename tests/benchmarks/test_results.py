@@ -5,7 +5,7 @@ import re
 
 import pytest
 import readme
-from harness import BENCH, ROOT
+from harness import BENCH
 
 pytestmark = pytest.mark.quick
 FILES = sorted((BENCH / "results").rglob("*.json"))
@@ -17,11 +17,8 @@ def test_every_result_names_its_commit_and_processor():
     assert not [name for name, place in places.items() if place.get("machine") in (None, "x86_64", "aarch64")]
 
 
-def test_the_readme_has_the_stored_results_of_clean_commits():
-    assert readme.TABLE.search((ROOT / "README.md").read_text())[0] == readme.table()
+def test_the_pages_have_the_stored_results_of_clean_commits():
+    for (page, name), text in readme.tables().items():
+        assert readme.marked(name).search(page.read_text())[0] == text
     places = [json.loads(file.read_text())["environment"] for file in readme.RESULTS.glob("*.json")]
     assert [place["changed"] for place in places] == [False] * len(readme.RUNS)
-
-
-def test_the_training_page_has_the_stored_results_of_the_fine_tuning():
-    assert readme.TRAINING_TABLE.search(readme.TRAINING_PAGE.read_text())[0] == readme.finetuning().table()

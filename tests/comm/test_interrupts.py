@@ -239,7 +239,8 @@ def test_the_timeout_of_a_message_names_the_rank_that_its_sender_waits_for():
     def body(comm):
         comm.barrier()
         if comm.rank == 0:
-            return flags.wait(1, 2)
+            flags.wait(1, 2)
+            return
         comm.timeout = 0.2 if comm.rank == 2 else NEVER
         with pytest.raises(pycoll.Timeout, match=r"waiting for rank 1; .*rank 0 last called barrier"):
             comm.sendrecv(np.ones(1), 0, np.empty(1), comm.rank - 1)

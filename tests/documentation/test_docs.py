@@ -155,7 +155,7 @@ def test_the_readmes_program_is_compressed_on_a_slow_link(tmp_path):
     with Hosts(2, "20mbit") as hosts:  # On this link, a codec pays even if the machine is busy.
         line = ["pycoll", "run", "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), program.file]
         done = run_command(hosts.on(0, line), 200, cwd=tmp_path, env=ENV)
-    choice = r'trains with codec="(elias|int).*, since a step takes about \d+ ms with it'
+    choice = r'trains with codec="(elias|int).*, since a step takes about \d+ ms with this codec'
     assert re.search(choice, done.stdout + done.stderr), done
     assert float(re.search(r"2 ranks, loss (\S+)", done.stdout)[1]) < 3.2, done  # Predicting zero gives 32.
 
@@ -180,6 +180,6 @@ def test_a_release_has_absolute_links(tmp_path):
     assert run_command([*tool, "v0.0.0", tmp_path]).returncode == 1
     check_command([*tool, f"v{__version__}", tmp_path])
     links = re.findall(r"\]\(([^)]+)\)", (tmp_path / "README.md").read_text())
-    assert f"https://example.org/r/raw/v{__version__}/docs/images/slow-link.png" in links
+    assert f"https://example.org/r/raw/v{__version__}/docs/images/second-machine.png" in links
     assert all(link.startswith("https://") for link in links)
     assert '[project.urls]\nSource = "https://example.org/r"' in (tmp_path / "pyproject.toml").read_text()
