@@ -65,6 +65,12 @@ def test_each_side_gets_its_fastest_method():
     assert RESULTS.contenders("20mbit") == ["alone-global", "gloo", "powersgd:16", "lowrank:0.5"]
 
 
+def test_auto_wins_a_tie_with_a_named_codec():
+    results = Results([*RESULTS.runs, run("elias:3", "1gbit", [1.22], DENSE)])
+    assert results.seconds("elias:3", "1gbit") < results.seconds("auto", "1gbit")
+    assert results.contenders("1gbit")[-1] == "auto"
+
+
 def test_a_job_is_divided_among_its_links_without_its_warm_up():
     seconds = [90, 91, 10, 11, 12, 50, 51, 52, 1, 2]
     printed = {"seconds": seconds, "bytes": seconds, "cpu_seconds": [(each, 0) for each in seconds], "losses": DENSE}

@@ -54,10 +54,10 @@ def plot_gains(batches: Mapping[int, Results], path: Path) -> None:
     for (tokens, results), colour in zip(batches.items(), ("tab:blue", "tab:orange"), strict=True):
         for method in filter(is_codec, results.methods):
             points = [(bits(rate), results.gain(method, rate)) for rate in results.rates]
-            label = f"{tokens:,} tokens a host, {name_of(method).strip('`')}"
+            label = f"{tokens:,} tokens per host, {name_of(method).strip('`')}"
             axes.plot(*zip(*points, strict=True), "o-" if method == AUTO else "s--", color=colour, label=label)
-    axes.axhspan(0, 1, color="0.92", label="slower than one machine")
-    axes.set(xscale="log", ylim=(0, 2), xlabel="rate of each host's link", ylabel="tokens a second, over one machine's")
+    axes.axhspan(0, 1, color="0.92", label="fewer tokens than one machine")
+    axes.set(xscale="log", ylim=(0, 2), xlabel="rate of each host's link", ylabel="tokens per second ÷ one machine's")
     axes.set_title("What a second machine gains on distilgpt2")
     axes.set_xticks([bits(rate) for rate in results.rates], [rate_name(rate) for rate in results.rates])
     axes.minorticks_off()

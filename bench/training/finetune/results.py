@@ -133,11 +133,16 @@ class Results:
         return statistics.mean(self.course(method, rate, seed).seconds for seed in self.seeds)
 
     def contenders(self, rate: str) -> list[str]:
-        """The fastest way to use one machine, plain Gloo, torch's fastest hook, and pycoll's fastest option."""
+        """The fastest way to use one machine, plain Gloo, torch's fastest hook, and pycoll's option.
+
+        That option is "auto", which users try first, unless a named codec is more than 5 % faster.
+        """
         alone, hook, codec = (
             min(filter(kind, self.methods), key=lambda method: self.seconds(method, rate))
             for kind in (is_alone, is_hook, is_codec)
         )
+        if AUTO in self.methods and self.seconds(AUTO, rate) <= 1.05 * self.seconds(codec, rate):
+            codec = AUTO
         return [alone, DENSE, hook, codec]
 
     def table(self) -> str:
