@@ -90,6 +90,7 @@ def test_batches_deal_out_every_index_once_a_pass():
 
 @on_hosts
 @pytest.mark.campaign
+@pytest.mark.usefixtures("uncompressed")
 def test_every_kind_of_contestant_trains(tmp_path):
     file, plot = tmp_path / "out.json", tmp_path / "out.png"
     result = check_command([*SCRIPT, "--json", str(file), "--plot", str(plot)], 120)
