@@ -52,7 +52,8 @@ def flags(vendor: str, version: tuple[int, ...], ranks: int, cores: int, **more:
 
 
 def test_flags_of_open_mpi():
-    rest = "-x OMPI_MCA_btl_tcp_flags=send,inplace,need-ack,need-csum,hetero-rdma -x A=b"
+    rest = "-x OMPI_MCA_btl_tcp_flags=send,inplace,need-ack,need-csum,hetero-rdma"
+    rest += " -x OMPI_MCA_btl_tcp_max_send_size=1048576 -x A=b"
     assert flags("Open MPI", (5, 0, 11), 2, 2) == f"mpirun --with-ft ulfm --bind-to core {rest} -n 2 x"
     crowded = flags("Open MPI", (5, 0, 11), 3, 2)
     assert crowded == f"mpirun --with-ft ulfm --map-by :OVERSUBSCRIBE --bind-to none {rest} -n 3 x"

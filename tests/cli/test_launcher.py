@@ -382,15 +382,21 @@ def test_ulfm_never_runs_over_another_pml_than_ob1(source, pml, words, flags, is
 
 
 @pytest.mark.parametrize(
-    ("words", "site", "is_set"), [("", "", True), ("", "send,put", False), ("--ulfm off", "", False)]
+    ("words", "site", "are_set"),
+    [
+        ("", "", (True, True)),
+        ("", "btl_tcp_flags = send,put", (False, False)),
+        ("", "btl_tcp_max_send_size = 65536", (True, False)),
+        ("--ulfm off", "", (False, False)),
+    ],
 )
-def test_tcp_loses_its_put_under_ulfm_unless_the_site_has_flags(words, site, is_set, monkeypatch, capfd, tmp_path):
+def test_tcp_loses_its_put_under_ulfm_unless_the_site_has_flags(words, site, are_set, monkeypatch, capfd, tmp_path):
     monkeypatch.setattr(launch, "choose", lambda _: Mpi(f"{tmp_path}/bin/mpirun", "Open MPI", (5, 0)))
     monkeypatch.setenv("HOME", str(tmp_path))
     Path("etc").mkdir()
-    Path("etc/openmpi-mca-params.conf").write_text(site and f"btl_tcp_flags = {site}\n")
+    Path("etc/openmpi-mca-params.conf").write_text(site)
     line, _ = dry_run(capfd, "--launcher", "mpi", *words.split())
-    assert ("OMPI_MCA_btl_tcp_flags=send,inplace" in line) == is_set
+    assert ("OMPI_MCA_btl_tcp_flags=send,inplace" in line, "OMPI_MCA_btl_tcp_max_send_size=" in line) == are_set
 
 
 @pytest.mark.parametrize(

@@ -20,9 +20,14 @@ from . import slurm
 AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{suffix}": "1" for prefix in ("OMPI", "PRTE") for suffix in ("", "_CONFIRM")}
 _MARK = "pycoll-argument="  # which rank.sh takes off
 _PML = "OMPI_MCA_pml"
-# Open MPI's default without "put". If the receiver of a put over TCP dies, the sender of Open MPI 5.0 takes a lock that
-# it holds already, and never returns from MPI.
-TCP_WITHOUT_PUT = {"OMPI_MCA_btl_tcp_flags": "send,inplace,need-ack,need-csum,hetero-rdma"}
+_TCP_FLAGS = "OMPI_MCA_btl_tcp_flags"
+# Open MPI's default flags without "put". If the receiver of a put over TCP dies, the sender of Open MPI 5.0 takes a
+# lock that it holds already, and never returns from MPI. Without put, long messages travel in fragments, whose default
+# size of 128 KiB would cost a fast link a fifth of its bandwidth.
+TCP_WITHOUT_PUT = {
+    _TCP_FLAGS: "send,inplace,need-ack,need-csum,hetero-rdma",
+    "OMPI_MCA_btl_tcp_max_send_size": "1048576",
+}
 
 
 @dataclass(frozen=True)
@@ -198,7 +203,9 @@ def _open_mpi(mpi: Mpi, at: Placement, env: Mapping[str, str], inherited: Iterab
         flags, pml = ["--with-ft", "ulfm"], _site_parameter(mpi, env, _PML)
         if pml and (_allows(pml, "ucx") or _allows(pml, "cm")):  # --with-ft makes ob1 only the default.
             env = {**env, _PML: "ob1"}
-        env = {name: value for name, value in TCP_WITHOUT_PUT.items() if not _site_parameter(mpi, env, name)} | {**env}
+        if not _site_parameter(mpi, env, _TCP_FLAGS):
+            unset = {name: value for name, value in TCP_WITHOUT_PUT.items() if not _site_parameter(mpi, env, name)}
+            env = {**unset, **env}
     elif mpi.has_ulfm:
         flags = ["-x", "OMPI_MCA_mpi_ft_enable=0"]  # Ranks read this too.
     else:
