@@ -46,6 +46,7 @@ CALLS = {
     "10gbit": ("All calls over MPI", "2 hosts, 10 Gbit/s"),
 }
 SUITE = BENCH / "results" / "2027-01-02-training-suite.json"
+SMALL_BATCH_TRAINING = BENCH / "results" / "2027-01-02-finetune-small-batch.json"  # RUNS times only its steps.
 README, TRAINING_PAGE = ROOT / "README.md", ROOT / "docs" / "performance" / "training.md"
 OVERVIEW = ROOT / "docs" / "performance.md"
 TOKENS = 128  # of a sequence
@@ -65,6 +66,11 @@ def measure(folder: Path) -> None:
             faults = faults_of(document) if name == "calls" and file.exists() else document.get("failures")
         if faults:
             fail(f"{script} failed: {faults[0]}; to repeat it, delete {file}")
+
+
+def break_evens() -> tuple[float, float]:
+    """Of the ordinary batch, and of the small one."""
+    return finetuning().break_even(), Results(json.loads(SMALL_BATCH_TRAINING.read_text())["runs"]).break_even()
 
 
 def is_complete(finetuned: dict[str, Any]) -> bool:
@@ -179,7 +185,7 @@ def main() -> None:
     report.plot(finetuning(), IMAGES / "slow-link.png")
     names = "finetune", "small-batch"
     batches = {TOKENS * stored(name)["settings"]["sequences"]: finetuning(name) for name in names}
-    report.plot_gains(batches, IMAGES / "second-machine.png")
+    report.plot_gains(batches, dict(zip(batches, break_evens(), strict=True)), IMAGES / "second-machine.png")
     print(headline(finetuning()), other_results(), sep="\n\n")
 
 

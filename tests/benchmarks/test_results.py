@@ -22,3 +22,12 @@ def test_the_pages_have_the_stored_results_of_clean_commits():
         assert readme.marked(name).search(page.read_text())[0] == text
     places = [json.loads(file.read_text())["environment"] for file in readme.RESULTS.glob("*.json")]
     assert [place["changed"] for place in places] == [False] * len(readme.RUNS)
+
+
+def test_the_sentences_of_the_readme_have_the_stored_results():
+    ordinary, small = readme.break_evens()
+    slowest, slow = (small / readme.finetuning("small-batch").gain("auto", rate) for rate in ("20mbit", "100mbit"))
+    text = readme.README.read_text()
+    assert f"`auto` itself takes {readme.finetuning().seconds('auto', '20mbit'):.0f} s" in text
+    assert f"at {small:.1f} to {ordinary:.1f} times" in text
+    assert f"{100 * (slow - 1):.0f} % longer at 100 Mbit/s, and {slowest:.1f} times as long at 20 Mbit/s" in text

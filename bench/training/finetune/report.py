@@ -45,8 +45,8 @@ def plot(results: Results, path: Path) -> None:
     figure.savefig(path)
 
 
-def plot_gains(batches: Mapping[int, Results], path: Path) -> None:
-    """The gain of pycoll's options against the link's rate. batches: the results by a host's tokens in a step."""
+def plot_gains(batches: Mapping[int, Results], break_evens: Mapping[int, float], path: Path) -> None:
+    """The gain of pycoll's options against the link's rate. Both mappings are by a host's tokens in a step."""
     from matplotlib.figure import Figure
 
     figure = Figure((8.5, 3.8), dpi=110, layout="constrained")
@@ -56,12 +56,14 @@ def plot_gains(batches: Mapping[int, Results], path: Path) -> None:
             points = [(bits(rate), results.gain(method, rate)) for rate in results.rates]
             label = f"{tokens:,} tokens per host, {name_of(method).strip('`')}"
             axes.plot(*zip(*points, strict=True), "o-" if method == AUTO else "s--", color=colour, label=label)
+        label = f"{tokens:,} tokens per host, break-even in time to the loss"
+        axes.axhline(break_evens[tokens], color=colour, linestyle=":", label=label)
     axes.axhspan(0, 1, color="0.92", label="fewer tokens than one machine")
     axes.set(xscale="log", ylim=(0, 2), xlabel="rate of each host's link", ylabel="tokens per second ÷ one machine's")
     axes.set_title("What a second machine gains on distilgpt2")
     axes.set_xticks([bits(rate) for rate in results.rates], [rate_name(rate) for rate in results.rates])
     axes.minorticks_off()
-    axes.legend(fontsize=9, loc="lower right")
+    axes.legend(fontsize=8, loc="lower right")
     axes.grid(alpha=0.3)
     figure.savefig(path)
 

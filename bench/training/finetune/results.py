@@ -132,6 +132,12 @@ class Results:
         """To the dense loss, as the mean of the seeds."""
         return statistics.mean(self.course(method, rate, seed).seconds for seed in self.seeds)
 
+    def break_even(self) -> float:
+        """The gain above which two hosts reach the dense loss before one machine, with "auto" on the slowest link."""
+        rate = self.rates[0]
+        two_hosts, alone = (sum(self.course(m, rate, seed).steps for seed in self.seeds) for m in (AUTO, ALONE))
+        return 2 * two_hosts / alone
+
     def contenders(self, rate: str) -> list[str]:
         """The fastest way to use one machine, plain Gloo, torch's fastest hook, and pycoll's option.
 
