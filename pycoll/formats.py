@@ -52,6 +52,8 @@ class Versioned:
                 raise damaged("unpickle", source, f"version {version} has no field {unknown[0]!r}")
             if missing := [name for name in fields if name not in state and not hasattr(self, name)]:
                 raise damaged("unpickle", source, f"its field {missing[0]!r} is missing")
+            # A pickle lacks the fields that later releases have added, and gets their defaults.
+            state |= {name: getattr(self, name) for name in fields if name not in state}
         vars(self).update(state)
         try:
             getattr(self, "__post_init__", lambda: None)()

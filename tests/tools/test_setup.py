@@ -55,7 +55,9 @@ def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, tmp_p
         assert done.returncode and f"details of {failing}" in done.stdout, done
         return
     assert done.returncode == 0, done
-    assert done.stdout.splitlines()[:-1] == [
+    *lines, log, left_out = done.stdout.splitlines()
+    assert log.startswith("build/test-python.log") and left_out.startswith("Left to `make slow-test`")
+    assert lines == [
         "Running the C++ tests ...",
         "Running the Python tests ...",
         "",
