@@ -89,7 +89,9 @@ def test_it_follows_a_link_that_slows_down_and_recovers(front_end, caplog):
             pytest.fail(caplog.text)
 
         train_until(is_dense=True)
-        for change in "replace dev eth0 root tbf rate 10mbit burst 16kb latency 100ms", "del dev eth0 root":
+        # The recovery shows only if it halves a collective's time. At this rate, the payload of two bits takes 175 ms,
+        # whereas a busy machine delays a collective by up to 35 ms on any link.
+        for change in "replace dev eth0 root tbf rate 3mbit burst 16kb latency 100ms", "del dev eth0 root":
             subprocess.run(["tc", "qdisc", *change.split()], check=True, timeout=30)
             train_until(is_dense=change.startswith("del"))
 
