@@ -51,11 +51,18 @@ def test_the_costs_of_the_hook_over_nccl(start, case):
     start.check(case)
 
 
+QUANTIZERS = "device_front_ends.quantizers_end_near_dense_training"
+LOW_RANK = "device_front_ends.low_rank_ends_near_dense_training"
+
+
+# On four ranks, each case needs a start of its own: beside other tests, a job may get only a fifth of the processors.
 @pytest.mark.skipif(not HAS_TORCH, reason="torch has no CUDA tensors here")
 @over_ranks(
-    on_hosts("0,0,1,1", "device_front_ends", seed=1, INIT_METHOD="mpi://"),
+    on_hosts("0,1", QUANTIZERS, LOW_RANK, seed=1, INIT_METHOD="mpi://"),
+    on_hosts("0,0,1,1", QUANTIZERS, seed=1, INIT_METHOD="mpi://"),
+    on_hosts("0,0,1,1", LOW_RANK, seed=1, INIT_METHOD="mpi://"),
     *(
-        on_hosts(nodes, "device_front_ends", seed=2 + part, INIT_METHOD="mpi://", PART=str(part)).campaign()
+        on_hosts(nodes, QUANTIZERS, seed=2 + part, INIT_METHOD="mpi://", PART=str(part)).campaign()
         for nodes in ("0,1", "0,0,1,1")
         for part in range(4)
     ),

@@ -1,6 +1,6 @@
 """The row of the hook over NCCL in the table of support/front_ends.py. nccl_model.py says what stands in for it.
 
-PART, from 0 to 3, takes a quarter of the loops with every codec and type. Without it they take turns.
+PART, from 0 to 3, takes a quarter of the loops with every quantizer and type. Without it they take turns.
 """
 
 import itertools
@@ -21,15 +21,23 @@ def allgather_object(value):
     return every
 
 
-@CASES.add
-def each_loop_ends_near_dense_training():
+def check(cells):
     front_end = type("HookOverNccl", (Hook,), {"group": other_backend()})
     world = SimpleNamespace(rank=RANK, size=SIZE, allgather_object=allgather_object)
-    turns = zip(LOOPS, itertools.cycle(TOLERANCES), itertools.cycle(DTYPES), strict=False)
-    cells = [(loop, [codec], dtype) for loop, codec, dtype in turns]
-    if part := os.environ.get("PART"):
-        cells = itertools.product(list(LOOPS)[int(part) :: 4], [TOLERANCES], DTYPES)
-    types = itertools.cycle(DTYPES)
-    low_rank = [] if part else [(loop, [LOW_RANK], next(types)) for loop in ("clipping", "loss_scaling", "resuming")]
-    for cell in [*cells, *low_rank]:
+    for cell in cells:
         check_cell(world, front_end, *cell, "cuda")
+
+
+@CASES.add
+def quantizers_end_near_dense_training():
+    if part := os.environ.get("PART"):
+        check(itertools.product(list(LOOPS)[int(part) :: 4], [TOLERANCES], DTYPES))
+    else:
+        turns = zip(LOOPS, itertools.cycle(TOLERANCES), itertools.cycle(DTYPES), strict=False)
+        check((loop, [codec], dtype) for loop, codec, dtype in turns)
+
+
+@CASES.add
+def low_rank_ends_near_dense_training():
+    turns = zip(("clipping", "loss_scaling", "resuming"), itertools.cycle(DTYPES), strict=False)
+    check((loop, [LOW_RANK], dtype) for loop, dtype in turns)
