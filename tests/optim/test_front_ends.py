@@ -36,10 +36,18 @@ def test_each_loop_with_one_codec(tmp_path, front_end, hosts):
     check(tmp_path, front_end, hosts, cells)
 
 
-@pytest.mark.parametrize("hosts", ["2x1", pytest.param("2x2", marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    ("hosts", "dtype"),
+    [
+        ("2x1", "float32"),
+        pytest.param("2x2", "bfloat16", marks=pytest.mark.extended),
+        pytest.param("2x1", "bfloat16", marks=pytest.mark.slow),
+        pytest.param("2x2", "float32", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("front_end", ["wrapper", "hook"])
-def test_each_loop_with_low_rank(tmp_path, front_end, hosts):
-    check(tmp_path, front_end, hosts, itertools.product(LOOPS, [[LOW_RANK]], DTYPES))
+def test_each_loop_with_low_rank(tmp_path, front_end, hosts, dtype):
+    check(tmp_path, front_end, hosts, [(loop, [LOW_RANK], dtype) for loop in LOOPS])
 
 
 @pytest.mark.slow

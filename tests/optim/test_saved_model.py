@@ -27,7 +27,6 @@ from pycoll import federated  # noqa: E402
 from pycoll.gossip import GossipOptimizer  # noqa: E402
 from pycoll.parameter_server import bounded  # noqa: E402
 
-pytestmark = pytest.mark.extended
 STEPS, ORIGIN = 45, 7.0
 OPTIMIZERS = {
     "distributed": pycoll.DistributedOptimizer,
@@ -68,6 +67,9 @@ METHODS = {
     "federation momentum": federated.Method(optimizer=federated.FedAvgM(1, 0.5), downlink="fp8", evaluate_every=4),
 }
 DEPLOYED = "deployed int8"
+# CI runs a third of the servers, among which any two settings occur together.
+INDICES = np.ndindex(len(MODES), len(PLACEMENTS), len(VARIANTS))
+SLOW = {name for name, indices in zip(SERVERS, INDICES, strict=True) if sum(indices) % len(MODES)}
 
 
 def trained_weights():
@@ -181,14 +183,15 @@ def deploy(folder):
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
-    """What each run last reported, and what a new process finds in its saved model."""
+def results(request, tmp_path_factory):
+    """What each selected run last reported, and what a new process finds in its saved model."""
     folder = tmp_path_factory.mktemp("models")
+    selected = {item.callspec.params["name"] for item in request.session.items if item.path == request.path}
 
     def body(comm):
         torch.set_num_threads(1)
         for rows, run in (OPTIMIZERS, with_optimizer), (SERVERS, with_server), (METHODS, with_federation):
-            for name in rows:
+            for name in filter(selected.__contains__, rows):
                 try:
                     net, reported = run(comm, name)
                 except Exception as error:
@@ -204,7 +207,13 @@ def results(tmp_path_factory):
     return {name: (json.loads((folder / f"{name}.json").read_text()), *saved[name]) for name in saved}
 
 
-@pytest.mark.parametrize("name", [*OPTIMIZERS, *SERVERS, *METHODS, DEPLOYED])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.slow if name in SLOW else pytest.mark.extended)
+        for name in (*OPTIMIZERS, *SERVERS, *METHODS, DEPLOYED)
+    ],
+)
 def test_the_saved_model_is_the_trained_one(results, name):
     reported, found, marks, origin, rows = results[name]
     assert found > 0.9 and found == pytest.approx(reported, abs=0.04)

@@ -18,7 +18,7 @@ SOME = [
 
 
 @over_ranks(
-    Start("fork", 4, *(f"sharded.{case}" for case in SOME)).slow(), Start("tcp", 3, "drop_in", "sharded").slow()
+    Start("tcp", 3, "drop_in", "sharded").slow(), Start("fork", 4, *(f"sharded.{case}" for case in SOME)).slow()
 )
 def test_sharded(start, case):
     start.check(case)
