@@ -15,6 +15,7 @@ pytest.importorskip("torch._dynamo")  # DDP imports it, which each forked rank w
 import torch.distributed as dist  # noqa: E402
 from support.links import pretend_rate  # noqa: E402
 from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
+from support.snippets import ROOT, blocks_of  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook  # noqa: E402
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
@@ -121,6 +122,27 @@ def test_fsdp_keeps_exact_weights_and_no_residual(codec):
 
     lines = [] if codec == "auto" else ["stochastic"]
     run((0, 1), body, *lines, "weights between hosts uncompressed", PYCOLL_CODEC=codec)
+
+
+@pytest.mark.parametrize(
+    ("mesh", "dtype", "lines"),
+    [((2, 2), torch.bfloat16, []), ((4,), torch.float32, ["weights between hosts uncompressed"])],
+    ids=["hsdp", "fsdp"],
+)
+def test_the_manuals_recipe_saves_the_trained_model(tmp_path, monkeypatch, mesh, dtype, lines):
+    (recipe,) = (block for block in blocks_of(ROOT / "docs" / "codec-option.md") if "full_state_dict" in block.code)
+    monkeypatch.chdir(tmp_path)
+
+    def body(rank):
+        plain, x = nn.Linear(WIDTH, WIDTH, dtype=dtype), torch.ones(WIDTH, dtype=dtype)
+        untrained, model = plain(x), sharded(copy.deepcopy(plain), *mesh)
+        train(model, 6, torch.optim.SGD(model.parameters(), 1.0))
+        exec(recipe.code, {"torch": torch, "model": model})
+        dist.barrier()
+        plain.load_state_dict(torch.load("model.pt"))
+        assert plain(x).equal(model(x)) and not plain(x).equal(untrained)
+
+    run((0, 0, 1, 1), body, *lines, PYCOLL_CODEC="auto")
 
 
 def test_compress_fsdp_resumes_the_choices_of_auto():
