@@ -79,7 +79,7 @@ void Dispatcher::run(const Call& call, const Plan& plan, Deadline deadline, Earl
   if (call.kind != Kind::alltoall) return run_row(call, *plan.algorithm, deadline, sent);
   // An alltoall needs the largest chunk of all ranks, which uneven counts reveal only once they are exchanged.
   Call complete = call;
-  Net net = net_over(world_, deadline);
+  Net net = net_over(world_.of_host(), deadline);  // The counts are in host memory, even if the arrays are not.
   complete.largest = call.uneven ? check_pairs(net, call) : largest_of(call.layout);
   if (!call.uneven) return run_row(complete, *plan.algorithm, deadline, sent);
   choose_and_run(complete, selection_input_of(complete, planning_), deadline);

@@ -67,7 +67,9 @@ class LateDevice : public DeviceRuntime {
   bool reached(Event event) override {
     const std::lock_guard lock(mutex_);
     const auto count = count_of(event);
-    for (int i = 0; i < 20 && count->reached < count->recorded; ++i) step();
+    // Half of the questions run nothing, or whoever asks once and does not wait would always find the work done.
+    const int steps = random_() % 2 ? 40 : 0;
+    for (int i = 0; i < steps && count->reached < count->recorded; ++i) step();
     return count->reached >= count->recorded;
   }
 

@@ -82,6 +82,8 @@ void enqueue(Copy copy, Stream& stream, const Call& call, bool waits) {
   copy.to = runtime().host.host_address(copy.to), copy.from = runtime().host.host_address(copy.from);
   const Side to = side_of(copy.to, copy.bytes, call), from = side_of(copy.from, copy.bytes, call);
   want_kind(copy.kind, to, from);
+  if (to.kind != Side::device && from.kind != Side::device && is_by_pycoll(call))
+    report(text("pycoll copies ", copy.bytes, " bytes within the host on a stream"), {call});
   if (from.kind == Side::pageable || to.kind == Side::pageable || waits) runtime().captures.refuse_on(stream);
   std::shared_ptr<std::byte[]> staged;
   if (from.kind == Side::pageable) {
