@@ -4,8 +4,8 @@
 import functools
 import inspect
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -43,8 +43,8 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     broadcast, make_join_hook = dist._broadcast_coalesced, kind.join_hook
     routes: weakref.WeakKeyDictionary[Any, _Route | None] = weakref.WeakKeyDictionary()
     carriers: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
-    # The models whose bucket size is pycoll's, with their own options.
-    resized: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
+    # The models whose bucket size is pycoll's, with their own options and the parameters that they average.
+    resized: weakref.WeakKeyDictionary[Any, tuple[dict[str, Any], set[torch.Tensor]]] = weakref.WeakKeyDictionary()
 
     def stays(model: Any, obstacle: str) -> None:
         if dist.get_rank(model.process_group) == 0:
@@ -77,13 +77,17 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         construct(self, *given, **named)
         if size:  # The reducer has its size by now, and torch.compile would cut its graphs by this attribute.
             self.bucket_bytes_cap = _DEFAULT_BUCKET_BYTES
-            resized[self] = {name: value for name, value in arguments.items() if isinstance(value, bool | int)}
+            options = {name: value for name, value in arguments.items() if isinstance(value, bool | int)}
+            resized[self] = options, set(trained)
 
     def restore_buckets(model: Any) -> None:
         """A script's own hook is to get the buckets that it has without the option. A reducer cannot be resized."""
-        plain = object.__new__(kind)
-        options = resized.pop(model) | {"init_sync": False, "static_graph": model.static_graph}
-        construct(plain, model.module, process_group=model.process_group, **options)
+        plain, (options, trained) = object.__new__(kind), resized.pop(model)
+        if not trained.issubset(model.module.parameters()):
+            return  # Only the present reducer still knows a parameter that has left the module.
+        options |= {"init_sync": False, "static_graph": model.static_graph}
+        with _requiring_grad(model.module, trained):
+            construct(plain, model.module, process_group=model.process_group, **options)
         names = [name for name in vars(plain) if name in ("reducer", "logger") or "bucket" in name]
         vars(model).update({name: vars(plain)[name] for name in names})
 
@@ -132,6 +136,19 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     kind.__init__, kind._pre_forward = construct_with_buckets, not_compiled(hook_and_forward)
     kind.register_comm_hook, dist._broadcast_coalesced = register_comm_hook, not_compiled(broadcast_state)
     kind.join_hook = join_hook
+
+
+@contextmanager
+def _requiring_grad(module: torch.nn.Module, trained: set[torch.Tensor]) -> Iterator[None]:
+    """DDP averages the parameters that require a gradient at its construction, whatever is frozen or thawed later."""
+    changed = [parameter for parameter in module.parameters() if parameter.requires_grad != (parameter in trained)]
+    for parameter in changed:
+        parameter.requires_grad_(parameter in trained)
+    try:
+        yield
+    finally:
+        for parameter in changed:
+            parameter.requires_grad_(parameter not in trained)
 
 
 def _group_of(arguments: dict[str, Any]) -> Any:

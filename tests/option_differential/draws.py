@@ -96,11 +96,24 @@ def draw(seed):
     (_draw_ddp if script.kind == "ddp" else _draw_fsdp)(script, dice, ranks)
     if script.kind == "ddp" and dice.random() < 0.2:  # FSDP2 refuses it.
         script.codec = "lowrank:1"
+    _draw_freezing(script, dice)
     return script
 
 
 def _some(table, dice, share):
     return {name: dice.choice(values) for name, values in table.items() if dice.random() < share}
+
+
+def _draw_freezing(script, dice):
+    """`toggles` has the moments at which a layer's weight is frozen if it trains, and thawed if not."""
+    moments = ["wrapping", "hook", *range(script.steps)]  # Each change comes right before its moment.
+    script.toggles = []
+    is_fixed = {"static_graph", "skip_all_reduce_unused_params"} & script.arguments.keys() or script.other == "tensor"
+    if not is_fixed and dice.random() < (0.8 if "register_comm_hook" in script.methods else 0.4):
+        script.toggles = [(moment, layer) for moment in moments for layer in ("up", "down") if dice.random() < 0.3]
+    if script.toggles and script.kind == "ddp":
+        script.arguments["find_unused_parameters"] = True
+        script.inputs = [max(count, 1) for count in script.inputs]
 
 
 def _draw_ddp(script, dice, ranks):

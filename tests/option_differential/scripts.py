@@ -48,6 +48,13 @@ class Run:
         place = self.mesh.mesh.flatten().tolist().index(dist.get_rank())
         self.data = torch.Generator().manual_seed(place if script.other.startswith("tensor") else dist.get_rank())
         self.tensors, self.sizes = {}, []
+        self.toggle("wrapping", self.net)
+
+    def toggle(self, now, model):
+        for layer in (layer for moment, layer in self.script.toggles if moment == now):
+            for name, parameter in model.named_parameters():
+                if name.endswith(f"{layer}.weight"):
+                    parameter.requires_grad_(not parameter.requires_grad)
 
     def backward(self, uses_all):
         x, target = torch.randn(2, 16, WIDTH, generator=self.data)
@@ -81,6 +88,7 @@ class DdpRun(Run):
             arguments |= {"delay_all_reduce_named_params": delayed, "param_to_hook_all_reduce": block.first.bias}
         model = DistributedDataParallel(module, **arguments)
         model = copy.deepcopy(model) if script.is_copied else model
+        self.toggle("hook", model)
         if name := script.methods.get("register_comm_hook"):
             model.register_comm_hook(model.process_group, getattr(default_hooks, f"{name}_hook"))
         return model
@@ -111,6 +119,7 @@ class DdpRun(Run):
 
     def step(self, step, models, optimizer):
         script = self.script
+        self.toggle(step, self.net)
         if step == 3 and "train" in script.methods:
             self.model.train(script.methods["train"])
         may_vary = not {"static_graph", "skip_all_reduce_unused_params"} & script.arguments.keys()
@@ -177,6 +186,7 @@ class FsdpRun(Run):
         script, roots = self.script, self.shard()
         optimizer = torch.optim.SGD(self.net.parameters(), 0.0, foreach=False)
         for step in range(script.steps):
+            self.toggle(step, self.net)
             for name, (value, when, is_on_block) in script.methods.items():
                 is_on_block &= script.roots != "one"
                 for module in (self.blocks[2:] if is_on_block else roots) * (when == step):
