@@ -18,6 +18,7 @@ from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 from support.snippets import ROOT, blocks_of  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook  # noqa: E402
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook  # noqa: E402
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
 from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module  # noqa: E402
@@ -302,7 +303,7 @@ def test_a_part_of_the_ranks_compresses_unless_others_train_copies(wrapper, has_
         else:
             model = fully_shard(net, mesh=mesh["replicate", "shard"])
         with contextlib.redirect_stderr(io.StringIO()) as text:
-            for _ in range(2):
+            for _ in range(20 if has_copies else 2):
                 model.zero_grad()
                 backward(model, batches[rank])
                 dist.barrier()
@@ -313,6 +314,56 @@ def test_a_part_of_the_ranks_compresses_unless_others_train_copies(wrapper, has_
         assert mean.equal(exact.weight.grad / 2) == has_copies
 
     run((0, 0, 1, 1), body, rate="none", PYCOLL_CODEC="elias:2")
+
+
+@pytest.mark.parametrize(("equal_steps", "first_compressed"), [(0, 2), (3, 5), (15, 18)])
+@pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])
+def test_a_sweep_from_one_seed_compresses_once_its_models_differ(wrapper, equal_steps, first_compressed):
+    def body(rank):
+        mesh = dist.device_mesh.init_device_mesh("cpu", (2, 1, 2), mesh_dim_names=("replicate", "shard", "other"))
+        net = nn.Sequential(nn.Linear(WIDTH, 16), nn.Linear(16, 16))
+        if wrapper == "ddp":
+            model = DistributedDataParallel(net, process_group=mesh.get_group("replicate"))
+        else:
+            model = fully_shard(net, mesh=mesh["replicate", "shard"])
+        # The first layer's weights stay equal in both models, and so does the gradient of the last bias.
+        optimizer = torch.optim.SGD(net[1].parameters(), foreach=False)
+        torch.manual_seed(rank // 2)
+        for step in range(first_compressed + 1):
+            model.zero_grad()
+            with contextlib.redirect_stderr(io.StringIO()) as text:
+                (model(torch.randn(16, WIDTH)) * torch.randn(16, 16)).sum().backward()
+            assert ("compresses its" in text.getvalue()) == (rank < 2 and step == first_compressed), step
+            assert equal_steps or "copies" not in text.getvalue()
+            optimizer.param_groups[0]["lr"] = 0.02 if rank % 2 and step >= equal_steps else 0.01
+            optimizer.step()
+            dist.barrier()
+
+    run((0, 0, 1, 1), body, rate="none", PYCOLL_CODEC="elias:2")
+
+
+@pytest.mark.parametrize("change", ["freeze", "freeze all", "thaw", "add", "remove"])
+def test_a_scripts_own_hook_averages_the_parameters_that_ddp_was_made_with(change):
+    def body(rank):
+        first, second, third, added = layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(4))
+        net = nn.Sequential(first, second.requires_grad_(False), third)
+        model = DistributedDataParallel(net)
+        {
+            "freeze": lambda: first.requires_grad_(False),
+            "freeze all": lambda: net.requires_grad_(False),
+            "thaw": second.requires_grad_,
+            "add": lambda: net.append(added),
+            "remove": lambda: net.pop(2),
+        }[change]()
+        before = [each.requires_grad for each in layers.parameters()]
+        model.register_comm_hook(None, allreduce_hook)
+        assert [each.requires_grad for each in layers.parameters()] == before
+        net.extend(layers.requires_grad_()[len(net) :])
+        backward(model, rank)
+        dist.all_gather_object(sums := [None] * 3, [layer.weight.grad.sum().item() for layer in layers])
+        assert [len(set(each)) for each in zip(*sums, strict=True)] == [1, 3, 1, 3]
+
+    run((0, 0, 1), body, "a hook of its own", rate="none", PYCOLL_CODEC="int8")
 
 
 def test_compress_fsdp_keeps_the_layers_outside_a_tensor_parallel_plan_equal():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import time
 import weakref
 from collections.abc import MutableMapping, Sequence
@@ -18,7 +19,7 @@ from ...rank_states.equal_tensors import EqualTensors, Send
 from ...torch_internals.codec_option import Option, stepped_optimizers
 from ..group import ProcessGroup
 from ..payloads import copies
-from ..payloads.link import GroupLink, is_known_on_one_host, on_any_rank, spans_hosts, timeout_of
+from ..payloads.link import GroupLink, is_capturing, is_known_on_one_host, on_any_rank, spans_hosts, timeout_of
 from .averaging import HookAveraging, gradients_in
 from .bucket_work import bucket_future
 from .carriers import Carrier
@@ -61,16 +62,17 @@ class DefaultHook:
 
     def __init__(self, group: Any, option: Option, carriers: MutableMapping[Any, Carrier] | None = None) -> None:
         self._group, self._option, self._made_at = group, option, time.perf_counter()
+        self._say = functools.partial(_say, group, option)
         self._carriers = {} if carriers is None else carriers
         self.plain = PlainMean(group)
         self._state: HookState | None = None
-        self._search = copies.CopySearch([group]) if copies.may_have_copies(group.size()) else None
+        self._search = copies.CopySearch([group], self._say) if copies.may_have_copies(group.size()) else None
         self._searched: set[torch.Tensor] = set()  # A pass is over when one of these parameters comes again.
-        self._obstacle = ""
+        self._stays_plain = False
         self._passes, self._sent, self._is_new = 0, np.zeros(2), True
 
     def __call__(self, bucket: Any) -> Any:
-        if self._state is None and not self._obstacle:
+        if self._state is None and not self._stays_plain:
             self._set_up(bucket)
         if self._state is None:
             return self._start_plain(bucket)
@@ -87,26 +89,25 @@ class DefaultHook:
         device = bucket.buffer().device
         is_on_one_host = not spans_hosts(self._group, device)
         if self._search:
-            if self._searched.isdisjoint(bucket.parameters()):
+            if is_capturing(device) or (self._searched and self._searched.isdisjoint(bucket.parameters())):
                 return
             self._searched.clear()
-            if (has_copies := self._search.result(device)) is None:
+            if self._search.begin_pass(device):
                 return
-            self._search, self._obstacle = None, copies.REASON * has_copies
-        if self._option.variable == CODEC and is_on_one_host:
-            self._obstacle = _ONE_HOST
-        if self._obstacle:
-            self._say(f"stays as it is, since {self._obstacle}")
+            self._search = None
+        self._stays_plain = self._option.variable == CODEC and is_on_one_host
+        if self._stays_plain:
+            self._say(f"stays as it is, since {_ONE_HOST}")
         else:
             self._state = self._make_state(device)
 
     def _start_plain(self, bucket: Any) -> Any:
         future = bucket_future(self.plain.start(bucket.buffer()))
-        if self._search:
-            parameters = bucket.parameters()
-            self._searched.update(parameters)
-            for gradient in gradients_in(future.wait(), parameters):
-                self._search.publish(gradient)
+        if self._search and not is_capturing(bucket.buffer().device):
+            self._searched.update(parameters := bucket.parameters())
+            if self._search.is_comparing:
+                for parameter, gradient in zip(parameters, gradients_in(future.wait(), parameters), strict=True):
+                    self._search.publish(parameter, gradient)
         return future
 
     def _make_state(self, device: torch.device) -> HookState:
@@ -135,9 +136,10 @@ class DefaultHook:
                 "uncompressed; pass broadcast_buffers=False if they are buffers, or call collectives less often",
             )
 
-    def _say(self, result: str) -> None:
-        if self._group.rank() == 0:
-            self._option.say(f"DistributedDataParallel {result}")
+
+def _say(group: Any, option: Option, result: str) -> None:
+    if group.rank() == 0:
+        option.say(f"DistributedDataParallel {result}")
 
 
 def known_obstacle(group: Any, option: Option) -> str:
@@ -178,8 +180,7 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
 def broadcast_state(group: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:
     """Has the result of send(tensors), which are a model's weights or buffers. Collective."""
     device = tensors[0].device
-    is_captured = device.type == "cuda" and torch.cuda.is_current_stream_capturing()
-    if device.type not in ("cpu", "cuda") or is_captured or not spans_hosts(group, device):
+    if device.type not in ("cpu", "cuda") or is_capturing(device) or not spans_hosts(group, device):
         send(list(tensors))
     else:
         _equal_tensors.setdefault(group, EqualTensors()).broadcast(GroupLink(group, (), device), tensors, send)

@@ -18,7 +18,7 @@ from ...torch_internals.codec_option import Option, stepped_optimizers
 from ...torch_internals.ddp import remove_hooks
 from ..payloads import copies
 from ..payloads.kernel_check import why_no_kernels
-from ..payloads.link import GroupLink, on_any_rank, spans_hosts, timeout_of
+from ..payloads.link import GroupLink, is_capturing, on_any_rank, spans_hosts, timeout_of
 from .collectives import AllGather, ReduceScatter
 from .connections import Connections
 from .state import FSDPState, groups_of, process_groups_of
@@ -58,7 +58,7 @@ class _ImposedState(FSDPState):
 
 
 class Setup:
-    """Compresses a root module from its first pass on, or from the second if it has to search for copies."""
+    """Compresses a root module from its first pass on, or once the search has ruled out copies of its layers."""
 
     def __init__(self, model: torch.nn.Module, option: Option, shared: Shared) -> None:
         self._model, self._option, self._shared = model, option, shared
@@ -71,24 +71,22 @@ class Setup:
         meshes, device = _meshes_of(self._groups), self._groups[0].device
         ranks = max(math.prod(group.size() for group in _dimensions([mesh])) for mesh in meshes)
         if self._search is None and copies.may_have_copies(ranks):
-            self._search = search = copies.CopySearch(_dimensions(meshes))
+            self._search = copies.CopySearch(_dimensions(meshes), functools.partial(_say, self._option, meshes))
             for group in _dimensions(meshes):
                 spans_hosts(group, device)  # It names a rank that lacks the option.
-            trained = [
-                p.sharded_param for each in self._groups for p in each.fsdp_params if p.sharded_param.requires_grad
-            ]
-            for parameter in trained:
-                hook = parameter.register_post_accumulate_grad_hook(lambda p: search.publish(p.grad.to_local()))
-                self._handles.append(hook)
-            return False
-        if (has_copies := self._search.result(device) if self._search else False) is None:
-            return False
         remove_hooks(self._handles)
-        if has_copies:
-            _say(self._option, meshes, f"stays as it is, since {copies.REASON}")
-        else:
+        if (search := self._search) and is_capturing(device):
+            return False
+        if not (search and search.begin_pass(device)):
             compress(self._model, self._option, self._shared)
-        return True
+            return True
+        self._handles = [
+            each.sharded_param.register_post_accumulate_grad_hook(lambda p: search.publish(p, p.grad))
+            for group in (self._groups if search.is_comparing else ())
+            for each in group.fsdp_params
+            if each.sharded_param.requires_grad
+        ]
+        return False
 
 
 def compress(model: torch.nn.Module, option: Option, shared: Shared | None = None) -> None:

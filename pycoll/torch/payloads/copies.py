@@ -5,11 +5,14 @@ would round them differently in each group. Scripts often arrange that by hand, 
 
 The groups share no collective that pycoll could add to, and other ranks may train nothing. So each group leaves digests
 of its first averages in torch's store, and reads them one pass later. Groups that compute together have met by then.
+
+Independent models that start from one seed on the same data look like copies too, until their training differs. So
+layers that have matched are compared again, at growing intervals.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -19,7 +22,11 @@ from torch.distributed import distributed_c10d as c10d
 from ...rank_states.equal_tensors import digest_of
 from .link import on_any_rank
 
-REASON = "other ranks train copies of its layers, as under tensor parallelism, and a codec would let those drift apart"
+_HAS_COPIES = (
+    "stays as it is while other ranks have exact copies of its layers, as under tensor parallelism, since a codec "
+    "would let those drift apart"
+)
+_INTERVAL_GROWTH = 1.25  # A million passes then have about 60 comparisons.
 
 
 def may_have_copies(ranks: int) -> bool:
@@ -30,27 +37,54 @@ def may_have_copies(ranks: int) -> bool:
 class CopySearch:
     """groups: those of the model's data-parallel dimensions. Only the first rank of all of them uses the store."""
 
-    def __init__(self, groups: Sequence[Any]) -> None:
-        self._groups, self._is_first = groups, not any(group.rank() for group in groups)
+    def __init__(self, groups: Sequence[Any], say: Callable[[str], None]) -> None:
+        self._groups, self._is_first, self._say = groups, not any(group.rank() for group in groups), say
         self._store = dist.PrefixStore("pycoll.copies", c10d._get_default_store())
-        self._keys: set[str] = set()
+        self._candidates: dict[torch.Tensor, list[str]] = {}  # These may have copies, and have published these keys.
+        self._passes = self._matches = self._next_comparison = 0
         self._has_overflowed = False
+        #: Whether the gradients of this pass are to be published.
+        self.is_comparing = False
 
-    def publish(self, gradient: torch.Tensor) -> None:
-        """Takes an averaged gradient, or this rank's shard of one."""
-        if not self._is_first:
+    def begin_pass(self, device: torch.device) -> bool:
+        """Returns False once it is certain that no layer has a copy. Collective over the groups."""
+        if self.is_comparing and not self._compare(device):
+            return False
+        self._passes += 1
+        self.is_comparing = self._passes >= self._next_comparison
+        if self.is_comparing and self._matches:
+            for parameter in self._candidates:
+                self._append(parameter, _local(parameter))
+        return True
+
+    def publish(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        """Takes a parameter's averaged gradient."""
+        if not (self._is_first and self.is_comparing) or (self._matches and parameter not in self._candidates):
             return
-        if not gradient.isfinite().all():
+        if not (flat := _local(gradient).flatten()).isfinite().all():
             self._has_overflowed = True
-        elif ((flat := gradient.flatten()) != flat[:1]).any():  # Unrelated layers may have the same constant gradient.
-            self._keys.add(key := f"{digest_of(gradient):x}")
-            self._store.append(key, f"{dist.get_rank()} ")
+        elif (flat != flat[:1]).any():  # Unrelated layers may have the same constant gradient.
+            self._append(parameter, flat)
 
-    def result(self, device: torch.device) -> bool | None:
-        """Whether another group has published one of the gradients. Collective over the groups.
+    def _append(self, parameter: torch.Tensor, values: torch.Tensor) -> None:
+        self._candidates.setdefault(parameter, []).append(key := f"{digest_of(values):x}")
+        self._store.append(key, f"{dist.get_rank()} ")
 
-        None asks for another pass, because this one has overflowed, as the first ones under a GradScaler do.
-        """
-        own = [any(len(set(self._store.get(key).split())) > 1 for key in self._keys), self._has_overflowed]
-        (has_copies, has_overflowed), self._has_overflowed = on_any_rank(own, self._groups, device), False
-        return None if has_overflowed and not has_copies else has_copies
+    def _compare(self, device: torch.device) -> bool:
+        """Keeps the candidates whose keys another group has published too. Returns whether the search goes on."""
+        keys = [key for own in self._candidates.values() for key in own]
+        publishers = self._store.multi_get(keys) if keys else []
+        shared = {key for key, ranks in zip(keys, publishers, strict=True) if len(set(ranks.split())) > 1}
+        self._candidates = {parameter: [] for parameter, own in self._candidates.items() if shared.issuperset(own)}
+        facts, self._has_overflowed = [bool(self._candidates), self._has_overflowed], False
+        has_copies, has_overflowed = on_any_rank(facts, self._groups, device)
+        if not has_copies:
+            return has_overflowed and not self._matches  # The first passes under a GradScaler show nothing.
+        self._matches, self._next_comparison = self._matches + 1, int(self._passes * _INTERVAL_GROWTH)
+        if self._matches == 2:  # Most independent models differ after their first step.
+            self._say(_HAS_COPIES)
+        return True
+
+
+def _local(tensor: Any) -> torch.Tensor:
+    return tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor

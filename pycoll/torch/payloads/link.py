@@ -71,6 +71,11 @@ def is_known_on_one_host(group: Any) -> bool:
     return _spans_hosts.get(group) is False
 
 
+def is_capturing(device: torch.device) -> bool:
+    """While a CUDA graph is captured, the host cannot read a collective's result."""
+    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+
+
 def on_any_rank(facts: Sequence[bool], groups: Iterable[Any], device: torch.device) -> list[bool]:
     """Which facts hold on some rank of a mesh, whose dimensions have these groups. Collective."""
     found = np.array(facts, np.int64)
