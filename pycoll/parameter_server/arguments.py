@@ -142,6 +142,12 @@ def _rows_of(name: str, given: Any, count: int, rank: int) -> np.ndarray:
     )
 
 
+def check_wait(wait: Any, rank: int) -> None:
+    """Raises InvalidArgument, since a number of seconds would otherwise count as True."""
+    if wait is not None and not isinstance(wait, bool):
+        raise InvalidArgument(f"close: rank {rank} got wait={wait!r}, wanted True, False or None")
+
+
 def check_saved(saved: Mapping[str, Any], rank: int) -> None:
     """Raises InvalidArgument unless it is what a PSOptimizer has saved under "pycoll"."""
     if not {"rank", "step", "residuals", "exact"} <= saved.keys():

@@ -199,7 +199,8 @@ class Dispatcher:
             self.readers.discard(rank)
         bound, reply = self._bound, Reply(self.store.version, self._rank, self.store.exact(request.final))
         # No mean can follow rank 0's last one, so it need not wait until the others close.
-        reply.is_final = not self.present() or (rank == 0 and rank in bound.left and rank in bound.slowest())
+        if not (rank == 0 and rank in bound.left and rank in bound.slowest()):
+            reply.working = sorted(self.present())
         reply.buffers = None if request.final or request.release else self._buffers[1]
         return reply
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator, Sequence
 
@@ -18,6 +19,16 @@ from .protocol import Reply, Request
 
 _BATCH_ELEMENTS = 1 << 22  # So many are under way at once, and no rank needs room for a second copy of a table.
 _POLL_SECONDS = 0.002, 0.25  # These are the first and the longest pause.
+_LEAST_WAIT_SECONDS = 5.0
+_WAIT_PER_TRAINED = 4  # That is enough for a straggler that takes five times as long.
+_QUIET_SECONDS = 1.0  # Workers of equal speed close within this time, which is not worth a warning.
+
+
+def wait_limit(wait: bool | None, trained_seconds: float) -> float:
+    """The seconds for which close(wait) waits for other workers. They may be training until this rank stops them."""
+    if wait is None:
+        return max(_LEAST_WAIT_SECONDS, _WAIT_PER_TRAINED * trained_seconds)
+    return math.inf if wait else 0.0
 
 
 class FinalModel:
@@ -36,10 +47,10 @@ class FinalModel:
     ) -> None:
         self._client, self._cache, self._named, self._pieces, self._buffers = client, cache, named, pieces, buffers
 
-    def pull(self, call: str, timeout: float) -> None:
-        """Then tells the servers that this rank needs them no more."""
+    def pull(self, call: str, timeout: float, limit: float) -> None:
+        """Waits up to `limit` seconds for the workers, pulls, and tells the servers that this rank is done."""
         with error_context(f"{call}: rank {self._client.rank}"):
-            ends = self._await_end(call, timeout)
+            ends = self._await_end(call, timeout, limit)
             has_missed_updates = any(10 * self._cache.versions.get(s, 0) < 9 * end.version for s, end in ends.items())
             for batch in _batches(self._stale_pieces(call, ends), self._named):
                 requests = {piece.server: Request(final=[]) for piece in batch}
@@ -57,21 +68,31 @@ class FinalModel:
                 call,
             )
 
-    def _await_end(self, call: str, timeout: float) -> dict[int, Reply]:
-        """It waits for as long as updates come. It gives up before the servers do, since workers may wait for it."""
-        pause, versions, since = _POLL_SECONDS[0], None, time.monotonic()
+    def _await_end(self, call: str, timeout: float, limit: float) -> dict[int, Reply]:
+        """Without updates it gives up before the servers do, since the workers may be waiting for this rank."""
+        who, pause, versions, has_said = f"{call}: rank {self._client.rank}", _POLL_SECONDS[0], None, False
+        begin = updated = time.monotonic()
         while True:
             replies = self._ask({server: Request(final=[]) for server in self._client.servers})
-            if all(reply.is_final for reply in replies.values()):
+            workers = sorted({worker for reply in replies.values() for worker in reply.working})
+            if not (workers and limit):
                 return replies
+            now = time.monotonic()
             if versions != (versions := {server: reply.version for server, reply in replies.items()}):
-                since = time.monotonic()
-            elif time.monotonic() - since > timeout / 2:
+                updated = now
+            if (is_idle := now - updated > timeout / 2) or now - begin > limit:
                 log.warning(
-                    "%s: rank %d has waited %g s for workers that neither push nor close, and lacks later updates",
-                    *(call, self._client.rank, timeout / 2),
+                    "%s has waited %.0f s for workers %s, and its model lacks their later updates; %s",
+                    *(who, now - begin, workers),
+                    "they neither push nor close" if is_idle else "close(wait=True) waits to the end",
                 )
                 return replies
+            if not has_said and now - begin > _QUIET_SECONDS:
+                has_said, what = True, f"for workers {workers} to close, to get the final model"
+                if math.isinf(limit):
+                    log.info("%s waits %s", who, what)
+                else:
+                    log.warning("%s waits up to %.0f s %s; close(wait=False) does not wait", who, limit, what)
             time.sleep(pause := min(2 * pause, _POLL_SECONDS[1], timeout / 8))
 
     def _stale_pieces(self, call: str, ends: dict[int, Reply]) -> list[Piece]:

@@ -25,7 +25,7 @@ from ..optim.wrapper import OptimizerWrapper
 from ..rank_states.checkpoint import full_state, gather_states, states_of
 from ..torch_internals.dynamo import not_traced
 from ..trace.torch_hooks import note_step
-from .arguments import check_arrays, check_saved
+from .arguments import check_arrays, check_saved, check_wait
 from .edits import EditWatch
 from .ending import Ending
 from .parameter_server import ParameterServer
@@ -270,15 +270,16 @@ class PSOptimizer(Ending, OptimizerWrapper):
         """See :meth:`ParameterServer.stats`."""
         return self.server.stats()
 
-    def close(self) -> None:
+    def close(self, wait: bool | None = None) -> None:
         """Waits for the last pull, then closes: see :meth:`ParameterServer.close`."""
+        check_wait(wait, self._rank)
         self._bypass.close()
         try:
             self.synchronize()
         finally:
             if self._workers:
                 self._workers.close()
-            self.server.close()
+            self.server.close(wait)
 
     def _fail(self, error: BaseException) -> None:
         self.server._fail(error)

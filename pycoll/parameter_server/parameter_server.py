@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -26,11 +27,11 @@ from ..optim.parameters import describe
 from ..rank_states.checkpoint import warn_of_loss
 from ..trace.journal import journal
 from ..uncaught import uncaught_exception
-from .arguments import buffers_of, check_arrays, check_rebuilds, check_saved, is_served, named_of
+from .arguments import buffers_of, check_arrays, check_rebuilds, check_saved, check_wait, is_served, named_of
 from .cache import Cache
 from .client import Client
 from .ending import Ending
-from .final_model import FinalModel
+from .final_model import FinalModel, wait_limit
 from .first_shards import first_shards
 from .holders import Holders
 from .meeting import Meeting
@@ -157,7 +158,7 @@ class ParameterServer(Ending):
             self._worker = Worker(self._client, self._named, pieces, self._cache, optimizer, self._settings.codec)
             if self._server is not None:
                 self._server.start()
-        self._closed = False
+        self._closed, self._started_at = False, time.monotonic()
         journal().systems.add(self)
         atexit.register(self._end)
         warn_if_sparse("ParameterServer", self._rank, self._settings.codec, [p for _, p in self._named])
@@ -193,7 +194,7 @@ class ParameterServer(Ending):
         self._client = Client(self._holders, self._server, self._meeting)
         self._server.start()  # Other ranks may still want their final model.
         try:
-            self._finish("serve")
+            self._finish("serve", wait=True)
         except BaseException as error:
             self._server.fail(error)
             self._client.close()
@@ -282,12 +283,17 @@ class ParameterServer(Ending):
             stats["server"] = self._server.stats()
         return stats
 
-    def close(self) -> None:
+    def close(self, wait: bool | None = None) -> None:
         """Finishes this worker and waits for its pushes. Rank 0 and ranks that also serve wait for the other workers
         too, and pull the final parameters.
 
+        wait: how long a rank 0 that only works waits, before it takes the parameters as they are. None: four times as
+        long as it has trained, and at least 5 s. True: for as long as updates come. False: not at all. Other ranks
+        ignore it, since a server has to stay and another worker never waits.
+
         Raises any error that occurred.
         """
+        check_wait(wait, self._rank)
         if self._closed:
             return
         self._closed = True
@@ -295,7 +301,7 @@ class ParameterServer(Ending):
         try:
             if self._worker is not None:
                 self._worker.leave(self._buffers)
-                self._finish("close")
+                self._finish("close", self.is_server or wait)
         except BaseException as error:
             self._fail(error)
             raise
@@ -303,7 +309,7 @@ class ParameterServer(Ending):
 
     # Inside.
 
-    def _finish(self, call: str) -> None:
+    def _finish(self, call: str, wait: bool | None) -> None:
         """Takes the final model if this rank is to have it, and waits for both threads."""
         assert self._client
         context = partial(error_context, f"{call}: rank {self._rank}", (PeerFailed,))
@@ -312,7 +318,7 @@ class ParameterServer(Ending):
                 self._server.await_workers()
         if self._rank in self._settings.readers:
             final = FinalModel(self._client, self._cache, self._named, self._pieces, self._buffers)
-            final.pull(call, self._holders.comm.timeout)
+            final.pull(call, self._holders.comm.timeout, wait_limit(wait, time.monotonic() - self._started_at))
         self._client.close()
         if self._server is not None:
             with context():

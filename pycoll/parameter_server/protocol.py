@@ -105,5 +105,5 @@ class Reply:
     entries: list[Entry] = field(default_factory=list)
     state: dict[int, dict[str, Any]] | None = None
     rates: list[float] | None = None  # the learning rates in force, where each push is an update
-    is_final: bool = False  # no update will follow
+    working: list[int] = field(default_factory=list)  # the workers from which updates may follow
     buffers: list[Any] | None = None  # of the worker that has pushed last

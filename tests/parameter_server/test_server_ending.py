@@ -33,7 +33,9 @@ def log_lines():
 
 
 @pytest.mark.extended
-def test_rank_0_waits_beyond_the_timeout_for_a_straggler_that_pushes():
+def test_rank_0_waits_beyond_the_timeout_for_a_straggler_that_pushes(monkeypatch):
+    monkeypatch.setattr(final_model, "_LEAST_WAIT_SECONDS", 0.1)
+
     def body(comm):
         comm.timeout = 2
         weight, _, server = serve(comm, mode="async", servers=[1], workers=[0, 2])
@@ -43,6 +45,7 @@ def test_rank_0_waits_beyond_the_timeout_for_a_straggler_that_pushes():
             for _ in range(60 * (comm.rank == 2)):
                 push(server)
                 time.sleep(0.05)
+            server.close(wait=True)
         assert (weight == (60 if comm.rank == 0 else 0)).all()
 
     run_group(3, body)
@@ -61,6 +64,49 @@ def test_rank_0_does_not_wait_for_ever_for_a_worker_that_waits_for_it():
                 closed.wait(0)
         closed.set(comm.rank)
         assert comm.rank or ((weight == 2).all() and "neither push nor close" in said())
+
+    run_group(3, body)
+
+
+@pytest.mark.parametrize("on_failure", ["raise", "continue"])
+@pytest.mark.parametrize("wait", [None, False])
+def test_rank_0_can_stop_the_workers_after_it_has_closed(wait, on_failure, monkeypatch, tmp_path):
+    monkeypatch.setattr(final_model, "_LEAST_WAIT_SECONDS", 0.5)
+    monkeypatch.setattr(final_model, "_QUIET_SECONDS", 0)
+
+    def body(comm):
+        placement, said = {"servers": [1, 3], "workers": [0, 2], "on_failure": on_failure}, log_lines()
+        weight, _, optimizer = serve(comm, pycoll.PSOptimizer, mode="async", **placement)
+        weight.grad = -torch.ones(8, 4)
+        with optimizer:
+            optimizer.step() if optimizer.is_worker else optimizer.serve()
+            while comm.rank == 2 and not (tmp_path / "stop").exists():
+                optimizer.step()
+                time.sleep(0.01)
+            with pytest.raises(pycoll.InvalidArgument, match="got wait=30, wanted True, False or None"):
+                optimizer.close(30)
+            optimizer.close(wait)
+        if comm.rank == 0:
+            (tmp_path / "stop").touch()
+            assert (weight >= 1).all()
+            assert said().count("for workers [2] to close") == said().count("later updates") == (wait is None)
+
+    run_group(4, body)
+
+
+def test_rank_0_waits_longer_after_a_longer_training(monkeypatch):
+    monkeypatch.setattr(final_model, "_LEAST_WAIT_SECONDS", 0)
+
+    def body(comm):
+        weight, _, server = serve(comm, mode="async", servers=[1], workers=[0, 2])
+        server._started_at -= 60
+        with server:
+            if comm.rank == 1:
+                server.serve()
+            for _ in range(10 * (comm.rank == 2)):
+                time.sleep(0.03)
+                push(server)
+        assert (weight == (10 if comm.rank == 0 else 0)).all()
 
     run_group(3, body)
 
