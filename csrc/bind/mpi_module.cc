@@ -192,6 +192,7 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
   m.def("state", &mpi_state);
   m.def("initialize", &initialize_mpi, unlocked);
   m.def("end_at_exit", &end_mpi_at_exit, py::arg("waits"), py::arg("seconds"), py::arg("warns"));
+  m.def("end", &end_mpi, unlocked);
   m.def("create_group", &create_group_in_time, py::arg("handle"), py::arg("ranks"), py::arg("tag"), py::arg("seconds"),
         unlocked);
   m.def("release", &release, py::arg("handle"), unlocked);

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from ..environment import ancestors, launcher
+from ..environment import ancestors, launcher, mpi_task
 from ..environment.settings import Settings
 from .rendezvous import Rendezvous
 
@@ -30,6 +30,7 @@ def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any 
         return None
     mpi = launcher.load_mpi()
     rendezvous.allgather(b"")  # This raises if a rank does not come, as MPI would not.
+    mpi_task.claim()
     launcher.initialize(mpi)
     world = mpi.world()
     own, size = mpi.rank_and_size(world)
@@ -48,5 +49,5 @@ def _are_all_tasks(rendezvous: Rendezvous, settings: Settings) -> bool:
     if rendezvous.size != launcher.mpi_size() or (rendezvous.size == 1 and not is_wanted):
         return False
     job = os.environ.get("PMIX_NAMESPACE", "")
-    own = f"{job} {launcher.mpi_rank()}" if is_wanted or ancestors.can_start_mpi() else ""
+    own = f"{job} {launcher.mpi_rank()}" if is_wanted or mpi_task.can_start_mpi(settings.transport) else ""
     return set(rendezvous.allgather(own.encode())) == {f"{job} {rank}".encode() for rank in range(rendezvous.size)}

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from ..bootstrap import tcp_link
-from ..environment import launcher
+from ..environment import ancestors, launcher, mpi_task
 from ..environment.rank_state import note_error
 from ..errors import Error
 from ..messages.agreement import headline
@@ -120,7 +120,9 @@ def _close_in_child() -> None:
         if watching := observer():
             watching.ends_at_exit = True
     elif all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
-        close_all(error)
+        healthy, failed = close_all(error)
+        if ancestors.is_fork() and launcher.finalize_in_fork(healthy, failed):
+            mpi_task.release()
 
 
 def _joins_children() -> bool:

@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 MPI_RANKS = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
+#: The process id of a `pycoll run` that has passed its rank of MPI on to its only child.
+TASK = "PYCOLL_RUN_TASK"
 # The programs that are the parents of the ranks of mpirun and srun.
 _DAEMONS = (b"prte", b"orte", b"mpirun", b"mpiexec", b"hydra_pmi_proxy", b"slurmstepd")
 
@@ -27,6 +29,11 @@ def is_child_of_multiprocessing() -> bool:
     return bool(multiprocessing and (multiprocessing.parent_process() or is_importing_script()))
 
 
+def is_fork() -> bool:
+    """Whether multiprocessing has started this process by fork or forkserver. It then exits without exit handlers."""
+    return is_child_of_multiprocessing() and "--multiprocessing-fork" not in sys.orig_argv
+
+
 def is_child_of_script() -> bool:
     """Whether multiprocessing has started this process, or a Python program that has the same rank of MPI."""
     if is_child_of_multiprocessing():
@@ -34,7 +41,7 @@ def is_child_of_script() -> bool:
     if name := next((name for name in MPI_RANKS if name in os.environ), None):
         with suppress(OSError):
             for process in ancestors():
-                if _is_daemon(process) or not has_same(process, name):
+                if _is_daemon(process) or process.name == os.environ.get(TASK) or not has_same(process, name):
                     break
                 if (process / "exe").readlink().name.startswith("python"):
                     return True
@@ -58,20 +65,6 @@ def is_set_outside_mpi(name: str) -> bool:
                 return True
             if not has_same(process, name):
                 break
-    return False
-
-
-def can_start_mpi() -> bool:
-    """Whether this descendant of an MPI launcher's task can initialize MPI in the task's place.
-
-    PMI's descriptor is closed in a child, whereas PMIx has an address. A rank initializes MPI only once, so neither the
-    parent nor a restart may do it too. A fork of multiprocessing would exit without finalizing it.
-    """
-    has_address = "PMI_FD" not in os.environ and any(name.startswith("PMIX_SERVER_URI") for name in os.environ)
-    is_fork = is_child_of_multiprocessing() and "--multiprocessing-fork" not in sys.orig_argv
-    if has_address and not is_fork and os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") == "0":
-        with suppress(OSError):
-            return b"/libmpi" not in (next(ancestors()) / "maps").read_bytes()
     return False
 
 

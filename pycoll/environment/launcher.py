@@ -311,3 +311,11 @@ def finalize(healthy: bool, failed: bool) -> None:
     if _is_running:
         warns = not (failed or _lost) and log.isEnabledFor(logging.WARNING)
         load_mpi().end_at_exit(healthy and not _is_incomplete, _finalize_seconds, warns)
+
+
+def finalize_in_fork(healthy: bool, failed: bool) -> bool:
+    """As finalize(), but at once, since a fork runs no exit handlers. Returns whether MPI is finalized."""
+    finalize(healthy, failed)
+    if _is_running:
+        load_mpi().end()
+    return _is_running and load_mpi().state().is_finalized

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ..errors import TransportError
 from ..logger import log
-from . import launcher
+from . import launcher, mpi_task
 from .job import BY_RANK, BY_SLURM, PORT, Job, find_job, number_in
 from .mpi_library import MPICH, OPEN_MPI, built_for
 from .mpi_network import describe_mpi, fast_adapters, lacks_rdma, open_adapters
@@ -25,6 +25,8 @@ _has_warned = False  # of a slow network
 
 def why_no_mpi(settings: Settings) -> str:
     """ "reason; remedy", or "" if MPI can be used. Raises TransportError instead if the user has asked for MPI."""
+    if settings.transport != "mpi" and mpi_task.is_claimed():
+        return "a forked process has initialized MPI in this one's place; set PYCOLL_TRANSPORT=tcp in that process"
     try:
         launcher.load_mpi()
     except TransportError as error:

@@ -18,7 +18,7 @@ MORE = [
     Nesting("fork", 1, "after", "pycoll"),
     Nesting("torchrun alone", 1, "before"),
     Nesting("torchrun alone", 2, "after", "pycoll"),
-    Nesting("pycoll run without MPI", 1, "before"),
+    Nesting("pycoll run without MPI", 2, "before"),
 ]
 PLACE = "import os, pycoll; comm = pycoll.init(); os.write(1, b'%d of %d\\n' % (comm.rank, comm.size))"
 
@@ -54,6 +54,60 @@ def test_inside_two_tasks_of_mpirun(case, tmp_path):
     case.check(2, done := run(case, 2, tmp_path))
     is_smaller = (case.inner, case.each) == ("torchrun alone", 1)
     assert ["torchrun started this rank alone" in line for line in warnings_of(done)] == [True] * 2 * is_smaller, done
+    assert done.stderr.count("mpirun has started 2 copies of pycoll run") == case.inner.startswith("pycoll run"), done
+
+
+SUM = """
+import multiprocessing, os, subprocess, sys, numpy, pycoll
+def add(crashes=False):
+    comm = pycoll.init(timeout=60)
+    try:
+        os.write(1, b"%d by MPI\\n" % comm.allreduce(numpy.ones(1), algo="mpi")[0])
+    except pycoll.InvalidArgument:
+        os.write(1, b"%d without\\n" % comm.allreduce(numpy.ones(1))[0])
+    comm.barrier()
+    if crashes:
+        comm.close()
+        os._exit(1)
+def fork(*arguments):
+    (child := multiprocessing.get_context("fork").Process(target=add, args=arguments)).start()
+    child.join()
+"""
+ONE_RANK = ["pycoll.cli", "run", "-q", "--launcher", "env", "-n", "1", sys.executable, "-c", f"{SUM}add()"]
+
+
+@pytest.mark.mpi
+@pytest.mark.cold
+@pytest.mark.parametrize("transport", ["auto", "tcp"])
+def test_single_ranks_of_pycoll_run_are_one_job_of_mpirun(transport):
+    done = run_ranks("-m", 3, "mpi", ONE_RANK, env=ENV | {"PYCOLL_TRANSPORT": transport})
+    assert done.ok and done.stdout.splitlines() == ["3 by MPI"] * 3 and "copies" not in done.stderr, done
+
+
+@pytest.mark.mpi
+@pytest.mark.cold
+def test_a_job_that_a_rank_starts_stays_apart():
+    program = f"{SUM}add(); subprocess.run({[sys.executable, '-m', *ONE_RANK]})"
+    done = run_ranks("-c", 2, "mpi", [program], env=ENV)
+    assert done.ok and sorted(done.stdout.splitlines()) == ["1 without"] * 2 + ["2 by MPI"] * 2, done
+    assert done.stderr.count("each runs a job of its own") == 1, done
+
+
+@pytest.mark.mpi
+@pytest.mark.cold
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_forked_rank_has_mpi_and_later_processes_still_meet(crashes, tmp_path):
+    (script := tmp_path / "trials.py").write_text(f"{SUM}fork({crashes}); fork(); add()")
+    done = run_ranks(script, 2, "mpi", env=ENV, survive=True)
+    later = "2 by MPI" if mpi_kind() == "openmpi" and not crashes else "2 without"
+    assert done.ok and sorted(done.stdout.splitlines()) == ["2 by MPI"] * 2 + [later] * 4, done
+
+
+@pytest.mark.mpi
+@pytest.mark.cold
+def test_a_forked_rank_finalizes_mpi_as_mpirun_demands():
+    done = run_ranks("-c", 2, "mpi", [f"{SUM}fork()"], env=ENV)
+    assert done.ok and done.stdout.splitlines() == ["2 by MPI"] * 2, done
 
 
 @pytest.mark.slow

@@ -79,14 +79,6 @@ bool end_links() {
   return state.waits && obstacle.empty();
 }
 
-void end_mpi() {
-  if (process().birth.in_fork() || mpi_state().is_finalized) return;
-  if (!funneled(end_links) || !process().owns_mpi) return;
-  int ranks = 0;
-  funneled([&] { return MPI_Comm_size(MPI_COMM_WORLD, &ranks); });
-  finalize(std::ranges::any_of(links(), [&](MpiLink* link) { return link->size() == ranks; }));
-}
-
 // A program that ignores the thread level calls MPI on its first thread, so a funneled poll is safe while that waits.
 void poll_mpi() {
   const auto poll = [] { process().first.load()->make_progress(); };
@@ -131,6 +123,14 @@ MpiLink* add_link(MPI_Comm comm, liveness::Timeouts timeouts) {
   process().first = process().links.front();
   set_mpi_progress_hook(poll_mpi);
   return link;
+}
+
+void end_mpi() {
+  if (process().birth.in_fork() || mpi_state().is_finalized) return;
+  if (!funneled(end_links) || !process().owns_mpi) return;
+  int ranks = 0;
+  funneled([&] { return MPI_Comm_size(MPI_COMM_WORLD, &ranks); });
+  finalize(std::ranges::any_of(links(), [&](MpiLink* link) { return link->size() == ranks; }));
 }
 
 // Registered this late, the handler runs before the destructors of any library's static objects.

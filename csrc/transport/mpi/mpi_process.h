@@ -23,6 +23,8 @@ MpiLink* add_link(MPI_Comm comm, liveness::Timeouts timeouts);
 // Once Python has ended, waits for the other ranks, and finalizes MPI within `seconds` if pycoll has initialized it.
 // Until then destructors and exit handlers can use MPI, and mpi4py can abort the job. Without `waits` it does neither.
 void end_mpi_at_exit(bool waits, double seconds, bool warns);
+// Does now what that has arranged, for a process that leaves by _exit().
+void end_mpi();
 
 // A communicator of some ranks of `parent`, in the order given. Called by these ranks alone. look() is called now and
 // then, and ends the wait by an exception.

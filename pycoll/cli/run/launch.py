@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ...control.sockets import master_port
 from ...deprecated import keep_abbreviations
+from ...environment.ancestors import TASK
 from ...environment.hostlist import Host, place
 from ...environment.job_key import is_secure
 from ...environment.mpi_library import built_for, find_mpirun
@@ -31,6 +32,7 @@ from .hosts import Part, commands, follow_connection, is_here, read_keys, run_on
 from .lines import say, standard_sinks
 from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked, remote_shell_of, slots_of, uses_ulfm
 from .options import add_options
+from .outer_launcher import passes_task_on, warn_of_separate_jobs
 from .outputs import job_folder
 from .processes import rank_environment, signal_by_remote_shell, start_mpi, start_ranks
 from .relay import Relay
@@ -62,7 +64,10 @@ def _run(args: argparse.Namespace) -> int:
     if (args.codec or args.ddp_codec) and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         option = "--codec" if args.codec else "--ddp-codec"
         say(f"{option}: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
-    allocation = None if entries else allocation_of(args)
+    is_task = not entries and passes_task_on(args) and not choose(args.launcher)
+    if not (entries or is_task):
+        warn_of_separate_jobs(args)
+    allocation = None if entries or is_task else allocation_of(args)
     if allocation:
         entries = allocation.hosts_for(args.ranks)
         if args.ssh == host_options.SSH and shutil.which("srun"):
@@ -85,6 +90,8 @@ def _run(args: argparse.Namespace) -> int:
         at = replace(at, cores=min(allocation.cpus, default=at.cores), bind="core" if args.bind == "core" else "none")
     variables = variables_of(args, elsewhere=bool(entries))
     env, private = variables.public, variables.private
+    if is_task:
+        env[TASK] = str(os.getpid())
     if sites := sites_of(entries or ()):
         env["PYCOLL_SITES"] = sites
     if mpi:
@@ -162,11 +169,6 @@ def allocation_of(args: argparse.Namespace) -> slurm.Allocation | None:
     """The Slurm job, if ranks are to run on other nodes of it than this machine. Then sets the number of ranks."""
     if args.part:
         return None
-    if slurm.step_tasks() > 1 and os.environ.get("SLURM_PROCID") == "0" and "PYCOLL_RUN_DIR" not in os.environ:
-        say(
-            f"srun has started {slurm.step_tasks()} copies of pycoll run, and each runs a job of its own; "
-            "for one job on all nodes, leave out either srun or pycoll run"
-        )
     if args.launcher == "env" or (args.elastic and args.launcher == "auto") or not (found := slurm.allocation()):
         return None
     if args.ranks is None and found.tasks > 2 and len(found.nodes) > 1:

@@ -16,12 +16,14 @@ from functools import partial
 from pathlib import Path
 
 from ...control.sockets import master_port
+from ...environment.ancestors import TASK
 from ...environment.hostlist import Host
 from .. import machine
 from .elastic import Elastic
 from .hosts import Part, is_here, tell
 from .lines import say
 from .mpirun import AS_ROOT, Placement
+from .outer_launcher import task_descriptors
 from .relay import Relay
 from .standard_input import CHUNK, IN_CHUNKS, SMALL_CHUNK, Sender, has_data, terminal
 from .supervise import Job, die_with_parent, exit_code, reports
@@ -119,7 +121,7 @@ def start_ranks(
     """
     part = part if part.port else replace(part, port=master_port(part.host))
     cores = machine.cores()
-    dropped = ("PYCOLL_RUN_HOST", "PYCOLL_RUN_CPUS", *_OF_OTHER_LAUNCHERS)
+    dropped = ("PYCOLL_RUN_HOST", "PYCOLL_RUN_CPUS", *(() if TASK in env else _OF_OTHER_LAUNCHERS))
     inherited = _AS_TORCHRUN | {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
 
     def start(rank: int, more: Mapping[str, str]) -> subprocess.Popen:
@@ -139,6 +141,7 @@ def start_ranks(
                 env={**inherited, **env, **more, **marks},
                 start_new_session=True,
                 preexec_fn=prepare,
+                pass_fds=task_descriptors() if TASK in env else (),
                 stdin=stdin if number == 0 or os.isatty(stdin) else subprocess.DEVNULL,
                 stdout=out,
                 stderr=errors,

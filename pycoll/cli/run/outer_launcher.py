@@ -1,0 +1,41 @@
+"""What `pycoll run` does if mpirun or srun has started a copy of it in each of several tasks."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+
+from ...environment import ancestors, launcher
+from . import slurm
+from .lines import say
+
+
+def passes_task_on(args: argparse.Namespace) -> bool:
+    """Whether a single rank, if it is started without mpirun, takes this process's place in the outer job.
+
+    A Python program that has started this process may be that job's rank itself.
+    """
+    is_task = launcher.mpi_launcher() and (launcher.mpi_size() or 1) > 1 and not ancestors.is_child_of_script()
+    is_connected = "PMI_FD" not in os.environ or task_descriptors()
+    return bool(is_task and is_connected and args.ranks == 1 and not (args.part or args.elastic))
+
+
+def task_descriptors() -> list[int]:
+    """Those that a rank needs to reach the outer launcher."""
+    fd = os.environ.get("PMI_FD", "")
+    return [int(fd)] if fd.isdecimal() and Path("/proc/self/fd", fd).is_socket() else []
+
+
+def warn_of_separate_jobs(args: argparse.Namespace) -> None:
+    """The copy in the first task speaks for all."""
+    if args.part or "PYCOLL_RUN_DIR" in os.environ:
+        return
+    name, tasks, is_first = "srun", slurm.step_tasks(), os.environ.get("SLURM_PROCID") == "0"
+    if os.environ.keys() & {"OMPI_COMM_WORLD_SIZE", "MPI_LOCALNRANKS"}:
+        name, tasks, is_first = "mpirun", launcher.mpi_size() or 1, launcher.mpi_rank() == 0
+    if tasks > 1 and is_first:
+        say(
+            f"{name} has started {tasks} copies of pycoll run, and each runs a job of its own; "
+            f"for one job on all nodes, leave out either {name} or pycoll run"
+        )

@@ -1,0 +1,61 @@
+"""Whether a child of an MPI launcher's task may initialize MPI in the task's place.
+
+Most MPIs let a task do so only once, and hang at a second attempt. Scripts fork to run trials or retries in turn, so a
+fork leaves a file, by which later processes of its task know to do without MPI.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from . import ancestors, launcher
+
+
+def can_start_mpi(transport: str) -> bool:
+    """Neither the parent nor a restart may do it too. transport: the setting."""
+    env = os.environ
+    if is_claimed() or env.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
+        return False
+    # A fork may be terminated before it finalizes MPI, as a pool's workers are, and that must not abort the job.
+    if ancestors.is_fork() and not (transport != "tcp" and _claim_file() and _launcher_survives()):
+        return False
+    with suppress(OSError):
+        parent = next(ancestors.ancestors())
+        if fd := env.get("PMI_FD"):  # PMIx has an address, but PMI only this descriptor, which a fork inherits.
+            is_connected = ancestors.is_fork() and (parent / "fd" / fd).samefile(f"/proc/self/fd/{fd}")
+            is_connected = is_connected and (parent / "fd" / fd).is_socket()
+        else:
+            is_connected = any(name.startswith("PMIX_SERVER_URI") for name in env)
+        return is_connected and b"/libmpi" not in (parent / "maps").read_bytes()
+    return False
+
+
+def claim() -> None:
+    """For a process that is about to initialize MPI."""
+    if ancestors.is_fork() and (file := _claim_file()):
+        file.touch()
+
+
+def release() -> None:
+    """For a fork that has finalized MPI. Only Open MPI 5's launcher is known to accept another process after that."""
+    if "PRTE_LAUNCHED" in os.environ and (file := _claim_file()):
+        file.unlink(missing_ok=True)
+
+
+def is_claimed() -> bool:
+    """Whether another process of this task has used up its rank of MPI."""
+    return not launcher.is_mpi_running() and (file := _claim_file()) is not None and file.exists()
+
+
+def _claim_file() -> Path | None:
+    """It lies in a folder that the launcher removes."""
+    folder = os.environ.get("PMIX_SERVER_TMPDIR") or os.environ.get("PYCOLL_RUN_DIR", "")
+    name = f"pycoll-mpi.{os.environ.get('PMIX_NAMESPACE', '')}.{launcher.mpi_rank()}"
+    return Path(folder, name) if os.access(folder, os.W_OK) else None
+
+
+def _launcher_survives() -> bool:
+    ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
+    return ulfm == "1" or ("PYCOLL_RUN_DIR" in os.environ and ulfm != "0")
