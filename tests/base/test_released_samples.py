@@ -16,7 +16,18 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
-from released import HERE, RELEASES, checkpoints, federations, folders_with, frozen, reports, secure, workloads
+from released import (
+    HERE,
+    RELEASES,
+    checkpoints,
+    federations,
+    folders_with,
+    frozen,
+    logistic,
+    reports,
+    secure,
+    workloads,
+)
 from released.workloads import AFTER, BEFORE, Training
 from support.federations import Alone, simulated
 from support.launch import run_group
@@ -260,6 +271,14 @@ def test_output_is_the_input_of_another_job(sample, format):
     assert got == Counter(word.translate(escapes) for line in workloads.LINES for word in line.split(" "))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("classes", logistic.CLASSES)
+@each_release("logistic")
+def test_a_logistic_model_predicts_and_is_saved_as_before(sample, classes, tmp_path):
+    for file in logistic.run(sample / f"{classes}.libsvm", tmp_path, "--model", sample / f"{classes}-model.txt"):
+        assert_close(np.loadtxt(file), np.loadtxt(sample / file.name))
+
+
 @each_release("tuned.json")
 def test_tuned_choices_are_read(sample):
     entries = json.loads(sample.read_text())["entries"]
@@ -327,6 +346,15 @@ def test_stored_frozen_weights_replace_those_of_a_server_and_its_parties(sample,
     _, unbroken = frozen.build(Alone())
     unbroken.run(secure.ROUNDS + 2)
     assert_close(got.parameters, unbroken.parameters, atol=1e-5)
+
+
+@each_release("stopped-deployment")
+def test_a_stopped_run_stays_stopped_and_the_next_goes_on(sample, tmp_path):
+    keys = secure.with_private_keys(sample.with_name("keys"), tmp_path / "keys")
+    site, rounds = shutil.copytree(sample, tmp_path / "site"), secure.ROUNDS + 2
+    stopped_at, parameters = secure.deploy_with_stop(keys, site, rounds)
+    assert stopped_at == secure.ROUNDS
+    assert_close(parameters, simulated(secure.METHOD, rounds, secure.Clients)[1])
 
 
 @each_release("deployment")

@@ -21,7 +21,7 @@ def test_nothing_is_gone_or_changed(release, part):
 
 def test_the_first_releases_are_held():
     assert (
-        {"4613572", "bdd8254", "479b7b6", "3fc34d1", "e1402a0", "3037211", "f6b2a94"}
+        {"4613572", "bdd8254", "479b7b6", "3fc34d1", "e1402a0", "3037211", "f6b2a94", "b149c74"}
         <= set(RELEASES)
         == {folder.name for folder in folders_with("surface.json")}
     )

@@ -25,7 +25,7 @@ import pycoll
 from pycoll.membership import former_members
 from pycoll.optim import auto_codec
 
-from . import checkpoints, federations, reports, secure, surface, trainer, workloads
+from . import checkpoints, federations, logistic, reports, secure, surface, trainer, workloads
 from .workloads import AFTER, BEFORE, Training, numbers
 
 
@@ -132,6 +132,7 @@ def write_alone(folder: Path) -> None:
     np.savez_compressed(folder / "decoded.npz", **{name: pycoll.codec.decode(wire) for name, wire in wires.items()})
     pickles = {name: pickle.dumps(value, 4) for name, value in workloads.OBJECTS.items()}
     (folder / "pickles.pickle").write_bytes(pickle.dumps(pickles, 4))
+    logistic.write(folder / "logistic")
     (folder / "invariant-sums.bin").write_bytes(workloads.invariant_sums())
     (folder / "policy.json").write_text(json.dumps(secure.POLICY_OPTIONS) + "\n")
     with mock.patch.object(former_members, "_file", return_value=folder / "members" / "addresses"):
@@ -154,6 +155,7 @@ def write_deployment(folder: Path, scratch: Path) -> None:
         "deployment": secure.deploy,
         "private-deployment": secure.deploy_privately,
         "frozen-deployment": secure.deploy_frozen,
+        "stopped-deployment": secure.deploy_with_stop,
     }.items():
         (site := scratch / name).mkdir()
         deploy(keys, site, secure.ROUNDS)

@@ -16,9 +16,11 @@ from .workloads import BEFORE, SITES, Training
 
 BY_TORCH = ("distributed-topk", "sharded-codecs", "diloco", "localsgd", "hook", "fsdp", *SITES)
 BY_TORCH += ("distributed-error-reset", "distributed-rotated", "distributed-scaled", "hook-scaled", "sharded-auto")
+BY_TORCH += ("distributed-lowrank", "hook-lowrank")
 #: By training, the name of its folder.
 SNAPSHOTS = {"distributed-topk": "snapshots", "distributed-error-reset": "snapshots-error-reset"}
 SNAPSHOTS |= {name: f"snapshots-{name}" for name in ("hook", "distributed-rotated", "distributed-scaled", *SITES)}
+SNAPSHOTS |= {"distributed-lowrank": "snapshots-lowrank"}
 
 
 def _state(name: str, training: Training) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from pycoll import federated
 
 from .workloads import AFTER, BEFORE, Clients, numbers
 
-NAMES = ("frozen", "buffers", "private", "local", "average")  # The last two are values of `frozen=`.
+NAMES = ("frozen", "buffers", "statistics", "private", "local", "average")  # The last two are values of `frozen=`.
 PRIVATE = federated.Method(sample=federated.Poisson(0.5), privacy=federated.Central(1.0, 3.0, seed=1), seed=2)
 
 
@@ -31,11 +31,12 @@ class _PartlyFrozen(torch.nn.Module):
 def build(name: str, comm: pycoll.Communicator) -> federated.Federation:
     if name == "private":
         return federated.Federation(Clients(), PRIVATE, comm)
-    model = _PartlyFrozen(torch.nn.BatchNorm1d(8) if name == "buffers" else torch.nn.Identity())
+    model = _PartlyFrozen(torch.nn.BatchNorm1d(8) if name in ("buffers", "statistics") else torch.nn.Identity())
     data = [tuple(torch.from_numpy(numbers(96, 3 + 2 * c + i)).view(12, 8) for i in (0, 1)) for c in range(2)]
     clients = federated.TorchClients(model, torch.nn.functional.mse_loss, data, batch=12)
     options = {"frozen": name} if name in ("local", "average") else {}
-    return federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(0.5)), comm, **options)
+    codecs = {"codec": "topk:0.25", "downlink": "bf16"} if name == "statistics" else {}  # Statistics bypass both.
+    return federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(0.5), **codecs), comm, **options)
 
 
 def begun(name: str, comm: pycoll.Communicator) -> federated.Federation:

@@ -28,7 +28,11 @@ TRAININGS = {
     "auto-elias": ({}, {"codec": "auto"}),
     "elias": ({}, {"codec": "elias:2"}),
 }
-LACKS = {"e1402a0": {"auto-elias", "elias"}, "3037211": {"elias"}}
+LACKS = {
+    "e1402a0": {"auto-elias", "elias", "federation"},
+    "3037211": {"elias", "federation"},
+    "f6b2a94": {"federation"},
+}
 
 
 def numbers(seed: int) -> np.ndarray:
@@ -83,8 +87,31 @@ def read(folder: Path, name: str, rank: int) -> None:
     np.testing.assert_allclose(later, np.load(folder / f"{name}.npy"), 1e-5, 1e-6, err_msg=name)
 
 
+def federate(folder: Path, action: str, comm: pycoll.Communicator) -> None:
+    """Its state is flat, so it depends on the order in which KerasClients lists weights and statistics."""
+    layers = [keras.layers.Dense(4), keras.layers.BatchNormalization(), keras.layers.Dense(4)]
+    model = keras.Sequential([keras.Input((4,)), *layers])
+    model.set_weights([abs(numbers(i).ravel()[: x.size]).reshape(x.shape) for i, x in enumerate(model.get_weights())])
+    model.compile(keras.optimizers.SGD(0.1), "mse", jit_compile=False)
+    data = [(numbers(20 + client)[:, :4], numbers(30 + client)[:, :4]) for client in range(2)]
+    federation = pycoll.federated.Federation(pycoll.federated.KerasClients(model, data, batch=32), comm=comm)
+    state, later = folder / f"federation-{comm.rank}.npz", folder / "federation.npy"
+    if action == "write":
+        federation.run(len(BEFORE))
+        federation.save(state)
+    else:
+        assert federation.load(state) == len(BEFORE)
+    federation.run(len(AFTER))
+    if action == "read":
+        np.testing.assert_allclose(federation.parameters, np.load(later), 1e-5, 1e-5)
+    elif comm.rank == 0:
+        np.save(later, federation.parameters)
+
+
 if __name__ == "__main__":
     warnings.simplefilter("error", RuntimeWarning)
     for release in sys.argv[2:]:
         for training in (name for name in TRAININGS if name not in LACKS.get(Path(release).name, ())):
             {"write": write, "read": read}[sys.argv[1]](Path(release, "keras"), training, pycoll.init().rank)
+        if "federation" not in LACKS.get(Path(release).name, ()):
+            federate(Path(release, "keras"), sys.argv[1], pycoll.init())

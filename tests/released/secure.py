@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -140,6 +141,39 @@ def deploy_frozen(keys: Path, folder: Path, rounds: int, scale: int = 1) -> Any:
         site.serve()
         site.join(*NAMES[:2])
         return site.finish(*NAMES[:2])
+
+
+class _Evaluating(Clients):
+    metrics = ("error", "recall")
+
+    def evaluate(self, client: int, parameters: Any) -> Any:
+        """No client has a recall, so the server's state has a NaN in its report."""
+        samples, metrics = super().evaluate(client, parameters)
+        return samples, metrics | {"recall": float("nan")}
+
+
+def deploy_with_stop(keys: Path, folder: Path, rounds: int) -> list[Any]:
+    """A longer run is stopped after ROUNDS, and a second one leads to `rounds`.
+
+    Returns the round at which the server's first run has ended, and its final parameters.
+    """
+
+    def take_part(name: str) -> None:
+        if name == "server":
+            role = federated.Server(site.port, identity=keys / name, **site.settings)
+        else:
+            role = federated.Party(site.address, keys / name, folder / name)
+        federation = federated.Federation(_Evaluating(), replace(METHOD, evaluate_every=1), deployment=role)
+        federation.run(9, lambda report: report.round + 1 == ROUNDS and federation.stop())
+        if (stopped_at := federation.round) < rounds:
+            federation.run(rounds - stopped_at)
+        print(json.dumps([stopped_at, federation.parameters.tolist()]))
+
+    with Deployment(keys, folder, state=folder / "state", host="127.0.0.1", least=len(NAMES), audit=None) as site:
+        for name in "server", *NAMES:
+            site.fork(name, lambda name=name: take_part(name))
+        well(ends := [site.end(name) for name in ("server", *NAMES)])
+        return json.loads(next(line for line in ends[0].stdout.splitlines() if line.startswith("[")))
 
 
 def deploy_privately(keys: Path, folder: Path, rounds: int) -> tuple[list[int], list[float]]:

@@ -19,6 +19,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "diloco": {"optimizer": pycoll.DiLoCo, "sync_every": 3, "codec": "int4"},
     "error-reset": {"codec": "int8", "error_reset": True},
     "elias": {"codec": "elias:2"},
+    "lowrank": {"codec": "lowrank:0.5"},
 }
 
 
@@ -35,7 +36,7 @@ def run(name: str, output: Path, checkpoint: Path | None = None) -> torch.Tensor
     quiet = {"report_to": "none", "disable_tqdm": True}
     arguments = TrainingArguments(str(output), use_cpu=True, learning_rate=0.05, **steps, **quiet)
     data = [{"seed": 10 + rank}] * 32  # They are equal, so the order in which a Trainer draws them does not matter.
-    trainer = Trainer(_Model(), arguments, train_dataset=data)
+    trainer = Trainer(_Model(name), arguments, train_dataset=data)
     trainer.remove_callback(PrinterCallback)
     if checkpoint:  # Otherwise a run that ignored it would end in the same place.
         torch.nn.init.zeros_(trainer.model.weight)

@@ -53,6 +53,7 @@ METHOD = federated.Method(sample=federated.Uniform(3), optimizer=federated.FedAd
 #: What a saved configuration may hold.
 OBJECTS = CODECS | {
     "powersgd": pycoll.PowerSGD(2),
+    "lowrank": pycoll.PowerSGD(bits=0.5, seed=3),
     "warmup": pycoll.Warmup(0.01, steps=100),
     "compression": pycoll.Compression(TOPK),
     "method": METHOD,
@@ -72,11 +73,15 @@ def numbers(count: int, seed: int) -> np.ndarray:
 
 
 class Model(torch.nn.Module):
-    """Has no matrix product, whose rounding depends on the machine. Its weight is just large enough for a codec."""
+    """Has no matrix product, whose rounding depends on the machine. Its weight is just large enough for a codec.
 
-    def __init__(self) -> None:
+    name: of the sample. The factors of lowrank need a larger matrix.
+    """
+
+    def __init__(self, name: str = "") -> None:
         super().__init__()
-        self.weight = torch.nn.Parameter(torch.from_numpy(numbers(1024, 1)).view(32, 32))
+        rows, columns = (64, 72) if name.endswith("lowrank") else (32, 32)
+        self.weight = torch.nn.Parameter(torch.from_numpy(numbers(rows * columns, 1)).view(rows, columns))
         self.bias = torch.nn.Parameter(torch.from_numpy(numbers(8, 2)))
 
     def forward(self, seed: int) -> torch.Tensor:
@@ -132,9 +137,10 @@ OPTIMIZERS = {
     "sharded-auto": Optimizer(pycoll.ShardedOptimizer, {"codec": "auto", "on_failure": "continue"}),
     "sharded-elias": Optimizer(pycoll.ShardedOptimizer, {"codec": ELIAS}),
     "distributed-scaled": Optimizer(pycoll.DistributedOptimizer, {"codec": ELIAS}),
+    "distributed-lowrank": Optimizer(pycoll.DistributedOptimizer, {"codec": "lowrank:0.5"}),
 }
 HOOKS = {"hook": TOPK, "hook-auto": "auto", "hook-elias": ELIAS, "hook-rotated": ROTATED, "hook-auto-elias": "auto"}
-HOOKS |= {"hook-scaled": ELIAS}
+HOOKS |= {"hook-scaled": ELIAS, "hook-lowrank": "lowrank:0.5"}
 #: What "auto" was made to choose. A resumed run chooses anew after its first step, so only that step is compared.
 CHOSEN = {
     "distributed-auto-int8": ("int8", False),
@@ -157,7 +163,7 @@ class Training:
     """One of TRAININGS or SITES. `keeper` has the state. All but OPTIMIZERS need `start_torch_group` first."""
 
     def __init__(self, name: str, comm: pycoll.Communicator, parameters: torch.Tensor | None = None) -> None:
-        self.rank, self.model = comm.rank, Model()
+        self.rank, self.model = comm.rank, Model(name)
         self._after = AFTER[:1] if name in CHOSEN else AFTER
         self._scaler = torch.amp.GradScaler("cpu", 1024.0, enabled=name.endswith("-scaled"))
         self._put(parameters)
@@ -190,7 +196,7 @@ class Training:
 
     def _put(self, parameters: torch.Tensor | None) -> None:
         if parameters is not None:
-            state = {"weight": parameters[:1024].view(32, 32), "bias": parameters[1024:]}
+            state = {"weight": parameters[:-8].view(self.model.weight.shape), "bias": parameters[-8:]}
             if mesh := getattr(self.model.weight, "device_mesh", None):
                 state = {name: distribute_tensor(whole, mesh, [Shard(0)]) for name, whole in state.items()}
             self.model.load_state_dict(state)
