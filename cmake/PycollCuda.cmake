@@ -38,6 +38,18 @@ if(PYCOLL_CUDA_KERNELS)
   return()
 endif()
 file(GLOB cuda_sources CONFIGURE_DEPENDS csrc/kernels/device/*_cuda.cu csrc/device/*_cuda.cu)
+# nvcc takes seconds for each file's headers, which few processors cannot hide. CMake has unity builds of CUDA only
+# from 3.31 on.
+cmake_host_system_information(RESULT processors QUERY NUMBER_OF_LOGICAL_CORES)
+if(PYCOLL_UNITY AND processors LESS_EQUAL 4)
+  set(light_sources ${cuda_sources})
+  list(FILTER cuda_sources INCLUDE REGEX "/(pipeline|reduce)_cuda")
+  list(REMOVE_ITEM light_sources ${cuda_sources})
+  list(TRANSFORM light_sources REPLACE ".+" "#include \"\\0\"\n")
+  string(JOIN "" includes ${light_sources})
+  file(CONFIGURE OUTPUT kernels_unity.cu CONTENT "${includes}")
+  list(PREPEND cuda_sources "${CMAKE_CURRENT_BINARY_DIR}/kernels_unity.cu")
+endif()
 add_library(pycoll_cuda_kernels STATIC ${cuda_sources})
 target_include_directories(pycoll_cuda_kernels PUBLIC csrc)
 set_target_properties(
@@ -61,7 +73,6 @@ if(PYCOLL_WERROR)
   # A kernel that spills registers fails to compile, from sm_75 on.
   find_program(PYCOLL_ANY_PYTHON NAMES python3 python REQUIRED)  # find_package would choose for pybind11, too
   target_compile_options(pycoll_cuda_kernels PRIVATE -Xptxas=-v)
-  set_target_properties(
-    pycoll_cuda_kernels PROPERTIES CUDA_COMPILER_LAUNCHER
-                                   "${PYCOLL_ANY_PYTHON};${CMAKE_CURRENT_SOURCE_DIR}/tools/check_spills.py;--launcher")
+  set_property(TARGET pycoll_cuda_kernels PROPERTY CUDA_COMPILER_LAUNCHER "${PYCOLL_ANY_PYTHON}"
+               "${CMAKE_CURRENT_SOURCE_DIR}/tools/check_spills.py" --launcher ${CMAKE_CUDA_COMPILER_LAUNCHER})
 endif()

@@ -3,10 +3,11 @@ set(folder ${PROJECT_SOURCE_DIR}/build/cuda_stand_in)
 set(CMAKE_LIBRARY_OUTPUT_DIRECTORY ${folder})
 set(CMAKE_BUILD_RPATH_USE_ORIGIN ON)
 set(CMAKE_INTERPROCEDURAL_OPTIMIZATION OFF)  # which would leave out what watches accesses
+add_compile_options(-O1)
 
 file(GLOB runtime_sources CONFIGURE_DEPENDS cudart/*.cc)
 add_library(cuda_stand_in SHARED ${runtime_sources})
-pycoll_compile_together(cuda_stand_in 8)
+pycoll_compile_together(cuda_stand_in 0)
 target_include_directories(cuda_stand_in SYSTEM PUBLIC ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
 target_link_libraries(cuda_stand_in PRIVATE pycoll_flags Threads::Threads ${CMAKE_DL_LIBS})
 # With a version of their own, its functions are never taken for those of a real runtime that torch has loaded, nor these for
@@ -15,28 +16,28 @@ target_link_options(cuda_stand_in PRIVATE -Wl,--version-script=${CMAKE_CURRENT_S
 
 # The kernels once more, as bodies for the CPU. Their host code is not used, and hidden from that of _cuda.
 file(GLOB kernel_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/csrc/kernels/device/*_cuda.cu)
+set(includes "")
 foreach(source IN LISTS kernel_sources)
   file(STRINGS ${source} launches REGEX "<<<")
   if(NOT launches)
-    list(APPEND body_sources ${source})
+    string(APPEND includes "#include \"${source}\"\n")
   endif()
 endforeach()
-set_source_files_properties(${body_sources} PROPERTIES LANGUAGE CXX COMPILE_OPTIONS "-xc++;-O1")
+file(CONFIGURE OUTPUT bodies.cc CONTENT "${includes}")
 # Twice: with -fsanitize=thread the compiler calls functions of the stand-in before every access. Each library keeps its
 # functions for itself, or one would call the other's.
 foreach(bodies cuda_bodies cuda_watched_bodies)
-  add_library(${bodies} SHARED ${body_sources} bodies/meeting.cc)
+  add_library(${bodies} SHARED ${CMAKE_CURRENT_BINARY_DIR}/bodies.cc bodies/meeting.cc)
   target_include_directories(${bodies} BEFORE PRIVATE bodies ${CMAKE_CURRENT_SOURCE_DIR})
   target_link_libraries(${bodies} PRIVATE pycoll pycoll_flags cuda_stand_in)
   target_link_options(${bodies} PRIVATE -Wl,--no-undefined -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/cudart/versions.map)
-  set_target_properties(${bodies} PROPERTIES LINKER_LANGUAGE CXX)
+  target_compile_options(${bodies} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
 endforeach()
 target_compile_options(cuda_watched_bodies PRIVATE -fsanitize=thread -Wno-tsan)
 
 # Those of the experiments in bench/gpu/beliefs, apart: each experiment's process loads them.
 add_library(belief_bodies SHARED bodies/beliefs.cc)
 target_include_directories(belief_bodies BEFORE PRIVATE bodies ${CMAKE_CURRENT_SOURCE_DIR})
-target_compile_options(belief_bodies PRIVATE -O1)
 target_link_libraries(belief_bodies PRIVATE pycoll pycoll_flags cuda_stand_in)
 target_link_options(belief_bodies PRIVATE -Wl,--no-undefined -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/cudart/versions.map)
 
@@ -64,7 +65,7 @@ if(torch)
   pycoll_compile_together(cuda_tensors 8)
   target_include_directories(cuda_tensors SYSTEM PRIVATE "${torch}/include" ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
   target_compile_definitions(cuda_tensors PRIVATE AT_PER_OPERATOR_HEADERS)
-  target_compile_options(cuda_tensors PRIVATE -O1 -fvisibility=default)
+  target_compile_options(cuda_tensors PRIVATE -fvisibility=default)
   target_link_libraries(cuda_tensors PRIVATE pycoll_flags cuda_stand_in "${torch}/lib/libtorch_cpu.so" "${torch}/lib/libc10.so")
   add_dependencies(cuda_module cuda_tensors)
 endif()

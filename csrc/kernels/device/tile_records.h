@@ -19,11 +19,11 @@ struct RecordBits {
   }
 };
 
-inline constexpr uint32_t kVectorBytes = kPack * sizeof(uint32_t);
+inline constexpr uint32_t kPackBytes = kPack * sizeof(uint32_t);
 
 // The aligned vectors that cover a record, wherever it starts.
 PYCOLL_ANYWHERE constexpr uint32_t vectors_of(const TileRecord& record) {
-  return (record.bytes + 2 * kVectorBytes - 2) / kVectorBytes;
+  return (record.bytes + 2 * kPackBytes - 2) / kPackBytes;
 }
 
 // Shared memory for the longest record, or for several shorter ones.
@@ -40,13 +40,13 @@ class RecordSource {
 
   // Copies one of the vectors that cover the record. Bytes outside the payload are not read.
   PYCOLL_DEVICE void copy(uint32_t vector, uint32_t* to) const {
-    const uint64_t at = offset_ - misalignment() + vector * kVectorBytes;  // wraps around before the payload
+    const uint64_t at = offset_ - misalignment() + vector * kPackBytes;  // wraps around before the payload
     uint32_t words[kPack] = {};
-    if (at < bytes_ && at + kVectorBytes <= bytes_) {
+    if (at < bytes_ && at + kPackBytes <= bytes_) {
       load_pack(words, reinterpret_cast<const uint32_t*>(payload_ + at));
     } else {
       PYCOLL_UNROLL
-      for (uint32_t b = 0; b < kVectorBytes; ++b)
+      for (uint32_t b = 0; b < kPackBytes; ++b)
         if (at + b < bytes_) words[b / 4] |= uint32_t(payload_[at + b]) << b % 4 * 8;
     }
     PYCOLL_UNROLL
@@ -56,7 +56,7 @@ class RecordSource {
 
  private:
   PYCOLL_DEVICE uint32_t misalignment() const {
-    return uint32_t((reinterpret_cast<uintptr_t>(payload_) + offset_) % kVectorBytes);
+    return uint32_t((reinterpret_cast<uintptr_t>(payload_) + offset_) % kPackBytes);
   }
 
   const std::byte* payload_;
