@@ -27,7 +27,12 @@ PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 INSTALL = $(PIP) install --no-compile
 unexport PYTHONDONTWRITEBYTECODE
 # Three files at a time, since tests also wait. In the order of tests/tiers.py: long files first.
-PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder --durations=30
+PYTEST = $(1)/bin/pytest tests --jobs 3 --dist loadfile --no-loadscope-reorder --durations=30
+# CMake reads these when it first configures a folder.
+ifneq ($(shell command -v ccache),)
+export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
+export CMAKE_CUDA_COMPILER_LAUNCHER ?= ccache
+endif
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 MAKEFLAGS += --no-print-directory
@@ -118,7 +123,7 @@ UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instru
 
 # The tests under MPICH mostly wait, so one process runs them beside the others. A pipe keeps both within reach of Ctrl-C.
 python_tests = trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
-  .venv-mpich/bin/pytest tests -m "$(if $(1),$(1) and )mpi" $(UNDER_MPICH) $(2) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
+  .venv-mpich/bin/pytest tests -m "mpi$(if $(1), and ($(1)))" $(UNDER_MPICH) $(2) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
   | $(call PYTEST,.venv) -m "$(1)" $(2) $(PYTEST_ARGS)
 # $(call run_tests,OPTIONS OF CTEST,MARKERS,OPTIONS OF PYTEST) runs the C++ and then the Python tests, and sums them up.
 define run_tests
@@ -131,13 +136,18 @@ define run_tests
 	@echo "build/$@-python.log has the slowest tests, and why any were skipped."
 endef
 MARKERS := not slow and not extended
+# `make test EXTENDED=1` includes extended-test, and collects the tests once for both.
+ifdef EXTENDED
+MARKERS := ($(MARKERS)) or (extended and not campaign)
+endif
+unexport EXTENDED
 # These take almost half of the C++ tests' time.
 EXTENDED_CPP := ^test_(many_ranks|far_tcp|redial|sparse_link|device_compressed|selection)$$
 test extended-test slow-test: export PYCOLL_TEST_QUICK ?= 1
 test: test-build ## C++ and Python tests: the core in depth, under both Open MPI and MPICH, each other system briefly, and new tests
-	$(call run_tests,$(if $(MARKERS),-E '$(EXTENDED_CPP)'),$(MARKERS),--base=$(BASE))
+	$(call run_tests,$(if $(EXTENDED),,$(if $(MARKERS),-E '$(EXTENDED_CPP)')),$(MARKERS),--base=$(BASE))
 ifneq ($(MARKERS),)
-	@echo 'Left to `make slow-test`: slow tests, most older tests outside the core, and in C++ $(EXTENDED_CPP:^%$$=%).'
+	@echo 'Left to `make slow-test`: slow tests, most older tests outside the core$(if $(EXTENDED),,$(comma) and in C++ $(EXTENDED_CPP:^%$$=%)).'
 endif
 	@sed -n '/^Under MPICH:/q; /^Not run: /p' build/$@-python.log
 
@@ -243,7 +253,8 @@ build/modules: always | build
 
 # Tests run the kernels on processors. nvcc has to say that they compile, and spill no registers: for the oldest
 # device that every nvcc knows. `make wheels` asks the same for the newer ones.
-CUDA_WISH = $(if $(CI),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=75-real)
+# Its PTX still runs on those. Whoever asks for CUDA by PYCOLL_CUDA may be building for another machine's GPU, and gets all architectures.
+CUDA_WISH = $(if $(or $(CI),$(if $(GPU)$(filter-out AUTO,$(PYCOLL_CUDA)),,yes)),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=75,-C cmake.args=-UCMAKE_CUDA_ARCHITECTURES)
 
 # ---- Set-up, remembered by stamps
 # Each argument is a test, what is missing if that fails, and the package of Debian and Ubuntu that has it.
@@ -330,7 +341,7 @@ $(addsuffix /.stamps/setup,.venv-mpich .venv-keras .venvs/apps .venvs/optimizers
 .venvs/optimizers/.stamps/setup: requirements/optimizers-no-deps.txt | $(OPENMPI)/demo
 
 # ---- The recipes of these targets are in make/tests.mk.
-release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; root
+release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; it resumes; root
 message-programs: ## 2,000 random programs of messages, none of which may stall; root
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
 device-differential: ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock

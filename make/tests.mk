@@ -1,12 +1,7 @@
 # The tests that go beyond `make test`. docs/testing.md explains them.
 
 release-checks:
-	$(MAKE) slow-test
-	$(MAKE) keras-test PYCOLL_TEST_QUICK=1
-	$(MAKE) released-test
-	$(MAKE) asan tsan
-	$(MAKE) message-programs
-	$(MAKE) slurm-test
+	@tools/run_stages.sh build/release-checks slow-test "keras-test PYCOLL_TEST_QUICK=1" released-test asan tsan message-programs slurm-test
 
 message-programs: $(OPENMPI)/build $(OPENMPI)/test
 	cd tests && ../.venv/bin/python -m message_programs

@@ -3,6 +3,7 @@
 import contextlib
 import gc
 import os
+import re
 from collections.abc import Generator
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,7 +15,7 @@ import pytest
 from cuda_stand_in import runtime
 
 pytest.register_assert_rewrite("support")
-pytest_plugins = ["skips", "tiers"]
+pytest_plugins = ["parallel", "skips", "tiers"]
 
 # Ranks write to one stream: unbuffered, a line and its end would be two writes, and lines of ranks would mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -81,13 +82,26 @@ def cheap_forks() -> None:
     huge_pages.collapse()
 
 
+# A file has this text if it has tests with the marker.
+SIGNS_OF_MARKERS = {"gpu": r"mark\.gpu", "mpi": r"mark\.mpi|Start\(|support\.commands"}
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Where "-m" requires the marker gpu, only files that use it are imported. That saves time, and a machine with a
-    GPU may lack what the others need."""
-    words = (config.option.markexpr or "").split()
-    if words[:1] != ["gpu"] or "or" in words or not collection_path.match("test_*.py"):
+    """Where "-m" begins by requiring one of these markers, only files that use it are imported. That saves time, and a
+    machine with a GPU may lack what the others need."""
+    outer = config.option.markexpr or ""
+    while outer != (outer := re.sub(r"\([^()]*\)", " group ", outer)):
+        pass
+    first, *others = outer.split() or [""]
+    if first not in SIGNS_OF_MARKERS or "or" in others or not collection_path.match("test_*.py"):
         return None
-    return None if "mark.gpu" in collection_path.read_text() else True
+    return None if re.search(SIGNS_OF_MARKERS[first], collection_path.read_text()) else True
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    is_for_mpich = item.get_closest_marker("mpi") and item.path.match("test_*.py")
+    if is_for_mpich and not re.search(SIGNS_OF_MARKERS["mpi"], item.path.read_text()):
+        raise pytest.UsageError(f"{item.nodeid} would not run under MPICH: see SIGNS_OF_MARKERS in tests/conftest.py")
 
 
 @pytest.fixture

@@ -127,5 +127,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         return
     outcomes = ("passed", "failed", "error", "xfailed", "xpassed")
     ran = {function_of(report) for outcome in outcomes for report in terminalreporter.stats.get(outcome, ())}
-    for test in sorted(new - ran):
-        terminalreporter.line(f"Not run: the new {test}")
+    if missed := sorted(new - ran):  # `make test` shows only the first line.
+        terminalreporter.line(f"Not run: {len(missed)} of the {len(new)} new test functions, which the log lists.")
+        terminalreporter.line("\n".join(f"  {test}" for test in missed))

@@ -24,8 +24,10 @@ jobs:
           curl -fsSLO --output-dir /tmp https://developer.download.nvidia.com/compute/cuda/repos/debian12/x86_64/cuda-keyring_1.1-1_all.deb
           dpkg -i /tmp/cuda-keyring_1.1-1_all.deb
           apt-get update
-          apt-get install -y --no-install-recommends cuda-minimal-build-13-0 cuda-cuobjdump-13-0
+          apt-get install -y --no-install-recommends ccache cuda-minimal-build-13-0 cuda-cuobjdump-13-0
           echo /usr/local/cuda-13.0/bin >>"$GITHUB_PATH"
+      - uses: actions/cache@v4
+        with: {path: ~/.cache/ccache, key: "ccache-${{ github.sha }}", restore-keys: ccache-}
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
       - run: make release-checks PYTEST_ARGS=--strict-skips

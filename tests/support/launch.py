@@ -66,6 +66,22 @@ class Run:
         return f"{' '.join(self.command)}: {how} after {self.seconds:.1f} s\n{self.stdout}\n{self.stderr}"
 
 
+class Deadline:
+    """It starts anew whenever the text `progress`, if that is given, has come once more in the file."""
+
+    clock = staticmethod(time.monotonic)
+
+    def __init__(self, seconds: float, progress: str, output: Path) -> None:
+        self._seconds, self._progress, self._output = seconds, progress.encode(), output
+        self._count, self._since = 0, self.clock()
+
+    def has_passed(self) -> bool:
+        count = self._output.read_bytes().count(self._progress) if self._progress and self._output.exists() else 0
+        if count > self._count:
+            self._count, self._since = count, self.clock()
+        return self.clock() - self._since > self._seconds
+
+
 def run_ranks(
     script: str | Path,
     n: int,
@@ -75,6 +91,7 @@ def run_ranks(
     *,
     env: Mapping[str, str] | None = None,
     survive: bool = False,
+    progress: str = "",
 ) -> Run:
     """Run `script` on `n` ranks and wait.
 
@@ -87,6 +104,7 @@ def run_ranks(
         timeout: seconds; after it exactly this run's processes are ended, by SIGTERM and then SIGKILL.
         env: set on top of this process's environment.
         survive: the launcher leaves the other ranks alive when one dies.
+        progress: a text in the output that starts the timeout anew.
     """
     command = command_for(launcher, n, survive=survive) + [str(script), *args]
     environment = {"OMP_NUM_THREADS": "1", "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.getenv('PATH', '')}"}
@@ -99,10 +117,12 @@ def run_ranks(
         environment["PYCOLL_TRANSPORT"] = OVER
 
     # Files, not pipes: a process that outlives the launcher would keep a pipe open and this function waiting.
-    with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
-        begin = time.monotonic()
+    with tempfile.NamedTemporaryFile() as out, tempfile.TemporaryFile() as err:
+        begin, deadline = time.monotonic(), Deadline(timeout, progress, Path(out.name))
         with _Job(command, environment, stdout=out, stderr=err, start_new_session=True) as job:
-            if timed_out := job.status_within(timeout) is None:
+            while (timed_out := job.status_within(min(timeout, 0.5)) is None) and not deadline.has_passed():
+                pass
+            if timed_out:
                 job.terminate()  # Launchers pass it on to their ranks, which have process groups of their own.
                 job.status_within(GRACE)
             late = time.monotonic() + (0 if timed_out else LAST_STEPS)
@@ -231,12 +251,14 @@ def run_forked(
     transport: str = "auto",
     heartbeat: float | None = None,
     bear_silence: bool = True,
+    progress: str = "",
 ) -> list[Outcome]:
     """Runs body(comm) in `size` children, where pycoll.init() gives comm; returns how each ended.
 
     Children that outlast `timeout` seconds are killed and reported with code -9. A stopped child is continued once all
     others have ended. `heartbeat`: seconds for which a stopped rank is waited for. Over TCP, one that is silent
-    but runs keeps patience(), unless `bear_silence` is False, which needs an idle machine.
+    but runs keeps patience(), unless `bear_silence` is False, which needs an idle machine. `progress` is as in
+    run_ranks(), for the output of rank 0.
     """
     with tempfile.TemporaryDirectory(prefix="pycoll-test-") as name:
         folder = Path(name)
@@ -245,7 +267,7 @@ def run_forked(
         bears = bear_silence and transport == "tcp" and heartbeat is not None
         pids = [_fork(folder, rank, size, body, settings, bears) for rank in range(size)]
         codes: dict[int, int] = {}
-        deadline = time.monotonic() + timeout
+        deadline = Deadline(timeout, progress, folder / "output.0")
         while len(codes) < size:
             for rank, pid in enumerate(pids):
                 if rank in codes:
@@ -259,7 +281,7 @@ def run_forked(
             if left and all(is_stopped(pids[rank]) for rank in left):
                 for rank in left:
                     os.kill(pids[rank], signal.SIGCONT)
-            if time.monotonic() > deadline:
+            if deadline.has_passed():
                 for rank in left:
                     os.kill(pids[rank], signal.SIGKILL)
             time.sleep(0.01 if left else 0)

@@ -16,6 +16,7 @@ from support import cases
 from support.launch import IMPORTS_TORCH, available, run_forked, run_ranks
 
 RUN_CASES = Path(__file__).parents[1] / "run_cases.py"
+EACH_CASE = {"timeout": 240, "progress": " ok\n"}  # Each case has so many seconds.
 END = "end"  # what each start has beside its cases: all ranks end well, and leave nothing behind
 
 
@@ -54,11 +55,13 @@ class Start:
             if "torch" in sys.modules:
                 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all
             transport = "tcp" if self.launcher == "tcp" else "auto"
-            ranks = run_forked(self.n, lambda comm: cases.run(comm, self.names), 240, 60, transport)
+            ranks = run_forked(
+                self.n, lambda comm: cases.run(comm, self.names), op_timeout=60, transport=transport, **EACH_CASE
+            )
             return all(rank.code == 0 for rank in ranks), "".join(rank.output for rank in ranks)
         workers = [sys.modules.get(f"workers.{name.partition('.')[0]}") for name in self.names]
         env = self.env | (IMPORTS_TORCH if any(hasattr(worker, "torch") for worker in workers) else {})
-        done = run_ranks(RUN_CASES, self.n, self.launcher, self.names, timeout=240, env=env)
+        done = run_ranks(RUN_CASES, self.n, self.launcher, self.names, env=env, **EACH_CASE)
         return done.ok and not done.leftovers, f"{done}\n{done.leftovers}"
 
     def check(self, case: str) -> None:
@@ -68,19 +71,27 @@ class Start:
             if not well:
                 pytest.fail(text, pytrace=False)
             return
-        if all(re.search(rf"^{rank} {case} ok$", text, re.MULTILINE) for rank in range(self.n)):
+
+        def has_passed(name: str) -> bool:
+            return all(re.search(rf"^{rank} {name} ok$", text, re.MULTILINE) for rank in range(self.n))
+
+        if has_passed(case):
             return
         failed = re.search(r"^\d+ (\S+) failed$", text, re.MULTILINE)
-        if failed and failed[1] != case:
-            pytest.skip(f"{failed[1]} failed and ended the run")
+        culprit = failed[1] if failed else next(name for name in [*self.cases(), case] if not has_passed(name))
+        if culprit != case:
+            pytest.skip(f"{culprit} failed or timed out, and ended the run")
         pytest.fail(text, pytrace=False)
+
+    def cases(self) -> list[str]:
+        return [case for name in self.names for case, _ in cases.cases_of(name)]
 
     def parameters(self, *end: Any) -> Iterator[Any]:
         """What pytest wants to know of each case; `end`: marks of the last."""
         by_mpi = self.launcher in ("shm", "mpi")
         marks = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")] if by_mpi else []
-        marks += self.marks
-        for case in [case for name in self.names for case, _ in cases.cases_of(name)]:
+        marks += [*self.marks, pytest.mark.timeout(0)]  # The first test runs all cases, which have their own deadlines.
+        for case in self.cases():
             yield pytest.param(self, case, id=f"{self}-{case}", marks=marks)
         yield pytest.param(self, END, id=f"{self}-{END}", marks=[*marks, *end])
 

@@ -91,7 +91,9 @@ def test_a_released_test_is_no_longer_new():
 def test_new_tests_that_do_not_run_are_named():
     Path("tests/pool/test_added.py").write_text(TESTS + "def test_skipped(): pytest.skip()")
     Path("tests/pool/check_pool.py").write_text("def test_not_collected(): pass")
-    named = re.findall(r"Not run: the new .*::test_(.*)", run_pytest("-m", MAKE_TEST).stdout)
+    _, summary = run_pytest("-m", MAKE_TEST).stdout.split("Not run: ")
+    assert summary.startswith("3 of the 5 new")
+    named = re.findall(r"::test_(.*)", summary)
     assert named == ["not_collected", "skipped", "slow"]
     shutil.rmtree(".git")
     assert "Not run: any new tests" in run_pytest("-m", MAKE_TEST).stdout
