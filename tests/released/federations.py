@@ -35,7 +35,7 @@ def build(name: str, comm: pycoll.Communicator) -> federated.Federation:
     data = [tuple(torch.from_numpy(numbers(96, 3 + 2 * c + i)).view(12, 8) for i in (0, 1)) for c in range(2)]
     clients = federated.TorchClients(model, torch.nn.functional.mse_loss, data, batch=12)
     options = {"frozen": name} if name in ("local", "average") else {}
-    codecs = {"codec": "topk:0.25", "downlink": "bf16"} if name == "statistics" else {}  # Statistics bypass both.
+    codecs = {"codec": "topk:0.25", "downlink": "bf16", "feedback": False} if name == "statistics" else {}
     return federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(0.5), **codecs), comm, **options)
 
 
