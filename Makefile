@@ -26,8 +26,8 @@ PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 # Modules are compiled when they are first imported: most never are, and all of them would take a minute.
 INSTALL = $(PIP) install --no-compile
 unexport PYTHONDONTWRITEBYTECODE
-# Three files at a time, since tests also wait. In the order of tests/tiers.py: long files first.
-PYTEST = $(1)/bin/pytest tests --jobs 3 --dist loadfile --no-loadscope-reorder --durations=30
+# Several files at a time, since tests also wait. In the order of tests/tiers.py: long files first.
+PYTEST = $(1)/bin/pytest tests --jobs $(if $(IS_SHORT),4,3) --dist loadfile --no-loadscope-reorder --durations=30
 # CMake reads these when it first configures a folder.
 ifneq ($(shell command -v ccache),)
 export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
@@ -36,9 +36,6 @@ endif
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 MAKEFLAGS += --no-print-directory
-# pip keeps one processor busy at most, so it runs beside the compiler: $(call side_by_side,STAMPS OF PIP,OTHER TARGETS).
-# A pipe keeps both within reach of Ctrl-C.
-side_by_side = $(MAKE) -s $(1) >&2 | $(MAKE) -s $(2)
 # $(call step,NAME,TITLE,COMMAND) shows a long command's progress, as ninja, ctest or pytest counts it.
 # Its output goes to build/NAME.log, and is shown if it fails.
 step = mkdir -p build; echo "$(2) ..."; { $(3); } 2>&1 | tee build/$(1).log | { SECONDS=0 next=20 count=; \
@@ -66,7 +63,9 @@ demo: demo-build ## ring, tree and codecs beside mpi4py; torch's calls beside Gl
 	@echo
 	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py
 	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py --transport mpi --no-codecs
-	@$(MAKE) -s $(OPENMPI)/demo
+	@$(MAKE) -s $(OPENMPI)/torch
+	@# Python compiles torch's modules at their first import, for which pip leaves a processor free.
+	@{ test -e $(OPENMPI)/demo || .venv/bin/python -c 'import torch._dynamo' &>/dev/null || true; } | $(MAKE) -s $(OPENMPI)/demo
 	@GLOO_SOCKET_IFNAME=lo .venv/bin/pycoll run -q --bind none -n 2 examples/compare_gloo.py
 	@echo
 	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --epochs 10 --plot out/demo.png
@@ -113,9 +112,10 @@ OPTIONAL_PACKAGES ?= frameworks viewers proxy cupy
 TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test $(OPTIONAL_PACKAGES)) $(MPICH)/setup
 PY_TEST_NEEDS := $(TEST_PACKAGES) stand-in
 # MORE_PACKAGES names further stamps that pip is to make meanwhile.
-test-build: $(OPENMPI)/setup
-	@+$(call side_by_side,$(TEST_PACKAGES) $(MORE_PACKAGES),cpp-test ONLY_BUILD=1)
-	@$(MAKE) -s stand-in
+# pip and CMake keep only one processor busy, so the C++ tests are compiled by what they leave.
+# A pipe keeps both within reach of Ctrl-C.
+test-build: build/core
+	@nice -n 19 $(MAKE) -s cpp-test ONLY_BUILD=1 >&2 | { $(MAKE) -s $(TEST_PACKAGES) $(MORE_PACKAGES) && $(MAKE) -s stand-in; }
 
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
 UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
@@ -125,10 +125,11 @@ UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instru
 python_tests = trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
   .venv-mpich/bin/pytest tests -m "mpi$(if $(1), and ($(1)))" $(UNDER_MPICH) $(2) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
   | $(call PYTEST,.venv) -m "$(1)" $(2) $(PYTEST_ARGS)
-# $(call run_tests,OPTIONS OF CTEST,MARKERS,OPTIONS OF PYTEST) runs the C++ and then the Python tests, and sums them up.
+# $(call run_tests,OPTIONS OF CTEST,MARKERS,OPTIONS OF PYTEST) runs the C++ and the Python tests, and sums them up.
+# The few C++ tests of a plain `make test` run while pytest collects.
 define run_tests
-	@$(call step,$@-cpp,Running the C++ tests,$(call run_ctest,cpp,,-j $(JOBS) $(1)))
-	@$(call step,$@-python,Running the Python tests,$(call python_tests,$(2),$(3)))
+	@exec 3>&1; { $(call step,$@-cpp,Running the C++ tests,$(call run_ctest,cpp,,-j $(JOBS) $(1))); } >&3 $(if $(IS_SHORT),|,;) \
+	  { $(call step,$@-python,Running the Python tests,$(call python_tests,$(2),$(3))); }
 	@echo
 	@sed -n 's/^[0-9]*% tests passed/C++: &/p' build/$@-cpp.log
 	@awk 'BEGIN {mpi = "Open MPI"} /^Under MPICH:/ {mpi = "MPICH"} \
@@ -144,8 +145,9 @@ unexport EXTENDED
 # These take almost half of the C++ tests' time.
 EXTENDED_CPP := ^test_(many_ranks|far_tcp|redial|sparse_link|device_compressed|selection)$$
 test extended-test slow-test: export PYCOLL_TEST_QUICK ?= 1
+test: IS_SHORT = $(if $(EXTENDED),,$(MARKERS))
 test: test-build ## C++ and Python tests: the core in depth, under both Open MPI and MPICH, each other system briefly, and new tests
-	$(call run_tests,$(if $(EXTENDED),,$(if $(MARKERS),-E '$(EXTENDED_CPP)')),$(MARKERS),--base=$(BASE))
+	$(call run_tests,$(if $(IS_SHORT),-E '$(EXTENDED_CPP)'),$(MARKERS),--base=$(BASE))
 ifneq ($(MARKERS),)
 	@echo 'Left to `make slow-test`: slow tests, most older tests outside the core$(if $(EXTENDED),,$(comma) and in C++ $(EXTENDED_CPP:^%$$=%)).'
 endif

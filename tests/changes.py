@@ -10,8 +10,6 @@ from contextlib import suppress
 from fnmatch import fnmatch
 from pathlib import Path
 
-from released import RELEASES
-
 
 def _git(root: Path, *words: str) -> list[str]:
     """Returns the lines of its output, and none without git or a repository."""
@@ -41,12 +39,12 @@ def _tests_in(scope: ast.Module | ast.ClassDef, prefix: str) -> Iterator[str]:
             yield f"{prefix}::{node.name}"
 
 
-def new_tests(root: Path) -> set[str] | None:
-    """Returns pytest's ids of the test functions that the last release lacks, or None if there is no history.
+def new_tests(root: Path, release: str) -> set[str] | None:
+    """Returns pytest's ids of the test functions that this release lacks, or None if there is no history.
 
     In a shallow clone, its oldest commit stands for the release.
     """
-    commits = _git(root, "merge-base", RELEASES[-1], "HEAD") or _git(root, "rev-list", "--max-parents=0", "HEAD")
+    commits = _git(root, "merge-base", release, "HEAD") or _git(root, "rev-list", "--max-parents=0", "HEAD")
     if not commits:
         return None
     found: set[str] = set()

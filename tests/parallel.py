@@ -24,15 +24,18 @@ class Reporting:
 
     def __init__(self, pipe):
         self.pipe = pipe
+        self.has_begun = False  # pytest tells a new plugin all earlier warnings, which the parent has.
 
     def pytest_runtest_protocol(self, item, nextitem):
+        self.has_begun = True
         reports, config = runtestprotocol(item, log=False, nextitem=nextitem), item.config
         self.pipe.send([config.hook.pytest_report_to_serializable(config=config, report=each) for each in reports])
         return True
 
     def pytest_warning_recorded(self, warning_message, nodeid):
         said = warning_message  # The parent may not have imported its class.
-        self.pipe.send((nodeid, str(said.message), said.category.__name__, said.filename, said.lineno))
+        if self.has_begun:
+            self.pipe.send((nodeid, str(said.message), said.category.__name__, said.filename, said.lineno))
 
 
 def work(session, pipe):

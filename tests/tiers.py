@@ -6,6 +6,7 @@ from fnmatch import fnmatch
 
 import pytest
 from changes import changed_files, new_tests
+from released import RELEASES
 
 CORE = ("codec/*", "comm/*", "device/*", "messages/*", "optim/*", "torch_backend/*", "torch_internals/*", "test_mpi_*")
 # CI runs a case of each of the core's test functions, except of these.
@@ -102,7 +103,7 @@ def pytest_collection_modifyitems(config, items):
     changed = changed_files(config.rootpath, config.option.base) if config.option.base else []
     # An edit may have given any function of its file new cases.
     new = {function_of(item) for item in items if item.nodeid.partition("::")[0] in changed}
-    new |= new_tests(config.rootpath) or set()
+    new |= new_tests(config.rootpath, RELEASES[-2]) or set()
     files, order = defaultdict(list), {}
     for item in items:
         files[item.path].append(item)
@@ -121,7 +122,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     """Names the new tests that a marker, a skip or their file's name has kept from running."""
     if not config.option.base or config.option.collectonly:
         return
-    new = new_tests(config.rootpath)
+    new = new_tests(config.rootpath, RELEASES[-1])
     if new is None:
         terminalreporter.line("Not run: any new tests outside the core, since only a git checkout shows which are new.")
         return

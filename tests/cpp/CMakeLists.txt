@@ -1,6 +1,6 @@
-# One test a subject: test_<subject>.cc. They take as long at -O1, and a third less to compile; the library has all of its
-# optimizations.
-add_compile_options(-O1 $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
+# One test a subject: test_<subject>.cc. They compile in half the time at -Og, where GCC wrongly warns of uninitialized
+# values. The library has all of its optimizations.
+add_compile_options(-Og "$<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage;-Wno-maybe-uninitialized>")
 file(GLOB test_sources CONFIGURE_DEPENDS test_*.cc)
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${test_sources}) # Their includes are read below.
 

@@ -7,7 +7,7 @@ add_compile_options(-O1)
 
 file(GLOB runtime_sources CONFIGURE_DEPENDS cudart/*.cc)
 add_library(cuda_stand_in SHARED ${runtime_sources})
-pycoll_compile_together(cuda_stand_in 0)
+pycoll_compile_together(cuda_stand_in 8)
 target_include_directories(cuda_stand_in SYSTEM PUBLIC ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
 target_link_libraries(cuda_stand_in PRIVATE pycoll_flags Threads::Threads ${CMAKE_DL_LIBS})
 # With a version of their own, its functions are never taken for those of a real runtime that torch has loaded, nor these for

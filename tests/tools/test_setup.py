@@ -57,7 +57,7 @@ def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, tmp_p
     assert done.returncode == 0, done
     *lines, log, left_out = done.stdout.splitlines()
     assert log.startswith("build/test-python.log") and left_out.startswith("Left to `make slow-test`")
-    assert lines == [
+    assert sorted(lines[:2]) + lines[2:] == [
         "Running the C++ tests ...",
         "Running the Python tests ...",
         "",

@@ -85,6 +85,8 @@ def test_a_released_test_is_no_longer_new():
     commit()
     git("tag", RELEASES[-1])
     commit()
+    assert "pool new" in selected(MAKE_TEST) and "Not run" not in run_pytest("-m", "slow").stdout
+    git("tag", RELEASES[-2])
     assert selected(MAKE_TEST) == BRIEF
 
 

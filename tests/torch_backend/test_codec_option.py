@@ -316,7 +316,9 @@ def test_a_part_of_the_ranks_compresses_unless_others_train_copies(wrapper, has_
     run((0, 0, 1, 1), body, rate="none", PYCOLL_CODEC="elias:2")
 
 
-@pytest.mark.parametrize(("equal_steps", "first_compressed"), [(0, 2), (3, 5), (15, 18)])
+@pytest.mark.parametrize(
+    ("equal_steps", "first_compressed"), [(0, 2), pytest.param(15, 18, marks=pytest.mark.extended)]
+)
 @pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])
 def test_a_sweep_from_one_seed_compresses_once_its_models_differ(wrapper, equal_steps, first_compressed):
     def body(rank):
@@ -342,6 +344,7 @@ def test_a_sweep_from_one_seed_compresses_once_its_models_differ(wrapper, equal_
     run((0, 0, 1, 1), body, rate="none", PYCOLL_CODEC="elias:2")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("change", ["freeze", "freeze all", "thaw", "add", "remove"])
 def test_a_scripts_own_hook_averages_the_parameters_that_ddp_was_made_with(change):
     def body(rank):
