@@ -185,7 +185,9 @@ def fit(loss, count, mean, deviation, penalty):
     found = optimize.minimize(objective, start, (), "trust-ncg", True, None, hessian_times, options=options)
     loss.ask(STOP, start)
     if not np.linalg.norm(found.jac) <= 1e-3:  # Rounding may end the search a little before its tolerance.
-        raise ValueError(f"no minimum was found, wanted a larger --l2: {found.message}")
+        if penalty.any() or not np.isfinite(found.fun):
+            raise ValueError(f"no minimum was found, wanted a larger --l2: {found.message}")
+        print("logistic.py: keeping the last model; separable classes have no minimum with --l2 0", file=sys.stderr)
     return raw(found.x), found.fun
 
 

@@ -108,3 +108,9 @@ def test_ranks_without_a_line_or_a_class_take_part(tmp_path):
     (tmp_path / "data").write_text(f"0 1:1 # {'.' * 200}\n1 2:1 5000000:1\n2 3:1\n")
     run = run_ranks(EXAMPLE, 3, args=["--file", str(tmp_path / "data")])
     assert run.ok and "1 0 2 lines" in run.stdout and "3 of 3 lines" in run.stdout, run
+
+
+def test_separable_data_give_a_model_without_a_penalty(tmp_path, main):
+    LOGISTIC["write"](data := tmp_path / "cancer.libsvm")
+    main("--file", data, "--l2", 0, "--predictions", tmp_path / "labels")
+    assert np.array_equal(np.loadtxt(tmp_path / "labels"), np.loadtxt(data, usecols=0))
