@@ -30,7 +30,7 @@ def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any 
         return None
     mpi = launcher.load_mpi()
     rendezvous.allgather(b"")  # This raises if a rank does not come, as MPI would not.
-    mpi_task.claim()
+    mpi_task.mark_used()
     launcher.initialize(mpi)
     world = mpi.world()
     own, size = mpi.rank_and_size(world)

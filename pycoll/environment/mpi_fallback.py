@@ -25,7 +25,7 @@ _has_warned = False  # of a slow network
 
 def why_no_mpi(settings: Settings) -> str:
     """ "reason; remedy", or "" if MPI can be used. Raises TransportError instead if the user has asked for MPI."""
-    if settings.transport != "mpi" and mpi_task.is_claimed():
+    if settings.transport != "mpi" and mpi_task.is_used_up():
         return "a forked process has initialized MPI in this one's place; set PYCOLL_TRANSPORT=tcp in that process"
     try:
         launcher.load_mpi()

@@ -16,10 +16,10 @@ from . import ancestors, launcher
 def can_start_mpi(transport: str) -> bool:
     """Neither the parent nor a restart may do it too. transport: the setting."""
     env = os.environ
-    if is_claimed() or env.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
+    if is_used_up() or env.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
         return False
     # A fork may be terminated before it finalizes MPI, as a pool's workers are, and that must not abort the job.
-    if ancestors.is_fork() and not (transport != "tcp" and _claim_file() and _launcher_survives()):
+    if ancestors.is_fork() and not (transport != "tcp" and _marker_file() and _launcher_survives()):
         return False
     with suppress(OSError):
         parent = next(ancestors.ancestors())
@@ -32,24 +32,24 @@ def can_start_mpi(transport: str) -> bool:
     return False
 
 
-def claim() -> None:
+def mark_used() -> None:
     """For a process that is about to initialize MPI."""
-    if ancestors.is_fork() and (file := _claim_file()):
+    if ancestors.is_fork() and (file := _marker_file()):
         file.touch()
 
 
 def release() -> None:
     """For a fork that has finalized MPI. Only Open MPI 5's launcher is known to accept another process after that."""
-    if "PRTE_LAUNCHED" in os.environ and (file := _claim_file()):
+    if "PRTE_LAUNCHED" in os.environ and (file := _marker_file()):
         file.unlink(missing_ok=True)
 
 
-def is_claimed() -> bool:
+def is_used_up() -> bool:
     """Whether another process of this task has used up its rank of MPI."""
-    return not launcher.is_mpi_running() and (file := _claim_file()) is not None and file.exists()
+    return not launcher.is_mpi_running() and (file := _marker_file()) is not None and file.exists()
 
 
-def _claim_file() -> Path | None:
+def _marker_file() -> Path | None:
     """It lies in a folder that the launcher removes."""
     folder = os.environ.get("PMIX_SERVER_TMPDIR") or os.environ.get("PYCOLL_RUN_DIR", "")
     name = f"pycoll-mpi.{os.environ.get('PMIX_NAMESPACE', '')}.{launcher.mpi_rank()}"
