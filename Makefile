@@ -27,7 +27,7 @@ PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 INSTALL = $(PIP) install --no-compile
 unexport PYTHONDONTWRITEBYTECODE
 # Several files at a time, since tests also wait. In the order of tests/tiers.py: long files first.
-PYTEST = $(1)/bin/pytest tests --jobs $(if $(IS_SHORT),4,3) --dist loadfile --no-loadscope-reorder --durations=30
+PYTEST = $(1)/bin/pytest tests --jobs $(if $(IS_SHORT),5,3) --dist loadfile --no-loadscope-reorder --durations=30
 # CMake reads these when it first configures a folder.
 ifneq ($(shell command -v ccache),)
 export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
@@ -167,7 +167,7 @@ $(OPENMPI)/proxy: | $(OPENMPI)/setup
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
 stand-in: $(OPENMPI)/build ## what the tests of CUDA run on where there is no GPU
 	@test ! -e build/openmpi/libpycoll_cuda_kernels.a || { \
-	  $(call step,mock,Compiling for the CUDA mock,$(CMAKE) --build build/openmpi -j $(JOBS) --target cuda_module); }
+	  $(call step,mock,Compiling for the CUDA mock,$(CMAKE) --build build/openmpi -j $$(($(JOBS) + 1)) --target cuda_module); }
 
 # In a folder of its own, since pycoll and other tests behave differently where CuPy can be imported.
 cupy: $(OPENMPI)/cupy ## the real CuPy, for tests on the CUDA mock

@@ -78,7 +78,7 @@ ONE_RANK = ["pycoll.cli", "run", "-q", "--launcher", "env", "-n", "1", sys.execu
 
 @pytest.mark.mpi
 @pytest.mark.cold
-@pytest.mark.sweep
+@pytest.mark.extended
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
 def test_single_ranks_of_pycoll_run_are_one_job_of_mpirun(transport):
     done = run_ranks("-m", 3, "mpi", ONE_RANK, env=ENV | {"PYCOLL_TRANSPORT": transport})
@@ -87,6 +87,7 @@ def test_single_ranks_of_pycoll_run_are_one_job_of_mpirun(transport):
 
 @pytest.mark.mpi
 @pytest.mark.cold
+@pytest.mark.extended
 def test_a_job_that_a_rank_starts_stays_apart():
     program = f"{SUM}add(); subprocess.run({[sys.executable, '-m', *ONE_RANK]})"
     done = run_ranks("-c", 2, "mpi", [program], env=ENV)
@@ -96,7 +97,7 @@ def test_a_job_that_a_rank_starts_stays_apart():
 
 @pytest.mark.mpi
 @pytest.mark.cold
-@pytest.mark.sweep
+@pytest.mark.extended
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_forked_rank_has_mpi_and_later_processes_still_meet(crashes, tmp_path):
     (script := tmp_path / "trials.py").write_text(f"{SUM}fork({crashes}); fork(); add()")

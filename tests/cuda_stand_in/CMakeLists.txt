@@ -33,7 +33,7 @@ foreach(bodies cuda_bodies cuda_watched_bodies)
   target_link_options(${bodies} PRIVATE -Wl,--no-undefined -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/cudart/versions.map)
   target_compile_options(${bodies} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
 endforeach()
-target_compile_options(cuda_watched_bodies PRIVATE -fsanitize=thread -Wno-tsan)
+target_compile_options(cuda_watched_bodies PRIVATE -fsanitize=thread -Wno-tsan ${seldom})
 
 # Those of the experiments in bench/gpu/beliefs, apart: each experiment's process loads them.
 add_library(belief_bodies SHARED bodies/beliefs.cc)
@@ -52,6 +52,7 @@ set_target_properties(cuda_module PROPERTIES OUTPUT_NAME _cuda PREFIX "" SUFFIX 
 # An NCCL whose ranks meet in shared memory.
 file(GLOB nccl_sources CONFIGURE_DEPENDS nccl/*.cc)
 add_library(nccl_stand_in SHARED ${nccl_sources})
+pycoll_compile_together(nccl_stand_in 0)
 target_link_libraries(nccl_stand_in PRIVATE pycoll pycoll_flags cuda_stand_in)
 add_dependencies(cuda_module nccl_stand_in belief_bodies)
 
@@ -65,7 +66,7 @@ if(torch)
   pycoll_compile_together(cuda_tensors 8)
   target_include_directories(cuda_tensors SYSTEM PRIVATE "${torch}/include" ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
   target_compile_definitions(cuda_tensors PRIVATE AT_PER_OPERATOR_HEADERS)
-  target_compile_options(cuda_tensors PRIVATE -fvisibility=default)
+  target_compile_options(cuda_tensors PRIVATE -fvisibility=default ${seldom})
   target_link_libraries(cuda_tensors PRIVATE pycoll_flags cuda_stand_in "${torch}/lib/libtorch_cpu.so" "${torch}/lib/libc10.so")
   add_dependencies(cuda_module cuda_tensors)
 endif()

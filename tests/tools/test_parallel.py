@@ -4,6 +4,7 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
 from support.launch import run_command
 
 TESTS = """
@@ -31,6 +32,7 @@ def test_every_outcome_is_reported(tmp_path):
     assert (tmp_path / "imports").read_text() == "imported\n" * 3
 
 
+@pytest.mark.extended
 def test_it_stops_at_the_first_failure_and_sees_unlisted_skips(tmp_path):
     assert "stopping after" in run_files(tmp_path, "-x").stdout
     assert run_files(tmp_path, "-k", "skips").returncode == 0
