@@ -22,9 +22,8 @@ namespace pycoll::algo {
 
 struct Reduction {
   ReduceOp op;
-  int divisor = 1;  // avg: the number of contributions, else 1. Applied once, by whoever completes an element
-  bool by_tree =
-      false;  // The sum has the order of invariant.cc. Only algorithms that select.cc then allows see to that.
+  int divisor = 1;       // avg: the number of contributions, else 1. Applied once, by whoever completes an element
+  bool by_tree = false;  // The sum has the order of invariant.cc. Only algorithms that sum_order.cc allows see to that.
 };
 
 // Where each rank's whole input is, by rank.

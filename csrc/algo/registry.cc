@@ -26,6 +26,9 @@ bool has_many_ranks(const SelectionInput& q) {
 bool can_be_direct(const SelectionInput& q) {
   return q.medium == Medium::shared ? !q.codec : is_one_shot(q);
 }
+bool can_be_multilevel(const SelectionInput& q) {
+  return q.has_several_leaders();
+}
 bool has_even_levels(const SelectionInput& q) {
   return q.has_levels() && q.even_nodes;
 }

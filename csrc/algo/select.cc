@@ -1,24 +1,21 @@
 #include "algo/select.h"
 
 #include <algorithm>
-#include <bit>
 
-#include "algo/compressed/compressed.h"
 #include "algo/handshake.h"
 #include "transport/transport.h"
 
 namespace pycoll::algo {
 namespace {
 
-// Over messages each rank sends its input straight to all others, so long as that is as quick as sending less more
-// often: while a rank receives no more than a round trip is worth, or than this.
-constexpr size_t kOneShotRead = 32 << 10;
+// Where one shot would bring a rank so many bytes, pairwise is faster.
+constexpr size_t kMinPairwiseBytes = 32 << 10;
 // Latency-bound below, bandwidth-bound above. Over messages, from bench/hosts.py; a measured table replaces
 // it.
-constexpr size_t kSmall = 16 << 10, kMiddle = 1 << 20;
+constexpr size_t kSmall = 16 << 10, kMaxCirculantBytes = 1 << 20;
 // At high latency pairwise has the fewest rounds. But its connections share each link, and TCP's congestion control is
 // slow to divide it: above so many bytes a rank, the ring is faster despite P times as many rounds.
-constexpr size_t kSteady = 2 << 20;
+constexpr size_t kMinRingChunk = 2 << 20;
 // Of many ranks, a chunk from here on fills a link for much longer than a message takes to start.
 constexpr size_t kLongChunk = 256 << 10;
 // In pairwise all ranks send to each one at once. More bytes than this can overflow a switch's queue.
@@ -27,31 +24,16 @@ constexpr size_t kMostIncast = 256 << 10;
 constexpr size_t kTreeChunk = 32 << 10;
 // The tree advances by one segment per latency, which fills a link only below this round trip, in seconds.
 constexpr double kTreeRoundTrip = 300e-6;
-// From so many bytes on, a slow link between sites costs more than the further rounds of two levels.
+// From so many bytes on, a slow link between sites costs more than the further rounds of halving.
 constexpr size_t kLongForSites = 64 << 10;
-// A leader copies each array once for each of its ranks. That takes less time than barriers and a further round trip if
-// all copies together have at most kMostCopied bytes.
-constexpr size_t kMostCopied = 256 << 10;
-// An invariant sum has no such alternative, and a sum that names "multilevel" must keep its bits between releases. They
-// go through leaders up to so many bytes on hosts of any size. So do all calls where ranks share cores, since each of
-// the pipeline's barriers then takes a switch to every rank.
-constexpr size_t kMostAlwaysForLeaders = 64 << 10;
+// A leader sorts the arrays of an alltoall twice, which pays while they have at most so many bytes together.
+constexpr size_t kMaxSortedByLeader = 128 << 10;
 // A longer chunk takes more time to copy than its own message does to send.
 constexpr size_t kMostOnRails = 32 << 10;
 // Chunks are combined between hosts as long as a leader holds at most so many bytes. Short ones gain the most, because
 // their messages cost more than their bytes.
 constexpr size_t most_combined(size_t chunk) {
   return chunk <= 4 << 10 ? 4 << 20 : chunk <= 16 << 10 ? 512 << 10 : 0;
-}
-// So many bytes of 16-bit floats fit one packet even as float32.
-constexpr size_t kAlwaysWidened = 512;
-
-Algo named_algorithm(const SelectionInput& q) {
-  return q.asked == Algo::automatic ? q.setting : q.asked;
-}
-
-bool shares_links(const SelectionInput& q) {
-  return can_be_multilevel(q) && (q.has_levels() || q.has_sites());
 }
 
 bool has_one_receiver(Kind kind) {
@@ -60,7 +42,7 @@ bool has_one_receiver(Kind kind) {
 
 // Many ranks pass short chunks on, because a connection to each peer would cost more than the further bytes.
 bool suits_multilevel(const SelectionInput& q) {
-  if (!shares_links(q) || q.is_invariant) return false;
+  if (!q.shares_links() || q.is_invariant) return false;
   if (!has_one_receiver(q.kind) || !are_many(q.nodes)) return true;
   return q.is_alltoallv ? q.largest_chunk == 0 : goes_through_leaders(q);
 }
@@ -70,18 +52,12 @@ bool needs_16_bit_sums(const SelectionInput& q) {
   return q.nodes > 2 && q.bytes >= kSmall && sums_in_16_bits(q) && (q.kind == Kind::reduce || are_many(q.ranks));
 }
 
-// Consecutive ranks in a power of two are a subtree of an invariant sum.
-bool leaders_follow_tree(const SelectionInput& q) {
-  return goes_through_leaders(q) && q.sites == 1 && q.even_nodes && std::has_single_bit(unsigned(q.ranks / q.nodes)) &&
-         !is_half(q.dtype);
-}
-
 // Where bench/algorithms.py found a better allreduce than the general rules give, with one rank per node. Otherwise
 // automatic. On shorter arrays the tree wins only if hosts share processors, so that is left to a tuned table.
 Algo allreduce_between_hosts(const SelectionInput& q) {
   if (q.ranks <= kMaxAllPairsRanks) {
     // The first of pairwise's two rounds travels while the calls are compared.
-    const bool is_medium = q.bytes * size_t(q.ranks - 1) >= kOneShotRead && q.bytes <= kMostIncast;
+    const bool is_medium = q.bytes * size_t(q.ranks - 1) >= kMinPairwiseBytes && q.bytes <= kMostIncast;
     return q.ranks > 2 && is_medium ? Algo::pairwise : Algo::automatic;
   }
   if (q.bytes * (is_half(q.dtype) ? 2 : 1) <= kMaxHandshakeSum) return Algo::doubling;
@@ -90,18 +66,18 @@ Algo allreduce_between_hosts(const SelectionInput& q) {
   const size_t chunk = q.bytes / size_t(q.ranks);
   if (chunk >= (are_many(q.ranks) ? kLongChunk : kLongChunk / 2)) return Algo::ring;
   // The ring's messages would be short here, and circulant sends half of the array in one burst.
-  return q.bytes > kMiddle / 2 && chunk >= kTreeChunk ? Algo::tree : Algo::circulant;
+  return q.bytes > kMaxCirculantBytes / 2 && chunk >= kTreeChunk ? Algo::tree : Algo::circulant;
 }
 
 // Pairwise has P - 1 partners, so it is left for the long chunks of an alltoall.
 Algo for_many_ranks(const SelectionInput& q) {
   const size_t chunk = q.bytes / size_t(q.ranks);
-  const bool is_short = chunk < (q.round_trip >= kLongWay ? kSteady : kLongChunk);
+  const bool is_short = chunk < (q.round_trip >= kLongWay ? kMinRingChunk : kLongChunk);
   switch (q.kind) {
     case Kind::allreduce:
       // An invariant sum must not be doubled here, since all ranks of a node would send their arrays over its link.
       if (q.has_levels() && q.bytes * size_t(q.ranks / q.nodes) > kSmall) return Algo::halving;
-      return is_short ? in_few_rounds(q.bytes) : Algo::ring;
+      return !is_short ? Algo::ring : q.bytes <= kSmall ? Algo::doubling : Algo::circulant;
     case Kind::reduce_scatter:
     case Kind::allgather: return !is_short ? Algo::ring : q.has_levels() ? Algo::hierarchical : Algo::circulant;
     case Kind::broadcast:
@@ -120,7 +96,7 @@ Algo by_default(const SelectionInput& q) {
     if (const Algo algo = allreduce_between_hosts(q); algo != Algo::automatic) return algo;
   if (pattern::are_many(q.ranks)) return for_many_ranks(q);
   if (q.round_trip >= kLongWay && q.nodes == q.ranks && find_algorithm(q.kind, Algo::pairwise)) {
-    const bool steady = q.ranks > 2 && q.bytes >= kSteady * size_t(q.ranks) && !is_half(q.dtype);
+    const bool steady = q.ranks > 2 && q.bytes >= kMinRingChunk * size_t(q.ranks) && !is_half(q.dtype);
     return steady && find_algorithm(q.kind, Algo::ring) ? Algo::ring : Algo::pairwise;
   }
   // No algorithm has fewer rounds, and this one begins while the ranks compare their calls.
@@ -133,8 +109,8 @@ Algo by_default(const SelectionInput& q) {
       return is_half(q.dtype) && q.bytes > kSmall ? Algo::pairwise : suited(q.bytes, q.ranks);
     case Kind::reduce_scatter:
       if (is_half(q.dtype)) return Algo::pairwise;
-      return q.bytes <= kMiddle ? Algo::circulant : Algo::ring;
-    case Kind::allgather: return q.bytes <= kMiddle ? Algo::circulant : Algo::ring;
+      return q.bytes <= kMaxCirculantBytes ? Algo::circulant : Algo::ring;
+    case Kind::allgather: return q.bytes <= kMaxCirculantBytes ? Algo::circulant : Algo::ring;
     case Kind::broadcast:
     case Kind::reduce: return Algo::tree;
     case Kind::gather:
@@ -149,12 +125,6 @@ Algo instead_of_nccl(const SelectionInput& q) {
   if (q.medium == Medium::shared) return Algo::direct;
   if (rooted(q.kind)) return Algo::tree;
   return are_many(q.ranks) && !(q.kind == Kind::reduce_scatter && is_half(q.dtype)) ? Algo::circulant : Algo::pairwise;
-}
-
-// An explicit algo= keeps the flat sums that it has on uneven layouts.
-bool has_rails_for_codec(const SelectionInput& q, bool is_even) {
-  const bool is_default = q.asked == Algo::automatic || q.asked == Algo::multilevel;
-  return q.kind == Kind::allreduce || is_even || is_default;
 }
 
 // Inside a node, memory is faster than a codec.
@@ -181,7 +151,7 @@ bool prefers_one_shot(const SelectionInput& q) {
 Algo preferred(const SelectionInput& q, const Table& tuned) {
   if (q.nccl_failed) return instead_of_nccl(q);
   if (q.asked == Algo::direct || q.captured) return Algo::direct;
-  const Algo wish = named_algorithm(q);
+  const Algo wish = q.named();
   const bool is_short = q.is_invariant ? leaders_follow_tree(q) : goes_through_leaders(q) && !q.is_alltoallv;
   if ((wish == Algo::automatic || wish == Algo::multilevel) && is_short) return Algo::multilevel;
   if (wish == Algo::automatic && prefers_one_shot(q)) return Algo::direct;
@@ -210,24 +180,15 @@ bool dense_sums_pay_inside_sites(const SelectionInput& q) {
 
 bool works_between_sites(const SelectionInput& q) {
   if (!q.has_sites() || q.medium == Medium::shared || !row_between_sites(q.kind, Algo::hierarchical)) return false;
-  const Algo wish = named_algorithm(q);
+  const Algo wish = q.named();
   const bool is_named = wish == Algo::hierarchical;
   if (!is_named && wish != Algo::automatic && wish != Algo::multilevel) return false;
-  if (q.bytes < (is_named || !q.codec ? kLongForSites : kSmall)) return false;
+  if (q.bytes < (is_named || !q.codec ? kMinBytesBetweenSites : kSmall)) return false;
   if (q.sites == q.nodes && (q.kind == Kind::allreduce || q.codec)) return false;  // Nodes have shared memory.
-  if (!q.codec) return is_named || !can_be_multilevel(q);
+  if (!q.codec) return is_named || !q.has_several_leaders();
   // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
   const bool pays = !q.codec->properties().is_sparse && (std::isinf(q.site_speedup) || dense_sums_pay_inside_sites(q));
   return (pays || is_named) && !q.intra_node && has_rails_for_codec(q, q.even_sites);
-}
-
-// Two ranks have only one order. The kernels of GPUs add from left to right, and other libraries in their own ways.
-bool follows_tree(const SelectionInput& q, Algo algo) {
-  if (algo == Algo::mpi || algo == Algo::nccl) return false;
-  if (q.ranks <= 2 || algo == Algo::halving) return true;
-  if (algo == Algo::multilevel) return leaders_follow_tree(q);
-  if (algo == Algo::doubling) return std::has_single_bit(unsigned(q.ranks)) && !is_half(q.dtype) && !q.on_device;
-  return (algo == Algo::direct || algo == Algo::pairwise) && !q.on_device;
 }
 
 const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {
@@ -246,83 +207,39 @@ const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {
 
 }  // namespace
 
-bool is_latency_bound(size_t bytes, int ranks) {
-  return bytes / size_t(ranks) < kLongChunk;
-}
-
-Algo in_few_rounds(size_t bytes) {
-  return bytes <= kSmall ? Algo::doubling : Algo::circulant;
-}
-
 Algo suited(size_t bytes, int ranks) {
-  if (pattern::are_many(ranks)) return is_latency_bound(bytes, ranks) ? in_few_rounds(bytes) : Algo::ring;
-  if (bytes <= (ranks == 2 ? kMiddle : kSmall)) return Algo::doubling;  // of 2, it sends no more than others
-  return bytes <= kMiddle / 2 ? Algo::circulant : Algo::ring;
-}
-
-bool is_one_shot(const SelectionInput& q) {
-  if (q.medium != Medium::messages || q.ranks > kMaxAllPairsRanks || q.is_alltoallv) return false;
-  if (q.codec)
-    return q.kind == Kind::allreduce && (q.intra_node || q.nodes == q.ranks) &&
-           suits_one_shot(*q.codec, q.count(), q.ranks, q.round_trip);
-  return q.contribution * size_t(q.ranks - 1) <= std::max(kOneShotRead, bytes_sent_in(q.round_trip));
+  if (bytes <= (ranks == 2 ? kMaxCirculantBytes : kSmall)) return Algo::doubling;  // of 2, it sends no more than others
+  const bool is_short = are_many(ranks) ? bytes / size_t(ranks) < kLongChunk : bytes <= kMaxCirculantBytes / 2;
+  return is_short ? Algo::circulant : Algo::ring;
 }
 
 bool uses_doubling_handshake(const SelectionInput& q) {
   return q.ranks > kMaxAllPairsRanks && q.medium == Medium::messages && !q.on_device;
 }
 
-bool suits_pairwise(size_t bytes, int ranks, double round_trip) {
-  return bytes <= kMostIncast || (round_trip >= kLongWay && bytes < kSteady * size_t(ranks));
-}
-
 bool suits_rail_alltoall(size_t bytes, int ranks, int hosts, int largest_host) {
   return largest_host > 2 && largest_host * hosts == ranks && !are_many(hosts) && bytes <= kMostOnRails * size_t(ranks);
 }
 
-bool can_be_multilevel(const SelectionInput& q) {
-  return q.medium == Medium::messages && q.leaders() > 1;
-}
-
-// A GPU's short sums do, so that they have the CPU's bits.
 bool goes_through_leaders(const SelectionInput& q) {
-  if (!shares_links(q) || (q.on_device && !reduces(q.kind))) return false;
-  if (q.codec) return q.kind == Kind::allreduce && !q.intra_node && q.bytes < kSmall;
+  if (!has_one_receiver(q.kind)) return is_short_for_leaders(q);
+  if (!q.shares_links() || q.on_device || q.codec) return false;
   if (q.bytes < kSmall) return true;
-  const size_t ranks = size_t(q.ranks);
-  // A site's leader gets all its hosts' data over its own link, which pays only if it saves a long round trip.
-  const bool has_site_leaders = q.has_sites() && q.sites != q.nodes;
-  const size_t most_copied = kMostCopied / size_t(q.largest_node);
   if (q.kind == Kind::alltoall && !q.has_counts && q.round_trip < kLongWay &&
-      2 * q.bytes > most_copied &&  // It also sorts them twice.
+      q.bytes > kMaxSortedByLeader / size_t(q.largest_node) &&
       suits_rail_alltoall(q.bytes, q.ranks, q.nodes, q.largest_node))
     return false;
-  if (has_one_receiver(q.kind))
-    return !has_site_leaders && q.bytes * ranks <= most_combined(q.bytes / ranks) * size_t(q.nodes);
-  // Only the routes of long arrays balance unequal shares, and keep the sums of an average from overflowing.
-  const bool has_shares = q.kind == Kind::allgather || q.kind == Kind::reduce_scatter;
-  const bool are_equal = !has_site_leaders && !q.has_counts && q.largest_node * q.nodes == q.ranks;
-  if ((has_shares && !are_equal && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
-  const bool has_fixed_order = q.is_invariant || (reduces(q.kind) && named_algorithm(q) == Algo::multilevel);
-  const size_t always = has_fixed_order || q.is_crowded ? kMostAlwaysForLeaders : 0;
-  const size_t most = has_site_leaders ? 0 : std::max(always, most_copied);
-  return q.bytes <= std::max(most, bytes_sent_in(q.round_trip) / (ranks - 1));
+  const size_t ranks = size_t(q.ranks);
+  return !q.has_site_leaders() && q.bytes * ranks <= most_combined(q.bytes / ranks) * size_t(q.nodes);
 }
 
 // Leaders of unequal hosts differ in the bytes of an alltoall, so its algorithm must not depend on those.
 Algo between_leaders(const SelectionInput& q) {
-  if (q.codec || q.is_invariant) return Algo::automatic;
+  if (q.codec) return Algo::automatic;
+  if (reduces(q.kind)) return sum_between_leaders(q);
   if (q.kind == Kind::alltoall) return are_many(q.ranks) ? Algo::automatic : Algo::pairwise;
-  const bool is_long = q.bytes >= kSmall && q.ranks > 2;
-  if (q.kind == Kind::broadcast || q.kind == Kind::reduce) return is_long ? Algo::tree : Algo::automatic;
-  if (q.kind != Kind::allreduce) return q.ranks <= kMaxAllPairsRanks ? Algo::pairwise : Algo::automatic;
-  if (!is_long) return Algo::automatic;
-  return q.ranks <= kMaxAllPairsRanks ? Algo::pairwise : is_half(q.dtype) ? Algo::multilevel : Algo::circulant;
-}
-
-bool sums_in_16_bits(const SelectionInput& q) {
-  if (!is_half(q.dtype) || !reduces(q.kind) || q.codec || q.rounds_once || q.is_invariant) return false;
-  return q.dtype == DType::f16 && q.averages ? q.bytes >= kSmall : q.bytes > kAlwaysWidened;
+  if (q.kind == Kind::broadcast) return q.bytes >= kSmall && q.ranks > 2 ? Algo::tree : Algo::automatic;
+  return q.ranks <= kMaxAllPairsRanks ? Algo::pairwise : Algo::automatic;
 }
 
 Algo on_one_level(Kind kind, Algo asked) {

@@ -49,6 +49,10 @@ struct SelectionInput {
   bool has_levels() const { return nodes > 1 && nodes < ranks; }
   bool has_sites() const { return sites > 1 && sites < ranks; }
   int leaders() const { return has_sites() ? sites : nodes; }  // LeaderTree::tops
+  bool has_several_leaders() const { return medium == Medium::messages && leaders() > 1; }
+  bool has_site_leaders() const { return has_sites() && sites != nodes; }
+  bool shares_links() const { return has_several_leaders() && (has_levels() || has_sites()); }
+  Algo named() const { return asked == Algo::automatic ? setting : asked; }
 };
 
 }  // namespace pycoll::algo

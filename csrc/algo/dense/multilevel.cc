@@ -68,7 +68,7 @@ pattern::Multilevel routes_of(Kind kind, const Operands& o, const Layout& chunks
   Spread top{Spread::chain};
   if (are_many(int(members)) || (rooted(kind) && members > 4 && !topology.has_sites())) {
     top = in_few_steps;
-  } else if (!rooted(kind) && suits_pairwise(whole.bytes(), int(members), round_trip)) {
+  } else if (!rooted(kind) && takes_star(whole.bytes(), int(members), round_trip)) {
     size_t largest = largest_of(shares);
     for (size_t site = 0; topology.has_sites() && site < members; ++site)
       largest = std::max(largest, joined(shares, topology.sites[site]).count);

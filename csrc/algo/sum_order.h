@@ -1,0 +1,39 @@
+// The rules that decide the bits of a sum with a named algorithm or of an invariant sum, and which names a call
+// accepts. docs/stability.md promises both across releases, so nothing here may be tuned. select.h has the defaults.
+#pragma once
+#include "algo/selection_input.h"
+
+namespace pycoll::algo {
+
+// Bytes that 100 Mbit/s carry in so many seconds. The rules assume that rate on any link.
+constexpr size_t bytes_sent_in(double seconds) {
+  return size_t(seconds * 12.5e6);
+}
+
+// "direct": whether ranks that share no memory may send their whole inputs to each other with their calls.
+bool is_one_shot(const SelectionInput& input);
+
+// "hierarchical": whether a rank's chunk of so many bytes is too short for a message of its own, among many ranks.
+bool is_latency_bound(size_t bytes, int ranks);
+// What sums such an array between the hosts.
+Algo in_few_rounds(size_t bytes);
+// From so many bytes on, its two levels are those of sites.
+inline constexpr size_t kMinBytesBetweenSites = 64 << 10;
+
+// "multilevel": whether the leaders of hosts or sites run the whole call. Not for gather, scatter and alltoall.
+bool is_short_for_leaders(const SelectionInput& input);
+// How they sum among themselves, without a codec. The input is that of their own call.
+Algo sum_between_leaders(const SelectionInput& input);
+// Whether the pieces of a long array of so many bytes take a star instead of a chain.
+bool takes_star(size_t bytes, int ranks, double round_trip);
+// Whether partial sums of 16-bit floats travel in 16 bits.
+bool sums_in_16_bits(const SelectionInput& input);
+
+// Whether a codec can work on two levels, whose groups are equally large or not.
+bool has_rails_for_codec(const SelectionInput& input, bool is_even);
+
+// Whether the algorithm adds in the order of an invariant sum.
+bool follows_tree(const SelectionInput& input, Algo algo);
+bool leaders_follow_tree(const SelectionInput& input);
+
+}  // namespace pycoll::algo
