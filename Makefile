@@ -254,8 +254,8 @@ build/modules: always | build
 .PHONY: always
 
 # Tests run the kernels on processors. nvcc has to say that they compile, and spill no registers: for the oldest
-# device that every nvcc knows. `make wheels` asks the same for the newer ones.
-# Its PTX still runs on those. Whoever asks for CUDA by PYCOLL_CUDA may be building for another machine's GPU, and gets all architectures.
+# device that every nvcc knows. `make wheels` asks the same for the newer ones. Outside CI, a machine with a GPU gets all
+# architectures, and so does whoever sets PYCOLL_CUDA, perhaps for another machine's GPU.
 CUDA_WISH = $(if $(or $(CI),$(if $(GPU)$(filter-out AUTO,$(PYCOLL_CUDA)),,yes)),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=75,-C cmake.args=-UCMAKE_CUDA_ARCHITECTURES)
 
 # ---- Set-up, remembered by stamps

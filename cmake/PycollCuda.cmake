@@ -39,10 +39,10 @@ if(PYCOLL_CUDA_KERNELS)
   return()
 endif()
 file(GLOB cuda_sources CONFIGURE_DEPENDS csrc/kernels/device/*_cuda.cu csrc/device/*_cuda.cu)
-# nvcc takes seconds for each file's headers, which few processors cannot hide. CMake has unity builds of CUDA only
-# from 3.31 on.
+# nvcc takes seconds for each file's headers, which counts with few processors and a single architecture. CMake has
+# unity builds of CUDA only from 3.31 on.
 cmake_host_system_information(RESULT processors QUERY NUMBER_OF_LOGICAL_CORES)
-if(PYCOLL_UNITY AND processors LESS_EQUAL 4)
+if(PYCOLL_UNITY AND PYCOLL_CUDA_WISH AND processors LESS_EQUAL 4)
   set(light_sources ${cuda_sources})
   list(FILTER cuda_sources INCLUDE REGEX "/(pipeline|reduce)_cuda")
   list(REMOVE_ITEM light_sources ${cuda_sources})
