@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import cache
 
 from ..errors import TransportError
@@ -35,6 +36,8 @@ def report_launchers(rank: int, size: int) -> None:
         if rank == 0 and not (is_certain and outer is not None and size >= outer):
             these = f"these {size} ranks" if size > 1 else "this rank alone"
             _warn_once(f"ignoring the environment variables of {by_mpi}, because {inner} started {these}")
+    elif by_mpi and ancestors.TASK in os.environ:
+        return  # `pycoll run` has said it.
     elif by_mpi and job and job.launcher == BY_RANK and (size == job.size or rank == 0):
         _report_difference((rank, size), (job.rank, job.size), f"{BY_RANK} say", f"using the ranks of {by_mpi}")
     elif not by_mpi and job and rank == 0 and size < job.size and launcher.default_group() is not None:

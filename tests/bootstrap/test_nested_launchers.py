@@ -82,7 +82,8 @@ ONE_RANK = ["pycoll.cli", "run", "-q", "--launcher", "env", "-n", "1", sys.execu
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
 def test_single_ranks_of_pycoll_run_are_one_job_of_mpirun(transport):
     done = run_ranks("-m", 3, "mpi", ONE_RANK, env=ENV | {"PYCOLL_TRANSPORT": transport})
-    assert done.ok and done.stdout.splitlines() == ["3 by MPI"] * 3 and "copies" not in done.stderr, done
+    assert done.ok and done.stdout.splitlines() == ["3 by MPI"] * 3, done
+    assert done.stderr.count("each is alone for torch.distributed") == 1 and not warnings_of(done), done
 
 
 @pytest.mark.mpi

@@ -32,7 +32,7 @@ from .hosts import Part, commands, follow_connection, is_here, read_keys, run_on
 from .lines import say, standard_sinks
 from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked, remote_shell_of, slots_of, uses_ulfm
 from .options import add_options
-from .outer_launcher import passes_task_on, warn_of_separate_jobs
+from .outer_launcher import passes_task_on, warn_of_copies
 from .outputs import job_folder
 from .processes import rank_environment, signal_by_remote_shell, start_mpi, start_ranks
 from .relay import Relay
@@ -65,8 +65,8 @@ def _run(args: argparse.Namespace) -> int:
         option = "--codec" if args.codec else "--ddp-codec"
         say(f"{option}: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
     is_task = not entries and passes_task_on(args) and not choose(args.launcher)
-    if not (entries or is_task):
-        warn_of_separate_jobs(args)
+    if not entries:
+        warn_of_copies(args, is_task=is_task)
     allocation = None if entries or is_task else allocation_of(args)
     if allocation:
         entries = allocation.hosts_for(args.ranks)

@@ -27,15 +27,18 @@ def task_descriptors() -> list[int]:
     return [int(fd)] if fd.isdecimal() and Path("/proc/self/fd", fd).is_socket() else []
 
 
-def warn_of_separate_jobs(args: argparse.Namespace) -> None:
-    """The copy in the first task speaks for all."""
+def warn_of_copies(args: argparse.Namespace, *, is_task: bool) -> None:
+    """The copy in the first task speaks for all. is_task: the ranks take the places of the copies."""
     if args.part or "PYCOLL_RUN_DIR" in os.environ:
         return
     name, tasks, is_first = "srun", slurm.step_tasks(), os.environ.get("SLURM_PROCID") == "0"
     if os.environ.keys() & {"OMPI_COMM_WORLD_SIZE", "MPI_LOCALNRANKS"}:
         name, tasks, is_first = "mpirun", launcher.mpi_size() or 1, launcher.mpi_rank() == 0
     if tasks > 1 and is_first:
+        result = "each runs a job of its own"
+        if is_task:
+            result = "their ranks are one job for pycoll.init(), but each is alone for torch.distributed"
         say(
-            f"{name} has started {tasks} copies of pycoll run, and each runs a job of its own; "
+            f"{name} has started {tasks} copies of pycoll run, and {result}; "
             f"for one job on all nodes, leave out either {name} or pycoll run"
         )
