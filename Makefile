@@ -27,7 +27,7 @@ PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 INSTALL = $(PIP) install --no-compile
 unexport PYTHONDONTWRITEBYTECODE
 # Several files at a time, since tests also wait. In the order of tests/tiers.py: long files first.
-PYTEST = $(1)/bin/pytest tests --jobs $(if $(IS_SHORT),5,3) --dist loadfile --no-loadscope-reorder --durations=30
+PYTEST = $(1)/bin/pytest tests --jobs $(if $(IS_SHORT),4,3) --dist loadfile --no-loadscope-reorder --durations=30
 # CMake reads these when it first configures a folder.
 ifneq ($(shell command -v ccache),)
 export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
