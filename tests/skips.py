@@ -17,6 +17,8 @@ ALLOWED = [
     ("tests/comm/test_immutable_arrays.py", "no tensorflow"),
     ("tests/jax_tests/test_jax_keras.py", "could not import 'keras'"),
     ("tests/trace/test_timeline.py", "no trace processor"),
+    # The release checks shorten this stage by PYCOLL_TEST_QUICK. A plain `make keras-test` runs the test.
+    ("tests/keras_tests/check_keras.py", "^five processes compile the model"),
 ]
 
 
