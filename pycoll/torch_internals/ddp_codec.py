@@ -44,7 +44,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     routes: weakref.WeakKeyDictionary[Any, _Route | None] = weakref.WeakKeyDictionary()
     carriers: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
     # The models whose bucket size is pycoll's, with their own options and the parameters that they average.
-    resized: weakref.WeakKeyDictionary[Any, tuple[dict[str, Any], set[torch.Tensor]]] = weakref.WeakKeyDictionary()
+    resized: weakref.WeakKeyDictionary[Any, tuple[dict[str, Any], torch.nn.Module]] = weakref.WeakKeyDictionary()
 
     def stays(model: Any, obstacle: str) -> None:
         if dist.get_rank(model.process_group) == 0:
@@ -78,16 +78,14 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         if size:  # The reducer has its size by now, and torch.compile would cut its graphs by this attribute.
             self.bucket_bytes_cap = _DEFAULT_BUCKET_BYTES
             options = {name: value for name, value in arguments.items() if isinstance(value, bool | int)}
-            resized[self] = options, set(trained)
+            resized[self] = options, _averaged_parameters(self)
 
     def restore_buckets(model: Any) -> None:
         """A script's own hook is to get the buckets that it has without the option. A reducer cannot be resized."""
-        plain, (options, trained) = object.__new__(kind), resized.pop(model)
-        if not trained.issubset(model.module.parameters()):
-            return  # Only the present reducer still knows a parameter that has left the module.
+        plain, (options, averaged) = object.__new__(kind), resized.pop(model)
         options |= {"init_sync": False, "static_graph": model.static_graph}
-        with _requiring_grad(model.module, trained):
-            construct(plain, model.module, process_group=model.process_group, **options)
+        with torch.inference_mode(False), _requiring_grad(averaged):
+            construct(plain, averaged, process_group=model.process_group, **options)
         names = [name for name in vars(plain) if name in ("reducer", "logger") or "bucket" in name]
         vars(model).update({name: vars(plain)[name] for name in names})
 
@@ -138,17 +136,23 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     kind.join_hook = join_hook
 
 
+def _averaged_parameters(model: Any) -> torch.nn.Module:
+    """A module of the parameters that a new DDP averages. It keeps them, whatever the script later does to its own."""
+    averaged, module = set(model._build_params_for_reducer()[0]), torch.nn.Module()
+    module._parameters.update((name, each) for name, each in model.module.named_parameters() if each in averaged)
+    return module
+
+
 @contextmanager
-def _requiring_grad(module: torch.nn.Module, trained: set[torch.Tensor]) -> Iterator[None]:
-    """DDP averages the parameters that require a gradient at its construction, whatever is frozen or thawed later."""
-    changed = [parameter for parameter in module.parameters() if parameter.requires_grad != (parameter in trained)]
-    for parameter in changed:
-        parameter.requires_grad_(parameter in trained)
+def _requiring_grad(module: torch.nn.Module) -> Iterator[None]:
+    """DDP's constructor would leave out the parameters that are frozen for now."""
+    frozen = [parameter for parameter in module.parameters() if not parameter.requires_grad]
+    module.requires_grad_()
     try:
         yield
     finally:
-        for parameter in changed:
-            parameter.requires_grad_(parameter not in trained)
+        for parameter in frozen:
+            parameter.requires_grad_(False)
 
 
 def _group_of(arguments: dict[str, Any]) -> Any:

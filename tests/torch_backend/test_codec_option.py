@@ -345,7 +345,7 @@ def test_a_sweep_from_one_seed_compresses_once_its_models_differ(wrapper, equal_
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("change", ["freeze", "freeze all", "thaw", "add", "remove"])
+@pytest.mark.parametrize("change", ["freeze", "freeze all", "thaw", "add", "add lazy", "remove", "inference mode"])
 def test_a_scripts_own_hook_averages_the_parameters_that_ddp_was_made_with(change):
     def body(rank):
         first, second, third, added = layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(4))
@@ -356,11 +356,16 @@ def test_a_scripts_own_hook_averages_the_parameters_that_ddp_was_made_with(chang
             "freeze all": lambda: net.requires_grad_(False),
             "thaw": second.requires_grad_,
             "add": lambda: net.append(added),
+            "add lazy": lambda: first.add_module("unused", nn.LazyLinear(WIDTH)),
             "remove": lambda: net.pop(2),
+            "inference mode": lambda: None,
         }[change]()
         before = [each.requires_grad for each in layers.parameters()]
-        model.register_comm_hook(None, allreduce_hook)
+        with torch.inference_mode(change == "inference mode"):
+            model.register_comm_hook(None, allreduce_hook)
         assert [each.requires_grad for each in layers.parameters()] == before
+        assert model.bucket_bytes_cap_default
+        first._modules.clear()
         net.extend(layers.requires_grad_()[len(net) :])
         backward(model, rank)
         dist.all_gather_object(sums := [None] * 3, [layer.weight.grad.sum().item() for layer in layers])
