@@ -1,6 +1,7 @@
 """The innermost launcher says who is in the job. tests/slurm/check_slurm.py runs the same table inside srun."""
 
 import sys
+from types import SimpleNamespace
 
 import pytest
 from support.launch import IMPORTS_TORCH, command_for, mpi_kind, run_ranks
@@ -8,6 +9,7 @@ from support.nesting import TABLE, WORKER, Nesting
 
 from pycoll.cli.run.mpirun import AS_ROOT
 from pycoll.control.sockets import free_port
+from pycoll.environment import mpi_task
 
 pytest.importorskip("torch")
 
@@ -192,3 +194,15 @@ mp.start_processes(main, nprocs=2, start_method="fork")
 """
     done = run_ranks("-c", 1, "python", [program], env=ENV)
     assert done.ok and sorted(done.stdout.splitlines()) == ["0 of 2", "1 of 2"], done
+
+
+def test_a_fork_ends_only_once_the_other_tasks_forks_have_left_mpi(tmp_path, monkeypatch):
+    for name, value in {"PRTE_LAUNCHED": "1", "PMIX_SERVER_TMPDIR": tmp_path, "PMIX_NAMESPACE": "a.b@1"}.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.setattr(mpi_task.launcher, "mpi_rank", lambda: 0)
+    own, other, foreign = (tmp_path / f"pycoll-mpi.{name}" for name in ("a.b@1.0", "a.b@1.1", "a.b@2.1"))
+    for file in own, other, foreign:
+        file.touch()
+    monkeypatch.setattr(mpi_task, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: other.unlink()))
+    mpi_task.release()
+    assert list(tmp_path.iterdir()) == [foreign]
