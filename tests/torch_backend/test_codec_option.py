@@ -365,7 +365,7 @@ def test_a_scripts_own_hook_averages_the_parameters_that_ddp_was_made_with(chang
             model.register_comm_hook(None, allreduce_hook)
         assert [each.requires_grad for each in layers.parameters()] == before
         assert model.bucket_bytes_cap_default
-        first._modules.clear()
+        first._modules.clear()  # This removes the lazy layer.
         net.extend(layers.requires_grad_()[len(net) :])
         backward(model, rank)
         dist.all_gather_object(sums := [None] * 3, [layer.weight.grad.sum().item() for layer in layers])
