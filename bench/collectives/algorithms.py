@@ -15,22 +15,32 @@ An algorithm drops out once its fastest turn is 1.5 times slower than the best o
 The default's algorithm is not timed again under its name, since that sends the same messages. An existing --json file
 is resumed: it keeps its results, and gains those that it lacks.
 
+With --slow-links it compares all-reduce, all-gather, broadcast and an all-reduce with elias:2 on the networks
+HOSTS:RATE[:DELAY] instead. Arrays are as long as the link carries in 0.1 and 0.4 s. A time is the median of three single
+calls after a first one, and its bound is one delay plus the fewest bytes that the busiest link has to carry. "sent" is
+what a host's interface carried, over those bytes. On distant hosts, the longer all-reduce is also compared with the
+faster of two plain programs, with CUBIC and with BBR, which move its bytes over one connection for each pair.
+
+    sudo .venv/bin/python bench/algorithms.py --slow-links
+
 JSON: {"schema": "pycoll-algorithms/1", "environment", "settings", "results": [{"hosts", "rate", "delay", "bytes",
-"default", "turns", "us": {algorithm: us}}]}
+"default", "turns", "us": {algorithm: us}}]}, or with --slow-links {"schema": "pycoll-slow-links/1", "environment",
+"results": [{"network", "call", "bytes", "nominal", "default", "seconds": {algorithm: s}, "sent", "sockets", "bound"}]}
 """
 
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from harness.command import fail, parser_with_json, say, sizes
 from harness.document import resume, save
 from harness.hosts import bits, disable_lossless, require_hosts, run_forks
 from harness.targets import Targets
 
-from collectives import algorithms_rank
+from collectives import algorithms_rank, slow_links
 
 SCHEMA = "pycoll-algorithms/1"
 Row = dict[str, Any]
@@ -38,6 +48,8 @@ Row = dict[str, Any]
 
 def main() -> None:
     args = parse()
+    if args.slow_links is not None:
+        compare_on_slow_links(args.slow_links or slow_links.NETWORKS, args.json)
     settings = {"seconds": args.seconds}
     try:
         rows: list[Row] = resume(args.json, SCHEMA, settings).get("results", [])
@@ -57,6 +69,19 @@ def main() -> None:
     targets.exit()
 
 
+def compare_on_slow_links(networks: Sequence[str], path: Path | None) -> NoReturn:
+    require_hosts()
+    disable_lossless()
+    rows, targets = [], Targets()
+    for network in networks:
+        for row in slow_links.measure(network):
+            slow_links.show(row)
+            rows.append(row)
+        save(path, "pycoll-slow-links/1", results=rows)
+    slow_links.check(rows, targets)
+    targets.exit()
+
+
 def parse() -> argparse.Namespace:
     parser = parser_with_json(__doc__)
     add = parser.add_argument
@@ -65,6 +90,7 @@ def parse() -> argparse.Namespace:
     add("--delay", default="", help="one-way delay, such as 5ms")
     add("--sizes", type=sizes, default="1K,4K,16K,64K,256K,1M,4M,16M", help="sizes in bytes")
     add("--seconds", type=float, default=2.0, help="time per size, unless three turns take longer")
+    add("--slow-links", nargs="*", metavar="NETWORK", help=f"by default {' '.join(slow_links.NETWORKS)}")
     add("--plot", type=Path, metavar="FILE", help="draw all results, including resumed ones")
     args = parser.parse_args()
     if min(args.hosts) < 2 or (args.delay and args.rate == "none"):

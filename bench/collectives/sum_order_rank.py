@@ -13,7 +13,7 @@ from harness.libraries import Pycoll
 
 import pycoll
 from pycoll.comm import communicator
-from pycoll.comm.internal import site_of
+from pycoll.comm.internal import link_speed, site_of
 
 KINDS = ("allreduce", "reduce_scatter", "reduce", "allgather", "broadcast")
 
@@ -41,8 +41,9 @@ def main() -> None:
     if sys.argv[1] == "sites":
         result["seconds"] = {kind: seconds_of([comm], kind, 4 << 20)[0] for kind in KINDS}
     elif sys.argv[1] == "invariant":
-        fixed = comm.dup()
-        fixed._set_order(site_of(comm), True)  # So both are timed in turns, in one run.
+        fixed, speed = comm.dup(), link_speed(comm)
+        link = speed._asdict() if speed else {}
+        fixed._set_order(site_of(comm), True, **link)  # So both are timed in turns, in one run.
         result["seconds"] = {
             f"{kind} {nbytes}": seconds_of([comm, fixed], kind, nbytes)
             for kind in KINDS[:3]

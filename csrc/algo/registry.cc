@@ -127,7 +127,8 @@ void only_at_root(On o, EarlySends& first) {
 // ---- The table
 
 constexpr Algorithm direct_row(Kind kind, void (*run)(On)) {
-  return {.name = "direct", .kind = kind, .run = run, .rounds_once = always, .applies = can_be_direct};
+  return {
+      .name = "direct", .kind = kind, .run = run, .cost = direct_cost, .rounds_once = always, .applies = can_be_direct};
 }
 constexpr Algorithm nccl_row(Kind kind) {
   return {.name = "nccl", .kind = kind, .rounds_once = always, .applies = nccl_applies};
@@ -154,44 +155,49 @@ constexpr Algorithm multilevel_row(Algo fallback) {
 // that earlier releases lacked under the same name, so that PYCOLL_ALGO keeps its effect.
 // clang-format off
 constexpr Algorithm kRows[] = {
-    {"ring", Kind::allreduce, allreduce_by_ring, [](On o, EarlySends& first) { plan_ring(o.net, o.in, first); },
+    {"ring", Kind::allreduce, allreduce_by_ring, ring_cost, [](On o, EarlySends& first) { plan_ring(o.net, o.in, first); },
      has_many_ranks},
-    {"ring", Kind::reduce_scatter, reduce_scatter_by<ring_reduce_scatter>},
-    {"ring", Kind::allgather, [](On o) { ring_allgather(o.net, with_own_chunk(o), o.layout); }},
+    {"ring", Kind::reduce_scatter, reduce_scatter_by<ring_reduce_scatter>, ring_cost},
+    {"ring", Kind::allgather, [](On o) { ring_allgather(o.net, with_own_chunk(o), o.layout); }, ring_cost},
 
-    {.name = "tree", .kind = Kind::allreduce, .run = allreduce_by<tree_allreduce>, .uniform = false},
+    {.name = "tree", .kind = Kind::allreduce, .run = allreduce_by<tree_allreduce>, .cost = tree_cost, .uniform = false},
     {.name = "tree", .kind = Kind::broadcast, .run = [](On o) { tree_broadcast(o.net, o.out, o.root); },
-     .early_sends = only_at_root<first_of_pair>, .uniform = false},
+     .cost = tree_cost, .early_sends = only_at_root<first_of_pair>, .uniform = false},
     {.name = "tree", .kind = Kind::reduce,
      .run = [](On o) { tree_reduce(o.net, o.in, o.out, o.root, o.reduction, o.scratch); },
-     .rounds_once = has_two_ranks, .uniform = false},
+     .cost = tree_cost, .rounds_once = has_two_ranks, .uniform = false},
     {.name = "tree", .kind = Kind::gather,
-     .run = [](On o) { tree_gather(o.net, o.in, o.out, o.root, o.layout, o.scratch); }, .uniform = false},
+     .run = [](On o) { tree_gather(o.net, o.in, o.out, o.root, o.layout, o.scratch); },
+     .cost = binomial_cost, .uniform = false},
     {.name = "tree", .kind = Kind::scatter,
-     .run = [](On o) { tree_scatter(o.net, o.in, o.out, o.root, o.layout, o.scratch); }, .uniform = false},
+     .run = [](On o) { tree_scatter(o.net, o.in, o.out, o.root, o.layout, o.scratch); },
+     .cost = binomial_cost, .uniform = false},
 
-    {"doubling", Kind::allreduce, allreduce_by<doubling_allreduce>, first_of_pair},
-    {.name = "doubling", .kind = Kind::barrier, .run = already_done, .applies = uses_doubling_handshake,
-     .fallback = Algo::dissemination, .by_setting = false},
+    {"doubling", Kind::allreduce, allreduce_by<doubling_allreduce>, doubling_cost, first_of_pair},
+    {.name = "doubling", .kind = Kind::barrier, .run = already_done, .cost = doubling_cost,
+     .applies = uses_doubling_handshake, .fallback = Algo::dissemination, .by_setting = false},
 
-    {"halving", Kind::allreduce, allreduce_by<halving_allreduce>},
+    {"halving", Kind::allreduce, allreduce_by<halving_allreduce>, halving_cost},
 
-    {.name = "circulant", .kind = Kind::allreduce, .run = allreduce_by_circulant, .rounds_once = has_many_ranks},
-    {"circulant", Kind::reduce_scatter, reduce_scatter_by<circulant_reduce_scatter>},
-    {"circulant", Kind::allgather, [](On o) { circulant_allgather(o.net, with_own_chunk(o), o.layout, o.scratch); }},
+    {.name = "circulant", .kind = Kind::allreduce, .run = allreduce_by_circulant, .cost = circulant_cost,
+     .rounds_once = has_many_ranks},
+    {"circulant", Kind::reduce_scatter, reduce_scatter_by<circulant_reduce_scatter>, circulant_cost},
+    {"circulant", Kind::allgather, [](On o) { circulant_allgather(o.net, with_own_chunk(o), o.layout, o.scratch); },
+     circulant_cost},
 
-    {"pairwise", Kind::allreduce, allreduce_by<pairwise_allreduce>, first_to_owners, always},
-    {"pairwise", Kind::reduce_scatter, reduce_scatter_by<pairwise_reduce_scatter>,
+    {"pairwise", Kind::allreduce, allreduce_by<pairwise_allreduce>, pairwise_cost, first_to_owners, always},
+    {"pairwise", Kind::reduce_scatter, reduce_scatter_by<pairwise_reduce_scatter>, pairwise_cost,
      [](On o, EarlySends& first) { plan_pairwise(o.net, o.in, o.layout, first); }, always},
-    {"pairwise", Kind::allgather, [](On o) { pairwise_allgather(o.net, with_own_chunk(o), o.layout); }, first_segment},
+    {"pairwise", Kind::allgather, [](On o) { pairwise_allgather(o.net, with_own_chunk(o), o.layout); },
+     pairwise_cost, first_segment},
     {.name = "pairwise", .kind = Kind::gather,
      .run = [](On o) { pairwise_gather(o.net, o.in, o.out, o.root, o.layout); },
-     .early_sends = first_to_root, .uniform = false},
+     .cost = pairwise_cost, .early_sends = first_to_root, .uniform = false},
     {.name = "pairwise", .kind = Kind::scatter,
      .run = [](On o) { pairwise_scatter(o.net, o.in, o.out, o.root, o.layout); },
-     .early_sends = only_at_root<first_chunks>, .uniform = false},
+     .cost = pairwise_cost, .early_sends = only_at_root<first_chunks>, .uniform = false},
     {"pairwise", Kind::alltoall, [](On o) { pairwise_alltoall(o.net, o.in, o.layout, o.out, o.received); },
-     first_even_chunks},
+     pairwise_cost, first_even_chunks},
 
     // Eager and zero-copy calls are direct too. They take their own paths in comm/paths/.
     direct_row(Kind::allreduce, [](On o) { direct_allreduce(o.net, o.in, o.out, o.reduction); }),
@@ -213,11 +219,12 @@ constexpr Algorithm kRows[] = {
      .run = [](On o) { hierarchical_allgather(*o.levels, with_own_chunk(o), o.layout, o.scratch); },
      .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
 
-    {.name = "dissemination", .kind = Kind::alltoall, .run = alltoall_by_bruck,
+    {.name = "dissemination", .kind = Kind::alltoall, .run = alltoall_by_bruck, .cost = dissemination_cost,
      .applies = [](const SelectionInput& q) { return q.largest_chunk <= kMostRelayed; },
      .fallback = Algo::pairwise, .by_setting = false},
     {.name = "dissemination", .kind = Kind::barrier, .run = [](On o) { dissemination_barrier(o.net); },
-     .applies = [](const SelectionInput& q) { return !uses_doubling_handshake(q); }, .fallback = Algo::doubling},
+     .cost = dissemination_cost, .applies = [](const SelectionInput& q) { return !uses_doubling_handshake(q); },
+     .fallback = Algo::doubling},
 
     nccl_row(Kind::allreduce),
     nccl_row(Kind::reduce_scatter),
@@ -340,15 +347,16 @@ Algo parse_algo(std::string_view name) {
 }
 
 void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
-  if (algo == Algo::automatic) algo = suited(in.bytes(), net.size());
+  if (algo == Algo::automatic) algo = sum_inside_codec(in.bytes(), net.size());
   find_algorithm(Kind::allreduce, algo)->run({net, in, out, reduction, scratch});
 }
 
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   how.feedback.report = {};
-  const auto allreduce = suits_one_shot(how.codec, in.count, net.size(), net.round_trip())
-                             ? one_shot_allreduce
-                             : kCompressedAllreduces[size_t(how.codec.properties().allreduce)];
+  const bool takes_one_shot = suits_one_shot(how.codec, in.count, net.size(), net.round_trip()) &&
+                              (!how.link || one_shot_pays(how.codec, in.count, net.size(), *how.link, false));
+  const auto allreduce =
+      takes_one_shot ? one_shot_allreduce : kCompressedAllreduces[size_t(how.codec.properties().allreduce)];
   const bool has_segments = allreduce == two_shot_allreduce || allreduce == coarse_allreduce;
   if (how.list && (!has_segments || relays(how))) {
     const CodecSpan packing(trace::Phase::encode, &how.codec);

@@ -4,7 +4,7 @@
 #include <string_view>
 
 #include "algo/collectives.h"
-#include "algo/selection_input.h"
+#include "algo/cost.h"
 #include "pattern/topology.h"
 
 namespace pycoll::algo {
@@ -44,6 +44,8 @@ struct Algorithm {
   Kind kind;
   // Null for NCCL, which comm/cuda/ calls.
   void (*run)(const Operands&) = nullptr;
+  // Over messages, the default is the cheapest row that applies. Null if this one is never chosen by its cost.
+  Cost (*cost)(const SelectionInput&) = nullptr;
   // Plans the messages that it may send while the ranks compare their calls.
   void (*early_sends)(const Operands&, EarlySends&) = nullptr;
   // It sums halves in f32 and rounds once. Otherwise the caller widens them first.

@@ -8,22 +8,10 @@
 namespace pycoll::algo {
 namespace {
 
-// Where one shot would bring a rank so many bytes, pairwise is faster.
-constexpr size_t kMinPairwiseBytes = 32 << 10;
-// Latency-bound below, bandwidth-bound above. Over messages, from bench/hosts.py; a measured table replaces
-// it.
-constexpr size_t kSmall = 16 << 10, kMaxCirculantBytes = 1 << 20;
-// At high latency pairwise has the fewest rounds. But its connections share each link, and TCP's congestion control is
-// slow to divide it: above so many bytes a rank, the ring is faster despite P times as many rounds.
-constexpr size_t kMinRingChunk = 2 << 20;
-// Of many ranks, a chunk from here on fills a link for much longer than a message takes to start.
-constexpr size_t kLongChunk = 256 << 10;
+// Calls on two levels are latency-bound below this size.
+constexpr size_t kShortBytes = 16 << 10;
 // In pairwise all ranks send to each one at once. More bytes than this can overflow a switch's queue.
 constexpr size_t kMostIncast = 256 << 10;
-// The tree's pipeline takes 2 log P steps to fill, so it needs chunks of this size.
-constexpr size_t kTreeChunk = 32 << 10;
-// The tree advances by one segment per latency, which fills a link only below this round trip, in seconds.
-constexpr double kTreeRoundTrip = 300e-6;
 // From so many bytes on, a slow link between sites costs more than the further rounds of halving.
 constexpr size_t kLongForSites = 64 << 10;
 // A leader sorts the arrays of an alltoall twice, which pays while they have at most so many bytes together.
@@ -49,75 +37,25 @@ bool suits_multilevel(const SelectionInput& q) {
 
 // With one rank on each host, the other algorithms would send these sums as float32.
 bool needs_16_bit_sums(const SelectionInput& q) {
-  return q.nodes > 2 && q.bytes >= kSmall && sums_in_16_bits(q) && (q.kind == Kind::reduce || are_many(q.ranks));
+  return q.nodes > 2 && q.bytes >= kShortBytes && sums_in_16_bits(q) && (q.kind == Kind::reduce || are_many(q.ranks));
 }
 
-// Where bench/algorithms.py found a better allreduce than the general rules give, with one rank per node. Otherwise
-// automatic. On shorter arrays the tree wins only if hosts share processors, so that is left to a tuned table.
-Algo allreduce_between_hosts(const SelectionInput& q) {
-  if (q.ranks <= kMaxAllPairsRanks) {
-    // The first of pairwise's two rounds travels while the calls are compared.
-    const bool is_medium = q.bytes * size_t(q.ranks - 1) >= kMinPairwiseBytes && q.bytes <= kMostIncast;
-    return q.ranks > 2 && is_medium ? Algo::pairwise : Algo::automatic;
+// The first of equally cheap rows wins, except over direct, which copies less.
+Algo cheapest(const SelectionInput& q, bool may_be_direct) {
+  Algo best = Algo::automatic;
+  double least = HUGE_VAL;
+  for (const Algorithm& row : algorithms()) {
+    const bool is_direct = row.algo == Algo::direct;
+    if (row.kind != q.kind || !row.cost || (is_direct && !may_be_direct) || !row.applies(q)) continue;
+    const double seconds = seconds_of(row.cost(q), q);
+    if (seconds < least || (seconds == least && is_direct)) best = row.algo, least = seconds;
   }
-  if (q.bytes * (is_half(q.dtype) ? 2 : 1) <= kMaxHandshakeSum) return Algo::doubling;
-  // The tree would carry 16-bit floats as float32 in both directions.
-  if (q.ranks < kFewRanks || is_half(q.dtype) || q.round_trip >= kTreeRoundTrip) return Algo::automatic;
-  const size_t chunk = q.bytes / size_t(q.ranks);
-  if (chunk >= (are_many(q.ranks) ? kLongChunk : kLongChunk / 2)) return Algo::ring;
-  // The ring's messages would be short here, and circulant sends half of the array in one burst.
-  return q.bytes > kMaxCirculantBytes / 2 && chunk >= kTreeChunk ? Algo::tree : Algo::circulant;
-}
-
-// Pairwise has P - 1 partners, so it is left for the long chunks of an alltoall.
-Algo for_many_ranks(const SelectionInput& q) {
-  const size_t chunk = q.bytes / size_t(q.ranks);
-  const bool is_short = chunk < (q.round_trip >= kLongWay ? kMinRingChunk : kLongChunk);
-  switch (q.kind) {
-    case Kind::allreduce:
-      // An invariant sum must not be doubled here, since all ranks of a node would send their arrays over its link.
-      if (q.has_levels() && q.bytes * size_t(q.ranks / q.nodes) > kSmall) return Algo::halving;
-      return !is_short ? Algo::ring : q.bytes <= kSmall ? Algo::doubling : Algo::circulant;
-    case Kind::reduce_scatter:
-    case Kind::allgather: return !is_short ? Algo::ring : q.has_levels() ? Algo::hierarchical : Algo::circulant;
-    case Kind::broadcast:
-    case Kind::reduce:
-    case Kind::gather:
-    case Kind::scatter: return Algo::tree;
-    case Kind::alltoall: return chunk <= kMostRelayed ? Algo::dissemination : Algo::pairwise;
-    default: return Algo::dissemination;
-  }
+  return best;
 }
 
 Algo by_default(const SelectionInput& q) {
   if (q.medium == Medium::shared) return Algo::direct;
-  if (suits_multilevel(q) || needs_16_bit_sums(q)) return Algo::multilevel;
-  if (q.kind == Kind::allreduce && q.nodes == q.ranks)
-    if (const Algo algo = allreduce_between_hosts(q); algo != Algo::automatic) return algo;
-  if (pattern::are_many(q.ranks)) return for_many_ranks(q);
-  if (q.round_trip >= kLongWay && q.nodes == q.ranks && find_algorithm(q.kind, Algo::pairwise)) {
-    const bool steady = q.ranks > 2 && q.bytes >= kMinRingChunk * size_t(q.ranks) && !is_half(q.dtype);
-    return steady && find_algorithm(q.kind, Algo::ring) ? Algo::ring : Algo::pairwise;
-  }
-  // No algorithm has fewer rounds, and this one begins while the ranks compare their calls.
-  const bool is_early = q.nodes == q.ranks && q.ranks <= kMaxAllPairsRanks && q.bytes <= kMostIncast;
-  if ((q.ranks == 2 || is_early) && q.kind != Kind::allreduce && find_algorithm(q.kind, Algo::pairwise))
-    return Algo::pairwise;
-  switch (q.kind) {
-    case Kind::allreduce:
-      if (q.has_levels() && q.bytes > kSmall) return Algo::halving;  // Only an invariant sum gets here.
-      return is_half(q.dtype) && q.bytes > kSmall ? Algo::pairwise : suited(q.bytes, q.ranks);
-    case Kind::reduce_scatter:
-      if (is_half(q.dtype)) return Algo::pairwise;
-      return q.bytes <= kMaxCirculantBytes ? Algo::circulant : Algo::ring;
-    case Kind::allgather: return q.bytes <= kMaxCirculantBytes ? Algo::circulant : Algo::ring;
-    case Kind::broadcast:
-    case Kind::reduce: return Algo::tree;
-    case Kind::gather:
-    case Kind::scatter: return q.bytes < kSmall ? Algo::tree : Algo::pairwise;
-    case Kind::alltoall: return Algo::pairwise;
-    default: return Algo::dissemination;
-  }
+  return suits_multilevel(q) || needs_16_bit_sums(q) ? Algo::multilevel : cheapest(q, false);
 }
 
 // Halves have not been widened for NCCL, so its substitute has to round once too.
@@ -141,10 +79,11 @@ bool is_usable(const Algorithm* row, const SelectionInput& q) {
   return row && (row->fallback != Algo::automatic || row->applies(q));
 }
 
-// From kSmall on, only a long round trip justifies sending the whole array to several hosts.
 bool prefers_one_shot(const SelectionInput& q) {
   if (!is_one_shot(q) || (suits_multilevel(q) && !q.codec)) return false;
-  return q.codec || q.nodes <= 2 || q.contribution < kSmall || q.round_trip >= kLongWay;
+  if (q.codec) return one_shot_pays(*q.codec, q.count(), q.ranks, q.link, true);
+  if (needs_16_bit_sums(q) && q.link.round_trip < kLongWay) return false;
+  return q.ranks == 1 || cheapest(q, true) == Algo::direct;
 }
 
 // In the order of precedence.
@@ -183,7 +122,7 @@ bool works_between_sites(const SelectionInput& q) {
   const Algo wish = q.named();
   const bool is_named = wish == Algo::hierarchical;
   if (!is_named && wish != Algo::automatic && wish != Algo::multilevel) return false;
-  if (q.bytes < (is_named || !q.codec ? kMinBytesBetweenSites : kSmall)) return false;
+  if (q.bytes < (is_named || !q.codec ? kMinBytesBetweenSites : kShortBytes)) return false;
   if (q.sites == q.nodes && (q.kind == Kind::allreduce || q.codec)) return false;  // Nodes have shared memory.
   if (!q.codec) return is_named || !q.has_several_leaders();
   // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
@@ -207,12 +146,6 @@ const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {
 
 }  // namespace
 
-Algo suited(size_t bytes, int ranks) {
-  if (bytes <= (ranks == 2 ? kMaxCirculantBytes : kSmall)) return Algo::doubling;  // of 2, it sends no more than others
-  const bool is_short = are_many(ranks) ? bytes / size_t(ranks) < kLongChunk : bytes <= kMaxCirculantBytes / 2;
-  return is_short ? Algo::circulant : Algo::ring;
-}
-
 bool uses_doubling_handshake(const SelectionInput& q) {
   return q.ranks > kMaxAllPairsRanks && q.medium == Medium::messages && !q.on_device;
 }
@@ -224,7 +157,7 @@ bool suits_rail_alltoall(size_t bytes, int ranks, int hosts, int largest_host) {
 bool goes_through_leaders(const SelectionInput& q) {
   if (!has_one_receiver(q.kind)) return is_short_for_leaders(q);
   if (!q.shares_links() || q.on_device || q.codec) return false;
-  if (q.bytes < kSmall) return true;
+  if (q.bytes < kShortBytes) return true;
   if (q.kind == Kind::alltoall && !q.has_counts && q.round_trip < kLongWay &&
       q.bytes > kMaxSortedByLeader / size_t(q.largest_node) &&
       suits_rail_alltoall(q.bytes, q.ranks, q.nodes, q.largest_node))
@@ -235,10 +168,10 @@ bool goes_through_leaders(const SelectionInput& q) {
 
 // Leaders of unequal hosts differ in the bytes of an alltoall, so its algorithm must not depend on those.
 Algo between_leaders(const SelectionInput& q) {
-  if (q.codec) return Algo::automatic;
+  if (q.codec) return is_one_shot(q) ? Algo::direct : Algo::automatic;
   if (reduces(q.kind)) return sum_between_leaders(q);
   if (q.kind == Kind::alltoall) return are_many(q.ranks) ? Algo::automatic : Algo::pairwise;
-  if (q.kind == Kind::broadcast) return q.bytes >= kSmall && q.ranks > 2 ? Algo::tree : Algo::automatic;
+  if (q.kind == Kind::broadcast) return q.bytes >= kShortBytes && q.ranks > 2 ? Algo::tree : Algo::automatic;
   return q.ranks <= kMaxAllPairsRanks ? Algo::pairwise : Algo::automatic;
 }
 
@@ -248,7 +181,7 @@ Algo on_one_level(Kind kind, Algo asked) {
 
 Algo for_payloads(const codec::Codec& codec, Kind kind, size_t count, int ranks, Algo asked) {
   if (const size_t width = codec.properties().summed_width; width && kind == Kind::allreduce)
-    return asked != Algo::automatic ? asked : suited(codec.entries(count) * width, ranks);
+    return asked != Algo::automatic ? asked : sum_inside_codec(codec.entries(count) * width, ranks);
   return are_many(ranks) && asked != Algo::pairwise ? Algo::circulant : Algo::pairwise;
 }
 

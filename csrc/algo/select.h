@@ -1,5 +1,5 @@
 // Which algorithm runs: the call's, else PYCOLL_ALGO's, else the tuned table's, else the default. All of it is pure.
-// Its thresholds are guesses about speed, which a release may change. sum_order.h has those that it may not.
+// The default is the cheapest by cost.h, which a release may change. sum_order.h has the rules that it may not.
 #pragma once
 #include <vector>
 
@@ -12,10 +12,6 @@ namespace pycoll::algo {
 using pattern::are_many;
 using pattern::kFewRanks;
 
-// For an allreduce of so many bytes over messages, where nothing was measured.
-Algo suited(size_t bytes, int ranks);
-// Bytes of a chunk of an alltoall of many ranks up to which it is passed on by others.
-inline constexpr size_t kMostRelayed = 16 << 10;
 // Whether ranks compare their calls by recursive doubling, which completes a barrier or a short allreduce.
 bool uses_doubling_handshake(const SelectionInput& input);
 // Whether an alltoall of so many bytes saves more in messages on rails than it loses in copies.

@@ -4,6 +4,7 @@
 
 #include "codec/codec.h"
 #include "core/signature.h"
+#include "transport/transport.h"
 
 namespace pycoll::algo {
 
@@ -44,6 +45,7 @@ struct SelectionInput {
   int largest_node = 1;     // in ranks
   bool has_counts = false;  // The ranks' chunks may differ in length.
   bool is_crowded = false;  // Some host has more ranks than cores.
+  LinkSpeed link = {};      // Transport::speed()
 
   size_t count() const { return bytes / size_of(dtype); }
   bool has_levels() const { return nodes > 1 && nodes < ranks; }

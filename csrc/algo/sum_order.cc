@@ -18,6 +18,10 @@ constexpr double kHighRoundTrip = 0.002;  // seconds
 constexpr size_t kShortBytes = 16 << 10, kShortChunk = 256 << 10;
 // A rank may receive so many bytes in one shot, or as many as a round trip is worth.
 constexpr size_t kMaxOneShotBytes = 32 << 10;
+// With a codec, longer arrays take two shots, which work on one segment while others travel.
+constexpr size_t kMaxEncodedOneShot = 16 << 20;
+// The ring sums a codec's dense arrays above so many bytes, or above twice as many on two ranks.
+constexpr size_t kMaxCirculantBytes = 512 << 10;
 // A longer star can overflow a switch's queue. At high latency its few rounds pay up to this chunk.
 constexpr size_t kMaxStarBytes = 256 << 10, kMinChainChunk = 2 << 20;
 // A leader copies each array once for each of its ranks. That takes less time than barriers and a further round trip if
@@ -38,6 +42,23 @@ bool is_one_shot(const SelectionInput& q) {
     return q.kind == Kind::allreduce && (q.intra_node || q.nodes == q.ranks) &&
            suits_one_shot(*q.codec, q.count(), q.ranks, q.round_trip);
   return q.contribution * size_t(q.ranks - 1) <= std::max(frozen::kMaxOneShotBytes, bytes_sent_in(q.round_trip));
+}
+
+bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip) {
+  if (round_trip < frozen::kHighRoundTrip || count == 0 || count * sizeof(float) > frozen::kMaxEncodedOneShot)
+    return false;
+  const codec::Properties properties = codec.properties();
+  if (properties.tile) return tiles_take_one_shot(codec, ranks);
+  if (properties.summed_width) return false;
+  const size_t shown = codec.most_bytes(count) * size_t(ranks - 1), shared = 2 * shown / size_t(ranks);
+  return shown <= shared + bytes_sent_in(round_trip);  // two-shot sends `shared`, and takes a round trip more
+}
+
+// On two ranks, doubling sends no more than the others.
+Algo sum_inside_codec(size_t bytes, int ranks) {
+  if (bytes <= (ranks == 2 ? 2 * frozen::kMaxCirculantBytes : frozen::kShortBytes)) return Algo::doubling;
+  const bool is_short = pattern::are_many(ranks) ? is_latency_bound(bytes, ranks) : bytes <= frozen::kMaxCirculantBytes;
+  return is_short ? Algo::circulant : Algo::ring;
 }
 
 bool is_latency_bound(size_t bytes, int ranks) {

@@ -13,6 +13,11 @@ constexpr size_t bytes_sent_in(double seconds) {
 // "direct": whether ranks that share no memory may send their whole inputs to each other with their calls.
 bool is_one_shot(const SelectionInput& input);
 
+// Whether an allreduce with a codec may take one shot. It always does then if the call names an algorithm.
+bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip);
+// What sums the dense arrays that codecs make, unless the call names a flat algorithm.
+Algo sum_inside_codec(size_t bytes, int ranks);
+
 // "hierarchical": whether a rank's chunk of so many bytes is too short for a message of its own, among many ranks.
 bool is_latency_bound(size_t bytes, int ranks);
 // What sums such an array between the hosts.

@@ -50,8 +50,9 @@ void set_patience(Communicator& self, double stopped, double silent, bool needs_
 }
 
 void set_order(Communicator& self, std::vector<int> site_of, bool is_invariant, bool rounds_once, double speedup,
-               bool is_crowded) {
-  self.set_order({std::move(site_of), is_invariant, rounds_once, speedup, is_crowded});
+               bool is_crowded, double rate, double round_trip, bool is_lower_bound) {
+  self.set_order(
+      {std::move(site_of), is_invariant, rounds_once, speedup, is_crowded, {rate, round_trip, is_lower_bound}});
 }
 
 void await_devices(Communicator& self) {
@@ -86,7 +87,8 @@ void bind_communicator(py::module_& m) {
       .def_property("timeout", &Communicator::timeout, &Communicator::set_timeout,
                     "Deadline of an operation, in seconds.")
       .def("_set_order", &set_order, py::arg("site_of"), py::arg("is_invariant"), py::arg("rounds_once") = false,
-           py::arg("site_speedup") = HUGE_VAL, py::arg("is_crowded") = false)
+           py::arg("site_speedup") = HUGE_VAL, py::arg("is_crowded") = false, py::arg("rate") = LinkSpeed().rate,
+           py::arg("round_trip") = 0.0, py::arg("is_lower_bound") = true)
       .def("_warm_up", &Communicator::warm_up, py::call_guard<py::gil_scoped_release>())
       .def("_await_idle", &Communicator::await_idle, py::arg("seconds"), py::call_guard<py::gil_scoped_release>())
       .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())

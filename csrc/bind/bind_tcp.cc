@@ -109,6 +109,7 @@ void bind_tcp(py::module_& m) {
       .def_property_readonly("size", &TcpLink::size)
       .def_property_readonly("port", &TcpLink::port)
       .def_property_readonly("round_trip", &TcpLink::round_trip, "Seconds, there and back, to the farthest rank.")
+      .def("ping", &TcpLink::ping)
       .def_property_readonly(
           "refused", [](TcpLink& link) { return link.acceptor().refused(); },
           "Connections and datagrams that brought no valid proof, or none in time.")

@@ -53,7 +53,7 @@ bool all_marked(const Segment& segment, size_t first, size_t count) {
 }
 
 Bytes contiguous_bytes(const py::buffer_info& info) {
-  PYCOLL_CHECK(PyBuffer_IsContiguous(info.view(), 'C'), "Compressor: got a strided buffer, wanted a contiguous one");
+  PYCOLL_CHECK(PyBuffer_IsContiguous(info.view(), 'C'), "got a strided buffer, wanted a contiguous one");
   return {static_cast<std::byte*>(info.ptr), size_t(info.size * info.itemsize)};
 }
 
@@ -64,6 +64,21 @@ py::bytes compress_buffer(Compressor& self, const py::buffer& data) {
 
 bool decompress_buffer(const py::buffer& data, const py::buffer& out) {
   return kernels::lossless::decompress(contiguous_bytes(data.request()), contiguous_bytes(out.request(true)));
+}
+
+// For the probe of init(), before a communicator has the transport. Nothing counts or traces these messages.
+void transfer(Transport& self, int peer, const py::buffer& data, bool sends, double seconds) {
+  const py::buffer_info info = data.request(true);
+  const Bytes bytes = contiguous_bytes(info);
+  const py::gil_scoped_release unlocked;
+  try {
+    self.wait(
+        sends ? self.post_send(peer, bytes, Traffic::collective) : self.post_recv(peer, bytes, Traffic::collective),
+        Deadline::after(seconds));
+  } catch (...) {
+    self.abandon();
+    throw;
+  }
 }
 
 }  // namespace
@@ -113,7 +128,8 @@ void bind_transport(py::module_& m) {
       .def_property_readonly("rank", &Transport::rank)
       .def_property_readonly("size", &Transport::size)
       .def_property_readonly("compression", &Transport::compression)
-      .def_property_readonly("name", &Transport::name);
+      .def_property_readonly("name", &Transport::name)
+      .def("transfer", &transfer, py::arg("peer"), py::arg("data"), py::arg("sends"), py::arg("seconds"));
 
   py::class_<ShmTransport, Transport, std::shared_ptr<ShmTransport>>(m, "ShmTransport", "Ranks that share memory.")
       .def(py::init<std::shared_ptr<Segment>, int, std::vector<Member>, int>(), py::arg("segment"), py::arg("rank"),

@@ -208,7 +208,7 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def_property_readonly("claims_devices", [](const MpiLink&) { return funneled(claims_devices); })
       .def_property_readonly("survives_deaths", [](const MpiLink&) { return funneled(survives_deaths); })
       .def_readwrite("is_fast", &MpiLink::is_fast)
-      .def_readonly("rate", &MpiLink::rate)
+      .def_readwrite("rate", &MpiLink::rate)
       .def_readwrite("has_low_latency", &MpiLink::has_low_latency)
       .def_property_readonly("has_threads", &MpiLink::has_threads)
       .def("follow_contexts", [](const MpiLink&) { MpiLink::follow_contexts(); })

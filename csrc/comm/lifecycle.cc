@@ -62,6 +62,7 @@ void Communicator::set_timeout(double seconds) {
 }
 
 void Communicator::set_order(const SumOrder& order) {
+  world_->set_speed(order.link);
   on_host_.set_order(order);
   devices_.set_order(order);
 }

@@ -122,7 +122,8 @@ algo::SelectionInput selection_input_of(const Call& call, const Planning& planni
           .averages = call.op == ReduceOp::avg,
           .largest_node = planning.largest_node,
           .has_counts = call.uneven,
-          .is_crowded = planning.order.is_crowded};
+          .is_crowded = planning.order.is_crowded,
+          .link = planning.order.link};
 }
 
 Signature signature_of(const Call& call) {

@@ -5,13 +5,15 @@
 
 namespace pycoll {
 
-// What decides the order of sums, besides the nodes. The sites are known only once the ranks can communicate.
+// What decides the order of sums, besides the nodes. The sites and the link are known only once the ranks can
+// communicate.
 struct SumOrder {
   std::vector<int> site_of = {};   // by rank, from 0 without gaps; empty: all are in one
   bool is_invariant = false;       // PYCOLL_INVARIANT
   bool rounds_once = false;        // PYCOLL_ROUND_ONCE
   double site_speedup = HUGE_VAL;  // SelectionInput::site_speedup
   bool is_crowded = false;         // SelectionInput::is_crowded
+  LinkSpeed link = {};
 };
 
 // What a plan depends on besides the call.

@@ -26,6 +26,7 @@ class Staging final : public Transport {
   std::string name() const override { return inner_.name(); }
   Pipeline pipeline() const override;
   double round_trip() const override { return inner_.round_trip(); }
+  LinkSpeed speed() const override { return inner_.speed(); }
   bool takes(Device device) const override { return device == stream_.device(); }
   Transport& of_host() override { return inner_; }
 

@@ -62,6 +62,7 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
   Recorder transport(events, rank, job.ranks());
   transport.set_pipeline(job.pipeline);
   transport.set_round_trip(job.round_trip);
+  transport.set_speed(job.link);
   transport.mirror();
 
   Planning planning;
@@ -76,6 +77,7 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
     for (int each = 0; int& node : node_of) node = node * hosts + each++ % job.per_node / job.per_host;
   }
   planning.set_nodes(node_of);
+  planning.order.link = job.link;
 
   UntouchedCall untouched(collective, size_t(job.ranks()));
   PYCOLL_CHECK(algo::accepts(selection_input_of(untouched.call, planning)), "record: ", name_of(collective.algo),

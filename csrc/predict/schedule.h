@@ -14,6 +14,7 @@ struct Job {
   double round_trip = 0;        // Transport::round_trip()
   Pipeline pipeline;
   int per_host = 0;  // If not 0, each "node" is a site, whose hosts have so many ranks and share its link.
+  LinkSpeed link = {};
 
   int ranks() const { return nodes * per_node; }
 };

@@ -18,6 +18,7 @@ class HybridTransport final : public Transport {
   Pipeline pipeline() const override { return network_.pipeline(); }
   size_t longest_early_send() const override { return network_.longest_early_send(); }
   double round_trip() const override { return network_.round_trip(); }
+  LinkSpeed speed() const override { return network_.speed(); }
   Peers& peers() override { return network_.peers(); }
 
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;

@@ -45,6 +45,7 @@ class Net {
   int world_rank(int member) const { return transport_.peers().world_rank(global(member)); }
   Pipeline pipeline() const { return transport_.pipeline(); }
   double round_trip() const { return transport_.round_trip(); }
+  LinkSpeed speed() const { return transport_.speed(); }
 
   // If one of these fails, nothing of the operation is under way any more: what it receives into may be on the caller's
   // stack.

@@ -1,5 +1,6 @@
 // What moves bytes between ranks. Knows no element types.
 #pragma once
+#include <algorithm>
 #include <atomic>
 #include <cstdint>
 #include <functional>
@@ -26,6 +27,18 @@ inline constexpr int kTraffics = 3;
 
 // Seconds of a round trip from which on a way is long: then the number of rounds rules what an operation takes.
 inline constexpr double kLongWay = 0.002;
+
+// The slowest link between a job's hosts, as init() has measured and rounded it. It is the same on all ranks.
+struct LinkSpeed {
+  double rate = 512e6;         // bytes a second; the default stands for every link that is faster
+  double round_trip = 0;       // seconds, without queues
+  bool is_lower_bound = true;  // The link may be many times as fast, since TCP's window may have limited the probe.
+
+  // A shorter segment would lose more than a few percent of a link to headers and to packets that are not full.
+  static constexpr size_t kMinSegment = 4 << 10;
+  // To cut a message finer than this costs more than the overlap saves: it would travel for less than 2 ms.
+  size_t least_segment() const { return std::clamp(size_t(rate * 2e-3), kMinSegment, size_t(16 << 10)); }
+};
 
 // How a long array is best cut on its way: segments of at most `bytes` bytes, `depth` of them under way each way.
 struct Pipeline {
@@ -57,7 +70,11 @@ class Transport {
   // Whose memory it can send from and receive into.
   virtual bool takes(Device device) const { return device.is_host(); }
   // Seconds that a message takes there and back between the farthest ranks, the same on all; 0: too short to matter.
+  // Released sums depend on it, so it is not rounded, and over MPI it is 0.
   virtual double round_trip() const { return 0; }
+  // What the defaults and the lengths of segments follow.
+  virtual LinkSpeed speed() const { return speed_; }
+  void set_speed(LinkSpeed speed) { speed_ = speed; }
   // What carries the host's memory between the same ranks. The two must not both have messages under way to one peer,
   // or from one.
   virtual Transport& of_host() { return *this; }
@@ -120,6 +137,7 @@ class Transport {
  private:
   std::function<void()> progress_hook_;
   const int rank_, size_;
+  LinkSpeed speed_;
   std::atomic<uint64_t> wire_bytes_{0};
 };
 

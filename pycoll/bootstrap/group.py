@@ -19,6 +19,7 @@ from ..device_arrays import has_kernels
 from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
 from ..environment.job_key import warn_of_short_secret
+from ..environment.link_speed import LinkSpeed
 from ..environment.settings import Settings
 from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched, warn_of_unnamed
 from ..errors import Error, InvalidArgument, MismatchError, TransportError
@@ -29,11 +30,12 @@ from ..trace.observer import observer
 from .codec_threads import Allowance, set_codec_threads
 from .link_extension import Extension
 from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
-from .roster import Peer, Roster, found_site
+from .roster import Peer, Roster, found_site, found_speed
 from .segment import SharedSegment
 from .tcp_link import Processes, boot_id, join, known_links, network_namespace
 
 _MOST_OVERFLOW = 1 << 30  # bytes of a rank's messages that wait in shared memory for busy neighbours
+_FAST_MPI = 400e6  # From so many bytes a second on, only MPI's own probe can tell which protocol is the fastest.
 _BOOT_ID = re.compile(r" [0-9a-f]{8}-[0-9a-f-]{27} ")  # in a node_key(), unless it is hidden
 
 
@@ -50,6 +52,9 @@ class Group:
     offload: Any | None = None  # _mpi.Collectives, if algo="mpi" can run
     site_search: str = ""  # The communicator is to find its sites, in a search of this name.
     has_crowded_node: bool = False  # Some node has more ranks than cores. All ranks find the same.
+    pair_to_probe: tuple[int, ...] = ()  # The communicator is to time the link between these two ranks.
+    round_trip: float = 0.0  # The longest that the kernels have measured, in seconds. It is 0 over MPI.
+    lossless: str = "off"  # the mode of the world's compression
 
 
 class _Process(NamedTuple):
@@ -114,6 +119,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     facts, processes = _gather_facts(rendezvous, settings, link, tcp_links, watching and watching.card())
     numbers = list(map(rendezvous.world_rank, range(rendezvous.size)))
     sites, must_search = _sites_of(facts, is_admission=extension is not None)
+    must_search = must_search and not settings.speed
+    speed = settings.speed or _known_speed(facts, is_admission=extension is not None)
     if rendezvous.rank == 0 and rendezvous.size > 1:
         warn_of_case(frozenset(fact["site"] for fact in facts))
         if extension and len(set(sites)) > 1:
@@ -124,6 +131,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     if link and not all(fact["mpi_threads"] for fact in facts):
         link.forbid_threads()
     roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard), found_speedup=_speedup_of(facts, sites))
+    roster = replace(roster, speed=speed)
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
     if link and not guard and transport == "tcp" and settings.transport == "auto" and rendezvous.rank == 0:
         _warn_of_tcp(roster.why_not_mpi())
@@ -140,7 +148,9 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         for peer, process in zip(peers, processes, strict=True):
             is_here = peer.node == peers[rendezvous.rank].node
             link.introduce(process.mpi_rank, process.pid if is_here else 0, process.started)
-        if transport == "mpi" and rendezvous.size == link.size:
+        if transport == "mpi" and settings.speed and settings.speed.rate < _FAST_MPI:
+            link.is_fast, link.rate = False, settings.speed.rate
+        elif transport == "mpi" and rendezvous.size == link.size:
             # A host's link is measured by one of its ranks.
             probers = list({peer.node: peer.mpi_rank for peer in peers}.values())
             link.probe(probers if len(probers) > 1 else list(range(link.size)), settings.timeout)
@@ -158,6 +168,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     settings = replace(settings, rules=[tuple(rule) for rule in facts[0]["rules"]], warning="")
     group = connect(rendezvous, settings, roster, roster.shares_memory())
     group = replace(group, site_search=group.id) if must_search else group
+    group = group if must_search or speed else replace(group, pair_to_probe=_pair_to_probe(facts, roster))
     return replace(group, transcript=checked.transcript.digest()) if checked else group
 
 
@@ -179,6 +190,22 @@ def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
     """What an earlier search has measured, if any of these sites come from it."""
     reused = (fact["found_site"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
     return min((found["speedup"] or math.inf for found in reused), default=math.inf)
+
+
+def _known_speed(facts: list[dict[str, Any]], *, is_admission: bool) -> LinkSpeed | None:
+    """What one earlier probe has found of all these ranks. Newcomers take the members' word, so that joins stay quick."""
+    found = [fact["found_speed"] for fact in facts if fact["found_speed"]["probe"] or not is_admission]
+    if not found or not found[0]["probe"] or not (is_admission or all(each == found[0] for each in found)):
+        return None
+    found_speed.update(found[0])
+    return LinkSpeed(*found[0]["speed"])
+
+
+def _pair_to_probe(facts: list[dict[str, Any]], roster: Roster) -> tuple[int, ...]:
+    """Rank 0 and the first rank of another site, or else of another host. Empty if no link divides the ranks."""
+    networks, sites = [fact["network"] or fact["node"] for fact in facts], roster.site_of()
+    others = [rank for rank, network in enumerate(networks) if network != networks[0]]
+    return (0, min(others, key=lambda rank: sites[rank] == 0)) if others and len(roster.nodes()) > 1 else ()
 
 
 @cache
@@ -230,6 +257,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         memory.set_throttled()
     # Encryption does not hide compressed lengths, which depend on the data.
     lossless = settings.lossless or ("off" if roster.secure else "auto")
+    round_trip = 0.0
     if link and transport == "mpi":
         takes_devices = all(peer.mpi_devices for peer in roster.peers)
         network = min(int(each or 0) for each in measurements)
@@ -237,12 +265,14 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
             rank, members, addresses, memory, takes_devices, network, settings.mpi_zero_copy, all(zero_copies)
         )
         # A rank that lets MPI receive straight into its arrays has no buffer to decompress from.
-        world.compression.set_mode("off" if any(zero_copies) else lossless)
+        lossless = "off" if any(zero_copies) else lossless
         if roster.peers[rank].mpi_devices and has_kernels():
             link.follow_contexts()
     elif link:
         is_crowded = is_throttled or len(neighbours) > cores
-        world = link.transport(rank, members, addresses, memory, is_crowded, max(measurements))
+        round_trip = settings.speed.round_trip if settings.speed else max(measurements)
+        world = link.transport(rank, members, addresses, memory, is_crowded, round_trip)
+    if world:
         world.compression.set_mode(lossless)
     log.debug(
         "is rank %d of %d, rendezvous by %s, as pid %d on cores %s; shares %d bytes with ranks %s",
@@ -258,7 +288,8 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     roster = roster if roster.job else replace(roster, job=names[0])
     shared_nodes = (ranks for ranks in roster.ranks_by_node() if len(ranks) > 1)
     has_crowded_node = any(len(ranks) > _cores_of(ranks, core_masks, roster)[0] for ranks in shared_nodes)
-    return Group(memory, world, roster, settings, names[0], offload=offload, has_crowded_node=has_crowded_node)
+    group = Group(memory, world, roster, settings, names[0], offload=offload, has_crowded_node=has_crowded_node)
+    return replace(group, round_trip=round_trip, lossless=lossless)
 
 
 def _cores_of(ranks: Sequence[int], core_masks: Sequence[str], roster: Roster) -> tuple[int, bool]:
@@ -295,10 +326,12 @@ def _gather_facts(
             "PYCOLL_ROUND_ONCE": settings.round_once,
             "PYCOLL_ERROR_RESET_PER_RANK": bool(settings.error_reset_per_rank),
             "PYCOLL_MESSAGE_BUFFER": settings.message_buffer,  # A sender derives its credit from its own value.
+            "PYCOLL_LINK": settings.speed,
         },
         "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),
         "site_entries": own_entries(settings.sites),
         "found_site": dict(found_site),
+        "found_speed": dict(found_speed),
         "refusal": settings.refusal,
         "trouble": trouble,
         "key": hashlib.sha256(settings.key.secret.encode()).hexdigest() if settings.key.is_drawn and not guard else "",

@@ -9,10 +9,13 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from ..environment.cgroup import Quotas
+from ..environment.link_speed import LinkSpeed
 from ..errors import TransportError
 
 #: What the last search for sites has found of this process. Groups of processes that were in one search reuse it.
 found_site: dict[str, Any] = {"search": "", "site": "", "is_split": False, "speedup": 0}
+#: The same of the link's speed: the name of the last probe that this process took part in, and its result.
+found_speed: dict[str, Any] = {"probe": "", "speed": None}
 
 
 class Peer(NamedTuple):
@@ -38,6 +41,7 @@ class Roster:
     tcp_link: Any | None = None  # _core.TcpLink, if they need one
     secure: bool = False  # Then MPI, which is in clear, carries none of their messages.
     found_speedup: float = math.inf  # The search for sites has measured it.
+    speed: LinkSpeed | None = None  # None until it is measured, and where no link divides the ranks.
 
     def why_not_mpi(self) -> str:
         """Why the MPI that started the ranks cannot carry their data, and the remedy; "" if it can."""

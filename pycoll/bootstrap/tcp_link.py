@@ -8,6 +8,7 @@ import json
 import os
 import resource
 import socket
+import time
 import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ from .link_extension import Extension, Layout
 from .rendezvous import FEW, Rendezvous, allgather_records
 
 _LOOPBACK = "127.0.0.1"
+_PINGS, _NEAR, _FAR = 4, 200e-6, 0.03  # A round trip between these seconds is timed again, up to so often.
 _ROUNDS, _ROUND = 3, 4.0  # in which a pair of ranks gets no connection before init() gives up, and the seconds of each
 _CROWD = 128  # ranks above which a round is longer in proportion, since they may share a few cores
 _SECURE_CROWD = 32  # It is lower with TLS, whose handshakes take milliseconds of CPU time.
@@ -175,11 +177,21 @@ def _connect(rendezvous: Rendezvous, settings: Settings, processes: Processes, l
         link.introduce(layout.ranks[rank], pid)
     link.connect(places, interfaces, layout.first_new)
     _await_joined(link, rendezvous, layout.ranks, [places[rank][0] for rank in layout.ranks], settings)
+    _time_idle_link(link)
     if guard:
         if not rendezvous.proves_key:
             pin_relayed(link, guard, rendezvous, certificate, settings.timeout)
         guard.add_link(link, certificate)
     return link
+
+
+def _time_idle_link(link: Any) -> None:
+    """The first round trips were timed behind the rendezvous's own bytes, which make a slow link look far."""
+    for _ in range(_PINGS):
+        if not _NEAR < (trip := link.round_trip) < _FAR:
+            return
+        link.ping()
+        time.sleep(trip)
 
 
 def make_room(size: int) -> None:

@@ -15,9 +15,11 @@ import numpy as np
 
 from ..bootstrap.group import Group, connect, make_group
 from ..bootstrap.rendezvous import GroupRendezvous, MpiRendezvous, allgather_bytes
+from ..bootstrap.roster import found_speed
 from ..bootstrap.segment import skip_segment
 from ..environment import launcher
 from ..environment.cgroup import total_memory
+from ..environment.link_speed import FASTEST, LinkSpeed
 from ..environment.patience import patience_of
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
@@ -37,6 +39,7 @@ from .point_to_point import PointToPoint
 from .reductions import Reductions
 from .refusal import share
 from .site_probe import with_found_sites
+from .speed_probe import probe_pair
 from .symmetric import SymmetricHeap
 from .traced import Traced
 
@@ -56,6 +59,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         settings = group.settings
         rules = rules_over((group.world or group.node).name, settings.rules)
         self._roster, self._node_of, self._link = group.roster, group.roster.node_of(), group.roster.link
+        if group.pair_to_probe:
+            self._roster = replace(self._roster, speed=probe_pair(group))
         buffers = settings.message_buffer, total_memory() // 2 // (group.node.size if group.node else 1)
         super().__init__(
             group.node,
@@ -87,8 +92,13 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             )
         if group.site_search:
             self._roster = with_found_sites(self, self._roster, group.site_search)
-        sites, speedup = self._roster.site_of(), self._roster.site_speedup()
-        self._set_order(sites, settings.invariant, settings.round_once, speedup, group.has_crowded_node)
+        sites, speedup, speed = self._roster.site_of(), self._roster.site_speedup(), self._roster.speed
+        if group.site_search or group.pair_to_probe:
+            found_speed.update(probe=group.id, speed=speed)
+        link = speed or LinkSpeed.rounded(FASTEST, group.round_trip)
+        self._set_order(sites, settings.invariant, settings.round_once, speedup, group.has_crowded_node, *link)
+        if speed and group.world and self.rank == 0:
+            log.info("%s", speed)
         if self.node_size > 1 and self.node_rank == 0:
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
 

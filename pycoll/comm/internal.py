@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ..environment.link_speed import LinkSpeed
 from ..environment.patience import Patience, limits_of, patience_of
 from .communicator import Communicator
 
@@ -34,6 +35,12 @@ def disable_default_compression(comm: Communicator) -> None:
 def site_of(comm: Communicator) -> list[int]:
     """The number of each rank's site."""
     return comm._roster.site_of()
+
+
+def link_speed(comm: Communicator) -> LinkSpeed | None:
+    """What its choice of algorithms goes by; None if no link divides the job."""
+    comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
+    return comm._roster.speed if isinstance(comm, Communicator) else None
 
 
 def is_invariant(comm: Communicator) -> bool:

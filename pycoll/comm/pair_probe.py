@@ -1,4 +1,4 @@
-"""Times the link between two ranks, for the search for sites, SlownessWatch, `pycoll check` and the doctor."""
+"""Times the link between two ranks, for init(), SlownessWatch, `pycoll check` and the doctor."""
 
 from __future__ import annotations
 
@@ -40,12 +40,14 @@ class Effort(NamedTuple):
     """seconds: of a probe, about; slow and long links take more.
 
     limit: the seconds within which a direction's transfers should end. If TCP's window is still growing by then, the
-    rate is too low. enough: the bytes a second above which the caller needs no precision.
+    rate is too low. enough: the bytes a second above which the caller needs no precision. farthest: over a longer round
+    trip nothing is transferred, and the rates are 0.
     """
 
     seconds: float
     limit: float = 1.0
     enough: float = math.inf
+    farthest: float = math.inf
 
 
 def probe(comm: Any, pairs: Iterable[Pair], effort: Effort) -> list[Link]:
@@ -95,7 +97,10 @@ def _lead(end: _End, effort: Effort) -> Link:
     while len(trips) < 5 * _PINGS and len(trips) * min(trips) < effort.seconds / 5:
         trips.append(end.ask(_GIVE, 1))
     latency = min(first, *(statistics.median(trips[i : i + _PINGS]) for i in range(0, len(trips), _PINGS))) / 2
-    there, back = (_rate(partial(end.ask, way), min(first, *trips), effort) for way in (_TAKE, _GIVE))
+    trip = min(first, *trips)
+    there, back = (
+        _rate(partial(end.ask, way), trip, effort) if trip <= effort.farthest else 0 for way in (_TAKE, _GIVE)
+    )
     end.comm.send(np.array([_END, 0]), end.peer)
     return Link(end.comm.rank, end.peer, latency, there, back)
 

@@ -1,8 +1,9 @@
-"""Finds the sites of a new group by timing the links between its hosts (docs/sums.md)."""
+"""Finds the sites of a new group, and the speed of its link, by timing the links between its hosts (docs/sums.md)."""
 
 from __future__ import annotations
 
 import math
+import statistics
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,12 +15,14 @@ from typing import Any
 import numpy as np
 
 from ..bootstrap.roster import Roster, found_site
+from ..environment.link_speed import LinkSpeed
 from ..environment.sites import setting_for
 from ..errors import Error
 from ..logger import counted, log
 from .pair_probe import Effort, Link, probe
 from .point_to_point import ANY_SOURCE
 from .site_search import FAR, FAST_ENOUGH, Found, find_sites
+from .speed_probe import speed_of
 from .tournament import Pair
 
 _EFFORT = Effort(seconds=0.06, limit=0.4, enough=FAST_ENOUGH)
@@ -32,7 +35,7 @@ def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
     """Collective. search: a name that all ranks share, by which later groups of these processes reuse the result."""
     node_of = roster.node_of()
     try:
-        found = _search(comm, [node_of.index(node) for node in range(max(node_of) + 1)])
+        found, speed = _search(comm, [node_of.index(node) for node in range(max(node_of) + 1)])
     except Error:
         comm.close()
         raise
@@ -47,21 +50,23 @@ def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
             "init: slow links divide the hosts into %s; %s repeats this", counted(max(site_of) + 1, "site"), setting
         )
     peers = [peer._replace(site=f"found {site}") for peer, site in zip(roster.peers, site_of, strict=True)]
-    return replace(roster, peers=peers, found_speedup=found.speedup)
+    return replace(roster, peers=peers, found_speedup=found.speedup, speed=speed)
 
 
 class _ProbeFailed(Exception):
     """All ranks raise it in the same step."""
 
 
-def _search(comm: Any, leaders: list[int]) -> Found:
+def _search(comm: Any, leaders: list[int]) -> tuple[Found, LinkSpeed]:
     """It connects pairs that the job itself may never need, so a failure only means that no sites are found."""
     with comm._derive(range(comm.size)) as own:  # Its connections close with it.
         own.timeout = min(comm.timeout / 2, _TIMEOUT)
+        network = _Network(comm, own, leaders)
         try:
-            return find_sites(len(leaders), _Network(comm, own, leaders))
+            found = find_sites(len(leaders), network)
         except _ProbeFailed as failure:
-            return Found([0] * len(leaders), doubt=str(failure))
+            found = Found([0] * len(leaders), doubt=str(failure))
+    return found, speed_of(network.timed, found.site_of, network.longest_trip(found.site_of))
 
 
 class _Network:
@@ -71,6 +76,8 @@ class _Network:
         self._comm, self._own, self._leaders = comm, own, leaders
         self._begin, self._spent = time.monotonic(), 0.0
         self._busy: set[int] = set()
+        self.timed: list[Link] = []
+        self._trips: list[tuple[Pair, float]] = []
         # The kernels know the job's longest round trip, and a busy process does not lengthen theirs.
         longest = comm._roster.tcp_link.round_trip if comm.transport == "tcp" else math.inf
         self._longest = float(comm.allreduce(np.array([longest]), "max")[0])
@@ -78,11 +85,22 @@ class _Network:
     def round_trips(self, pairs: list[Pair]) -> list[float]:
         if self._longest < FAR:
             return [self._longest] * len(pairs)
-        return [min(trip, self._longest) for (trip,) in self._table(pairs, 1, partial(_round_trips, self._own))]
+        trips = [min(trip, self._longest) for (trip,) in self._table(pairs, 1, partial(_round_trips, self._own))]
+        self._trips += zip(pairs, trips, strict=True)
+        return trips
+
+    def longest_trip(self, site_of: list[int]) -> float:
+        """Over MPI no kernel tells it. A busy host delays single pings, so the median between sites or hosts counts."""
+        if math.isfinite(self._longest):
+            return self._longest
+        trips = [trip for (a, b), trip in self._trips if site_of[a] != site_of[b] or not any(site_of)]
+        return statistics.median(trips or [0.0])
 
     def links(self, pairs: list[Pair]) -> list[Link]:
         rows = self._table(pairs, 3, lambda ranks: [link[2:] for link in probe(self._own, ranks, _EFFORT)])
-        return [Link(*pair, *row) for pair, row in zip(pairs, rows, strict=True)]
+        links = [Link(*pair, *row) for pair, row in zip(pairs, rows, strict=True)]
+        self.timed += links
+        return links
 
     def is_late(self) -> bool:
         return self._spent > _BUDGET

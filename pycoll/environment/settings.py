@@ -16,6 +16,7 @@ from ..key import Key
 from ..logger import FORMATS, log, set_format
 from . import variables
 from .job_key import clear_key, job_key
+from .link_speed import LinkSpeed, pinned_speed
 from .sites import Listed, listed_sites
 from .trace_settings import TraceSettings
 from .tuning import Rule, algorithm_names, load_rules
@@ -48,6 +49,7 @@ NAMES = (
     "PYCOLL_JOIN",
     "PYCOLL_KEY_PASSPHRASE",  # read by security/certificates.py
     "PYCOLL_LIBMPI",
+    "PYCOLL_LINK",
     "PYCOLL_LOG",
     "PYCOLL_LOG_FORMAT",
     "PYCOLL_LOSSLESS",
@@ -124,7 +126,7 @@ class Settings:
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
     it logs on rank 0, or "". invariant: sums follow one tree. site, sites: see sites.py.
-    message_buffer: bytes that a rank holds of messages that have no receive yet.
+    message_buffer: bytes that a rank holds of messages that have no receive yet. speed: of the link, if pinned.
     """
 
     timeout: float = 300.0
@@ -160,6 +162,7 @@ class Settings:
     site: str = ""
     sites: Listed = ()
     message_buffer: int = 32 << 20
+    speed: LinkSpeed | None = None
 
     @staticmethod
     def from_environment(
@@ -227,6 +230,7 @@ class Settings:
             site=variables.text("PYCOLL_SITE"),
             sites=listed_sites(variables.text("PYCOLL_SITES")),
             message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),
+            speed=pinned_speed(),
         )
 
 

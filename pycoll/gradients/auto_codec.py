@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from ..codec import Codec, Int4, Int8
 from ..codec.parse import named
 from ..comm import Communicator
+from ..comm.internal import link_speed
 from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
@@ -145,11 +146,13 @@ class AutoCodec(Codec):
     def _probe(self, comm: Communicator, work: Workload, *, is_stale: bool) -> tuple[LinkEstimate, bool]:
         """The link, and whether it is another than that of the last decision. Collective."""
         old = self._link
-        link, is_new = probe(comm, work, self._codecs, None if is_stale else old), True
+        # Later probes look for a change, and groups that decide together must try equal lengths.
+        speed = None if old or work.across else link_speed(comm)
+        link, is_new = probe(comm, work, self._codecs, None if is_stale else old, speed.rate if speed else 0), True
         if old and old.has_rate(link.seconds[NONE]):
             link, is_new = old.best(link), False
         elif link.is_marginal:
-            link = link.best(probe(comm, work, self._codecs, None))
+            link = link.best(probe(comm, work, self._codecs, None, 0))
         log.debug("%s: after step %d, a probe finds %s", self.who, self._steps, link)
         return link, is_new
 

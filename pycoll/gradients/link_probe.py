@@ -102,14 +102,16 @@ def latency_of(comm: Communicator, across: Communicator | None = None) -> float:
 
 
 def probe(
-    comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None], known: LinkEstimate | None
+    comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None], known: LinkEstimate | None, rate: float
 ) -> LinkEstimate:
     """The result is the same on all ranks. Collective. known: is returned at once if its rate still holds.
 
+    rate: the bytes a second that the link is believed to carry, or 0. It saves trials that would be too short.
     Times are means over the ranks, since a late rank finds its data waiting, and an early one waits as much longer.
     """
     begin, most, latency = time.perf_counter(), min(max(work.sizes), _MOST_ELEMENTS), latency_of(comm, work.across)
-    count, enough = min(most, _FIRST_ELEMENTS), max(_LEAST_SECONDS, _LEAST_LATENCIES * latency)
+    enough = max(_LEAST_SECONDS, _LEAST_LATENCIES * latency)
+    count = min(most, max(_FIRST_ELEMENTS, int(rate * enough / work.like.itemsize / 2)))
     while True:
         trial = _Trial(comm, work, None, count)
         dense = float(reduced(comm, work.across, [trial.run(), trial.run()], "avg")[:, 0].min())

@@ -130,7 +130,8 @@ Groups in_order_of_appearance(Groups groups) {
   return groups;
 }
 
-Cluster random_cluster(std::mt19937& random, unsigned hosts, unsigned most_ranks, unsigned most_sites) {
+Cluster random_cluster(std::mt19937& random, unsigned hosts, unsigned most_ranks, unsigned most_sites,
+                       LinkSpeed link = {}) {
   const auto each = 1 + random() % most_ranks, sites = 1 + random() % most_sites;
   const bool is_equal = random() % 2;
   Groups host_of, site_of, site_of_host;
@@ -140,7 +141,8 @@ Cluster random_cluster(std::mt19937& random, unsigned hosts, unsigned most_ranks
   }
   if (random() % 2) std::ranges::shuffle(host_of, random);
   for (const int host : host_of) site_of.push_back(site_of_host[size_t(host)]);
-  return {in_order_of_appearance(host_of), {in_order_of_appearance(site_of)}, random() % 4 != 0};
+  return {
+      in_order_of_appearance(host_of), {.site_of = in_order_of_appearance(site_of), .link = link}, random() % 4 != 0};
 }
 
 bool has_chunks(Kind kind) {
@@ -177,10 +179,11 @@ double host_bound_of(Kind kind, const Cluster& cluster, int root) {
 }
 
 // Returns the job, whose whole array has about so many bytes, on the same side of kLong.
-jobs::Job run_dense(Cluster& cluster, Kind kind, DType dtype, ReduceOp op, size_t bytes, bool uneven = false) {
+jobs::Job run_dense(Cluster& cluster, Kind kind, DType dtype, ReduceOp op, size_t bytes, bool uneven = false,
+                    Algo algo = Algo::automatic) {
   const size_t unit = size_of(dtype) * size_t(has_chunks(kind) ? cluster.size() : 1);
   const size_t count = (bytes + (bytes < kLong ? 0 : unit - 1)) / unit;
-  const jobs::Job job{kind, Algo::automatic, dtype, op, count, uneven, count % 2 == 1};
+  const jobs::Job job{kind, algo, dtype, op, count, uneven, count % 2 == 1};
   const jobs::Oracle oracle(cluster.size(), jobs::elements(cluster.size(), job), dtype, op);
   try {
     cluster.run([&](Communicator& comm) { jobs::run_job(comm, job, oracle, nullptr); });
@@ -208,11 +211,11 @@ struct Ratios {
 
 const unsigned kLayouts = kQuick ? 24 : 400;
 
-TEST("long calls stay near the least bytes on every link") {
+TEST("long calls stay near the least bytes on every slow link") {
   Ratios on_hosts, on_sites;
   for (unsigned seed = 0; seed < kLayouts; ++seed) {
     std::mt19937 random(seed);
-    Cluster cluster = random_cluster(random, 1 + seed % 8, 8, 3);
+    Cluster cluster = random_cluster(random, 1 + seed % 8, 8, 3, {2e6, 0, false});
     for (Kind kind = Kind::allreduce; kind < Kind::barrier; kind = Kind(int(kind) + 1)) {
       const DType dtype = std::array{DType::f32, DType::bf16, DType::f16, DType::i64}[random() % 4];
       const ReduceOp op =
@@ -243,8 +246,12 @@ TEST("short calls send no more messages than with one rank on each host") {
       const bool uneven = has_chunks(kind) && kind != Kind::barrier && bytes < 1024 && dtype != DType::i64;
       const jobs::Job job = run_dense(cluster, kind, dtype, ReduceOp::sum, bytes, uneven);
       run_dense(single, kind, dtype, ReduceOp::sum, bytes, uneven);
-      messages.add(cluster.load(cluster.hosts).messages, single.load(single.hosts).messages, 1,
-                   job.name() + cluster.name());
+      int bound = single.load(single.hosts).messages;
+      if (kind == Kind::allreduce && bytes > 4 << 10) {  // Leaders keep their released order, which is pairwise's.
+        run_dense(single, kind, dtype, ReduceOp::sum, bytes, uneven, Algo::pairwise);
+        bound = std::max(bound, single.load(single.hosts).messages);
+      }
+      messages.add(cluster.load(cluster.hosts).messages, bound, 1, job.name() + cluster.name());
     }
   }
   messages.check("messages");

@@ -91,12 +91,13 @@ TEST("many ranks: long chunks are gathered and scattered in pieces") {
 TEST("many ranks: the choice goes by the bytes of a chunk") {
   const auto choice = [](Kind kind, size_t bytes, int ranks, double round_trip = 0) {
     algo::SelectionInput input{kind, DType::bf16, bytes, ranks, ranks, algo::Medium::messages, false, round_trip};
+    input.link.round_trip = round_trip;
     CHECK((algo::choose(input).algo == Algo::multilevel) == reduces(kind));
     input.rounds_once = true;
     return algo::choose(input).algo;
   };
   for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::allgather}) {
-    CHECK(choice(kind, 64 << 20, 1024) == Algo::circulant && choice(kind, 64 << 20, 32) == Algo::ring, name_of(kind));
+    CHECK(choice(kind, 16 << 20, 1024) == Algo::circulant && choice(kind, 64 << 20, 32) == Algo::ring, name_of(kind));
     CHECK(choice(kind, 32 << 20, 32, 0.05) == Algo::circulant, name_of(kind));
   }
   CHECK(choice(Kind::alltoall, 1 << 20, 1024) == Algo::dissemination);

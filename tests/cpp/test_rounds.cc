@@ -4,6 +4,7 @@
 #include <bit>
 #include <memory>
 
+#include "algo/cost.h"
 #include "pattern/hierarchy.h"
 #include "recorded.h"
 
@@ -158,7 +159,9 @@ struct Halves {
   Halves(size_t count, bool one_tree) : bytes{4 * ((count + 1) / 2), 4 * (count / 2)} {
     if (one_tree || 4 * count < 8 * KiB) bytes[0] = 4 * count, bytes[1] = 0;
   }
-  int segments(int tree) const { return int(ceil_div(bytes[tree], 60 * KiB)); }
+  int segments(int tree, int size) const {
+    return int(ceil_div(bytes[tree], algo::tree_segment(Kind::reduce, bytes[0] + bytes[1], size, {})));
+  }
 };
 
 TEST("rounds: double tree allreduce") {
@@ -173,9 +176,10 @@ TEST("rounds: double tree allreduce") {
       }
       return bytes;
     };
-    const int rounds = std::max(2 * floor_log2(size) + half.segments(0) - 1, half.segments(0) + half.segments(1));
+    const int rounds =
+        std::max(2 * floor_log2(size) + half.segments(0, size) - 1, half.segments(0, size) + half.segments(1, size));
     const Recording recording = record_allreduce(size, count, algo::tree_allreduce);
-    const bool waits = half.segments(0) > 1 && (size == 19 || (size >= 35 && size <= 39) || size == 51);
+    const bool waits = half.segments(0, size) > 1 && (size == 19 || (size >= 35 && size <= 39) || size == 51);
     const Cost cost = per_rank(size == 1 || count == 0 ? 0 : rounds + 2 * waits, size, sent);
     expect("tree_allreduce", count, recording, cost, waits ? Rounds::at_most : Rounds::exact);
     if (half.bytes[0] == half.bytes[1])
@@ -188,7 +192,7 @@ TEST("rounds: rooted double tree") {
     if (size == 1) return;
     const Halves half(count, size == 2);
     const auto nodes = in_order_tree(size - 1);
-    const int segments = size == 2 ? int(ceil_div(4 * count, 256 * KiB)) : half.segments(0);
+    const int segments = size == 2 ? int(ceil_div(4 * count, 256 * KiB)) : half.segments(0, size);
     const int rounds = count == 0 ? 0 : floor_log2(size - 1) + segments;
     Arena arena(count);
     for (const int root : {0, size / 2, size - 1}) {

@@ -32,16 +32,16 @@ using enum Algo;
 const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
-     0xba4b776110c4b39b,
-     0xb0f428c4785e3e02,
+     0xb6034bdf3439fcc3,
+     0x8f15208adca49a3b,
      0x21d55bb949dbb6f9},
-    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xf0d4b5061e2ef5c7, 0xfafb447b0027059f, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0xdd3282186f306387, 0x1870b41c95e685c0, 0xdd846ff17e445bbf},
-    {Kind::broadcast, {tree}, 0x60ac1531b2e67bc3, 0xea23da7798fec771, 0x59ef1c4df62bdd27},
-    {Kind::reduce, {tree}, 0xf9e6686243504a43, 0xf95050df84d8d17c, 0x5178c6ac008a50a5},
-    {Kind::gather, {tree, pairwise}, 0x573a552ab3b04f07, 0x065ce3165f0c5307, 0x86197e97a6823629},
-    {Kind::scatter, {tree, pairwise}, 0x095754c49e7a2643, 0xfb775919552236ae, 0x3da3924b9a72856e},
-    {Kind::alltoall, {pairwise}, 0x1c0489718687de43, 0xd569c100aaffb283, 0x1654dcd544e3b843},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x7103b51fb1a37f07, 0xe04db046000c13a8, 0xcc95e4de6f7e0bdc},
+    {Kind::allgather, {ring, circulant, pairwise}, 0xf9f65c341bd70427, 0xd9be6e3cc018ecfd, 0xdd846ff17e445bbf},
+    {Kind::broadcast, {tree}, 0x47707e21a7ab0d43, 0xc3e83ed13a18e3e7, 0x59ef1c4df62bdd27},
+    {Kind::reduce, {tree}, 0x990edc518dbf4fa3, 0x1551b38f0bcd8e1f, 0x5178c6ac008a50a5},
+    {Kind::gather, {tree, pairwise}, 0x7b9c7bf6b2573e87, 0x887750aee3fcf989, 0x86197e97a6823629},
+    {Kind::scatter, {tree, pairwise}, 0x60705329d0b57cc3, 0x8d139805dfd78434, 0x3da3924b9a72856e},
+    {Kind::alltoall, {pairwise}, 0xe2305a1cdde15bc3, 0x5de1feca7ba7c2fa, 0x1654dcd544e3b843},
     {Kind::barrier, {dissemination}, 0xe6ed62b9fd89f983, 0x0606edf6124d400b, 0xee314e07fcc7dda3},
 };
 
@@ -110,6 +110,10 @@ void compare(uint64_t Collective::* stored, const std::function<void(const Colle
   CHECK(changed.empty(), "other digests:", changed);
 }
 
+LinkSpeed link_with(double round_trip) {
+  return round_trip > 0 ? LinkSpeed{8e6, round_trip, false} : LinkSpeed{};
+}
+
 // Groups of every layout, without settings, with each PYCOLL_ALGO, and with tuned tables.
 std::vector<Planning> plannings_of(const Collective& collective, int ranks) {
   std::vector<Planning> all(1);
@@ -117,7 +121,10 @@ std::vector<Planning> plannings_of(const Collective& collective, int ranks) {
   for (const int nodes : {1, (ranks + 3) / 4, ranks})
     for (const double round_trip : {0.0, 0.002, 0.05})
       all.push_back({ranks, nodes, Medium::messages, automatic, {}, round_trip});
-  for (Planning& each : all) each.largest_node = (ranks + each.nodes - 1) / each.nodes;
+  for (Planning& each : all) {
+    each.largest_node = (ranks + each.nodes - 1) / each.nodes;
+    each.order.link = link_with(each.round_trip);
+  }
   for (const Planning& plain : std::vector(all)) {
     for (int algo = int(ring); algo <= int(nccl); ++algo) all.emplace_back(plain).algo = Algo(algo);
     for (const bool on_device : {false, true}) {
@@ -162,6 +169,7 @@ uint64_t messages_of(Call call, const Planning& planning, const std::vector<int>
   Recording recording(planning.size);
   Recorder transport(recording.trace(0), 0, planning.size);
   transport.set_round_trip(planning.round_trip);
+  transport.set_speed(planning.order.link);
   transport.mirror();
   CollectiveRunner runner({transport, nullptr}, planning, node_of);
   Scratch in, out;
@@ -181,6 +189,7 @@ void for_recorded_calls(const Collective& collective,
     for (const double round_trip : {0.0, 0.05}) {
       Planning planning{int(node_of.size()), int(nodes.size()), Medium::messages, automatic, {}, round_trip};
       planning.set_nodes(node_of);
+      planning.order.link = link_with(round_trip);
       for (const size_t count : {600, 40'000, 1'200'000})
         for (const Call& call : calls_of(collective, count, 0, planning.size))
           if (call.kind != Kind::alltoall || !call.uneven) body(call, planning, node_of);  // Counts need real peers.
@@ -325,6 +334,8 @@ TEST("selection: the name of a choice is accepted, and sends the same messages")
       // A name also applies to the short allreduce of shared scales.
       if (call.algo != automatic || (call.compression.codec && !call.compression.codec->properties().encodes_alone))
         return;
+      // Over a long link, a name keeps the released choice between one shot and two.
+      if (call.compression.codec && planning.round_trip > 0 && named.algo != direct) return;
       CHECK(messages_of(named, planning, node_of) == messages_of(call, planning, node_of), text);
     });
 }

@@ -8,6 +8,8 @@
 // Under a bound (kernels/feedback_rule.h) that holds less what is cleared, and only encoders read the residual. So an
 // owner's residual is judged against the sum of its chunk, and one of elements that this rank does not encode stays.
 #pragma once
+#include <optional>
+
 #include "algo/compressed/array_list.h"
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
@@ -39,6 +41,9 @@ struct Compression {
   Scratch& wide;  // for halves as f32
   // Of an allreduce on one level whose arrays are not packed yet. They stand for both `in` and `out`.
   ArrayList* list = nullptr;
+  // This exchange's share of the link, by which it chooses between one shot and two. A call that names an algorithm
+  // has none, and takes one shot wherever released versions did.
+  std::optional<LinkSpeed> link = {};
 };
 
 // Where a segment is if the arrays are a list. Otherwise this has no data.
@@ -91,7 +96,6 @@ void in_float32(ConstBuffer in, Buffer out, const Compression& how, auto&& body)
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 
 // one_shot.cc: codecs whose payloads stand alone, where that is the quickest.
-bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip);
 void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 // For codecs whose error is large. Two ranks take one shot, which sends as many bytes as two and has a third less
 // error.

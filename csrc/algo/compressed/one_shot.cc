@@ -17,8 +17,6 @@
 namespace pycoll::algo {
 namespace {
 
-// Longer arrays have better use for two-shot, which works on one segment while others travel.
-constexpr size_t kMostBytes = 16 << 20;
 // A segment stays in the second-level cache. So many are in flight that two bits an element fill a long link.
 constexpr size_t kOneShotSegment = 64 << 10, kOneShotWindow = 128;
 // These fill a short link, and their float32 values still fit the last cache.
@@ -137,15 +135,6 @@ void coarse_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& h
   if (in.count == 0 || !coarse_takes_one_shot(how.codec, net.size()))
     return two_shot_allreduce(net, in, out, how, scratch);
   (in.device.is_host() ? pair_allreduce : one_shot_allreduce)(net, in, out, how, scratch);
-}
-
-bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip) {
-  if (round_trip < kLongWay || count == 0 || count * sizeof(float) > kMostBytes) return false;
-  const codec::Properties properties = codec.properties();
-  if (properties.tile) return tiles_take_one_shot(codec, ranks);
-  if (properties.summed_width) return false;
-  const size_t shown = codec.most_bytes(count) * size_t(ranks - 1), shared = 2 * shown / size_t(ranks);
-  return shown <= shared + bytes_sent_in(round_trip);  // two-shot sends `shared`, and takes a round trip more
 }
 
 ConstBytes OneShot::encode(ConstBuffer in, int rank, const Compression& how) {

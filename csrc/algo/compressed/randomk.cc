@@ -38,7 +38,7 @@ std::optional<kernels::SumOrder> sum_order_of(Algo algo, int owner, int ranks) {
 
 // Sums between the GPUs of a node, in the order of the algorithm that host arrays take, so that the bits are the same.
 void sum_on_peers(Net& net, Buffer values, int divisor, Scratch& scratch) {
-  const Algo algo = suited(values.bytes(), net.size());
+  const Algo algo = sum_inside_codec(values.bytes(), net.size());
   const auto order = sum_order_of(algo, net.rank(), net.size());
   if (!order) return dense_allreduce(net, algo, values, values, {ReduceOp::sum, divisor}, scratch);
   const size_t ranks = size_t(net.size());

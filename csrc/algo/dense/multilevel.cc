@@ -31,8 +31,10 @@ constexpr size_t kFewBlocks = 4, kFarBlocks = 8, kManyBlocks = 14;
 static_assert((kManyBlocks + 2) * kLongestBlock <= SharedMemory::kHostBufferBytes);
 
 // `hops` is the length of the longest route from a single root, or 0.
-size_t block_bytes_for(const Topology& topology, size_t bytes, size_t hops) {
-  if (hops > 1) return std::clamp(bytes / (32 * (hops - 1)), kLeastMessage, kLongestBlock);
+size_t block_bytes_for(const Topology& topology, size_t bytes, size_t hops, LinkSpeed link = {}) {
+  // Only so many blocks are in flight, and short ones would not fill a long link.
+  const size_t shortest = link.round_trip >= kLongWay ? kLeastMessage : link.least_segment();
+  if (hops > 1) return std::clamp(bytes / (32 * (hops - 1)), shortest, kLongestBlock);
   // Each host gets a message of a block, and each rank of a host sums a part of it between two barriers.
   const size_t parts = std::max(topology.hosts.size(), largest_of(topology.hosts));
   const size_t least = topology.has_sites() ? kLeastMessage * topology.hosts.size() : kUsualMessage * parts;
@@ -96,8 +98,9 @@ class BlockPipeline {
         sum_steps_(reduces(kind) ? routes_.steps.size() : 0),
         steps_(routes_.steps.size() * (kind == Kind::allreduce ? 2 : 1)),
         // A GPU takes longer to start a short copy than to make it.
-        block_bytes_(whole.device.is_host() ? block_bytes_for(topology_, whole.bytes(), rooted(kind) ? steps_ : 0)
-                                            : kLongestBlock * topology_.smallest_host()),
+        block_bytes_(whole.device.is_host()
+                         ? block_bytes_for(topology_, whole.bytes(), rooted(kind) ? steps_ : 0, o.net.speed())
+                         : kLongestBlock * topology_.smallest_host()),
         blocks_(segments_of(whole.count, whole.dtype, block_bytes_)),
         rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
         depth_(!whole.device.is_host()                                   ? kFewBlocks  // Its blocks are longer.

@@ -13,6 +13,7 @@
 #include <algorithm>
 
 #include "algo/collectives.h"
+#include "algo/cost.h"
 #include "algo/local.h"
 #include "algo/window.h"
 #include "pattern/rotation.h"
@@ -22,7 +23,6 @@ namespace {
 
 constexpr size_t kScratch = 4 << 20;  // for two segments of every one of many peers; few peers have more of them
 constexpr size_t kSegmentLeast = 4 << 10, kSegmentMost = 256 << 10;
-constexpr size_t kPeersAtOnce = 16;
 
 // A transport whose messages are expensive asks for longer segments. Fewer of them are then in flight.
 size_t longest_segment(const Net& net) {

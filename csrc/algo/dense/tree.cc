@@ -2,7 +2,7 @@
 // Sanders, Speck and Träff 2009, "Two-tree algorithms for full bandwidth broadcast, reduction and scan".
 //
 // Cost of P ranks, S bytes, halves h_t of trees t = 0, 1 (Partition{count, 2}; all in tree 0 if S < 8 KiB, or if P = 2
-// and there is a root), n_t = ceil(h_t / 60 KiB) segments, d = floor(log2 P), e = floor(log2(P-1)):
+// and there is a root), n_t = ceil(h_t / tree_segment()) segments, d = floor(log2 P), e = floor(log2(P-1)):
 //   allreduce  max(2d + n_0 - 1, n_0 + n_1) rounds   for tree t, h_t to the parent and to each child
 //   reduce     e + n_0 rounds; S / 256 KiB if P = 2  S by all but the root
 //   broadcast  e + n_0 rounds; 1 if P = 2            for tree t, h_t to each child
@@ -17,6 +17,7 @@
 #include <cmath>
 
 #include "algo/collectives.h"
+#include "algo/cost.h"
 #include "algo/local.h"
 #include "pattern/tree.h"
 
@@ -26,13 +27,12 @@ namespace {
 using pattern::none;
 using pattern::Place;
 
-// With its headers a segment fits one 64 KiB packet of segmentation offload. Segments of a full 64 KiB took up to six
-// times as long under BBR. Shorter ones cost more processor time, and longer ones fill the pipeline more slowly.
-constexpr size_t kSegment = 60 << 10;
 // Two ranks pass nothing on, so small segments would save no time and cost a system call each.
 constexpr size_t kPairSegment = 256 << 10;
-constexpr size_t kHalve = 8 << 10;  // below, two messages of half the size take longer than one
-constexpr size_t kSlots = 4;        // segments of each child in scratch: landing, being summed, two on their way up
+constexpr size_t kSlots = 4;  // segments of each child in scratch: landing, being summed, two on their way up
+// A broadcast's leaf passes nothing on, so it waits for a segment only so many rounds later. Otherwise each tree would
+// hold up the other, and both would advance by one segment for each latency.
+constexpr ptrdiff_t kLeafLag = 256;
 
 // The part of the array that one tree carries, in segments.
 struct Part {
@@ -51,24 +51,24 @@ size_t balanced_segment(const Net& net, size_t bytes) {
   const double levels = std::bit_width(unsigned(net.size())) - 1;
   return std::min(size_t(std::sqrt(double(bytes) * double(pipeline.least) / (2 * levels))), pipeline.bytes);
 }
-enum class Trees { one, two };
-Part part_of(const Net& net, ConstBuffer x, int tree, Trees trees) {
+Part part_of(const Net& net, Kind kind, ConstBuffer x, int tree) {
   const size_t count = x.count;
-  const bool halved = trees == Trees::two && x.bytes() >= kHalve;
+  const bool is_pair = rooted(kind) && net.size() == 2, halved = !is_pair && x.bytes() >= kMinBytesForTwoTrees;
   const Range range = halved ? Partition{count, 2}[size_t(tree)] : tree == 0 ? Range{0, count} : Range{count, 0};
-  size_t segment = trees == Trees::one ? kPairSegment : kSegment;
+  size_t segment = is_pair ? kPairSegment : tree_segment(kind, x.bytes(), net.size(), net.speed());
   if (!x.device.is_host())
     segment = std::max(kLeastDeviceSegment, std::min(x.bytes() / 16, net.pipeline().bytes));
-  else if (net.pipeline().least > kSegment)
+  else if (net.pipeline().least > Pipeline{}.least)
     segment = std::max(segment, balanced_segment(net, x.bytes()));
   return {range, ptrdiff_t(segments_of(range.count, x.dtype, segment))};
 }
 
-// Sends of segments 0, 1, ..., waited for in that order.
-class Sends {
+// Sends or receives of segments 0, 1, ..., waited for in that order.
+class Tickets {
  public:
-  explicit Sends(Net& net) : net_(net) {}
-  void post(int to, ConstBytes out) { tickets_.push_back(net_.post_send(to, out)); }
+  explicit Tickets(Net& net) : net_(net) {}
+  void send(int to, ConstBytes out) { tickets_.push_back(net_.post_send(to, out)); }
+  void receive(int from, Bytes in) { tickets_.push_back(net_.post_recv(from, in)); }
   void wait_through(ptrdiff_t s) {
     for (; ptrdiff_t(done_) <= s && done_ < tickets_.size(); ++done_) net_.wait(tickets_[done_]);
   }
@@ -109,7 +109,7 @@ class TreeReduce {
  private:
   void pass_on(ptrdiff_t s, const Arrays& arrays) {
     const ConstBuffer own = arrays.in[part_[s]];
-    if (place_.is_leaf()) return sent_.post(place_.parent, own.span());
+    if (place_.is_leaf()) return sent_.send(place_.parent, own.span());
     const std::byte* sources[3];
     size_t count = 0;
     const auto add_child = [&](int c) {
@@ -124,7 +124,7 @@ class TreeReduce {
       return kernels::reduce_all(arrays.out[part_[s]], {sources, count}, reduction_.op, reduction_.divisor);
     const Buffer sum = slot(arrays, 0, s);
     kernels::reduce_all(sum, {sources, count}, reduction_.op);
-    sent_.post(place_.parent, sum.span());
+    sent_.send(place_.parent, sum.span());
   }
   bool has(int c) const { return place_.children[size_t(c)] != none; }
   Buffer slot(const Arrays& arrays, int c, ptrdiff_t s) const {
@@ -135,36 +135,36 @@ class TreeReduce {
   const Place place_;
   const Part part_;
   const Reduction reduction_;
-  Sends sent_;
+  Tickets sent_;
   Transport::Ticket received_[2] = {};
 };
 
 // One rank's part in the broadcast from the root of a tree: segment s comes `level` rounds after the root had it.
 class TreeBroadcast {
  public:
-  TreeBroadcast(Net& net, const Place& place, const Part& part)
-      : net_(net), place_(place), part_(part), sent_{Sends(net), Sends(net)} {}
+  TreeBroadcast(Net& net, const Place& place, const Part& part, ptrdiff_t lag = 0)
+      : place_(place), part_(part), lag_(lag), received_(net), sent_{Tickets(net), Tickets(net)} {}
 
   void advance(ptrdiff_t s, Buffer x) {
     if (s >= 0 && s < part_.segments) {
-      if (!place_.is_root()) net_.wait(received_);
+      received_.wait_through(s - lag_);
       for (size_t c = 0; c < 2; ++c)
-        if (place_.children[c] != none) sent_[c].post(place_.children[c], x[part_[s]].span());
+        if (place_.children[c] != none) sent_[c].send(place_.children[c], x[part_[s]].span());
     }
-    wait_through(s - 2);
+    for (Tickets& sent : sent_) sent.wait_through(s - 2);
     if (!place_.is_root() && s + 1 >= 0 && s + 1 < part_.segments)
-      received_ = net_.post_recv(place_.parent, x[part_[s + 1]].span());
+      received_.receive(place_.parent, x[part_[s + 1]].span());
   }
-  void wait_through(ptrdiff_t s) {
-    for (Sends& sent : sent_) sent.wait_through(s);
+  void finish() {
+    received_.wait_through(part_.segments);
+    for (Tickets& sent : sent_) sent.wait_through(part_.segments);
   }
 
  private:
-  Net& net_;
   const Place place_;
   const Part part_;
-  Sends sent_[2];
-  Transport::Ticket received_ = 0;
+  const ptrdiff_t lag_;
+  Tickets received_, sent_[2];
 };
 
 }  // namespace
@@ -173,7 +173,7 @@ void tree_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, S
   if (net.size() == 1) return alone(in, out, reduction);
   const pattern::DoubleTree trees{net.rank(), net.size()};
   const Place place[2] = {trees.place(0), trees.place(1)};
-  const Part part[2] = {part_of(net, in, 0, Trees::two), part_of(net, in, 1, Trees::two)};
+  const Part part[2] = {part_of(net, Kind::allreduce, in, 0), part_of(net, Kind::allreduce, in, 1)};
   TreeReduce reduce[2] = {{net, place[0], part[0], reduction}, {net, place[1], part[1], reduction}};
   TreeBroadcast broadcast[2] = {{net, place[0], part[0]}, {net, place[1], part[1]}};
   // Only one of the two needs slots: a rank is interior in one tree at most.
@@ -190,16 +190,15 @@ void tree_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, S
     }
   for (int t = 0; t < 2; ++t) {
     reduce[t].wait_through(part[t].segments);
-    broadcast[t].wait_through(part[t].segments);
+    broadcast[t].finish();
   }
 }
 
 void tree_reduce(Net& net, ConstBuffer in, Buffer out, int root, Reduction reduction, Scratch& scratch) {
   if (net.size() == 1) return alone(in, out, reduction);
-  const Trees trees = net.size() == 2 ? Trees::one : Trees::two;
   const pattern::RootedDoubleTree tree{net.rank(), net.size(), root};
   const Place place[2] = {tree.place(0), tree.place(1)};
-  const Part part[2] = {part_of(net, in, 0, trees), part_of(net, in, 1, trees)};
+  const Part part[2] = {part_of(net, Kind::reduce, in, 0), part_of(net, Kind::reduce, in, 1)};
   TreeReduce reduce[2] = {{net, place[0], part[0], reduction}, {net, place[1], part[1], reduction}};
   const size_t slots[2] = {reduce[0].slots(), reduce[1].slots()};
   const Buffer memory = borrow(scratch, slots[0] + slots[1], in.dtype);
@@ -215,12 +214,14 @@ void tree_broadcast(Net& net, Buffer x, int root) {
   if (net.size() == 2) return net.rank() == root ? net.send(1 - root, x.span()) : net.recv(root, x.span());
   const pattern::RootedDoubleTree tree{net.rank(), net.size(), root};
   const Place place[2] = {tree.place(0), tree.place(1)};
-  const Part part[2] = {part_of(net, x, 0, Trees::two), part_of(net, x, 1, Trees::two)};
-  TreeBroadcast broadcast[2] = {{net, place[0], part[0]}, {net, place[1], part[1]}};
+  const Part part[2] = {part_of(net, Kind::broadcast, x, 0), part_of(net, Kind::broadcast, x, 1)};
+  // A GPU's receives each hold a staging buffer.
+  const auto lag = [&](int t) { return place[t].is_leaf() && x.device.is_host() ? kLeafLag : 0; };
+  TreeBroadcast broadcast[2] = {{net, place[0], part[0], lag(0)}, {net, place[1], part[1], lag(1)}};
 
   for (ptrdiff_t round = 0; round < place[0].depth + part[0].segments; ++round)
     for (int t = 0; t < 2; ++t) broadcast[t].advance(round - place[t].level, x);
-  for (int t = 0; t < 2; ++t) broadcast[t].wait_through(part[t].segments);
+  for (int t = 0; t < 2; ++t) broadcast[t].finish();
 }
 
 }  // namespace pycoll::algo

@@ -27,6 +27,7 @@ LeaderPath::LeaderPath(Transport& world, const pattern::Topology& topology, cons
   }
   Planning flat{int(leaders.size()), 1, algo::Medium::messages, Algo::automatic, {}, planning.round_trip};
   flat.order.is_invariant = planning.order.is_invariant;
+  flat.order.link = planning.order.link;
   top_dispatcher_.emplace(Routes{world, nullptr}, flat, node_of, nullptr, leaders);
   top_path_.emplace(world, *top_dispatcher_, &last_);
 }

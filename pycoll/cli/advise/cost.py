@@ -17,6 +17,7 @@ from ... import _core
 from ...codec import Codec
 from ...codec.low_rank import FACTOR_CODEC, NARROW_CODEC
 from ...codec.powersgd import PowerSGD
+from ...environment.link_speed import LinkSpeed
 
 MOST_RANKS = 1 << 20
 MOST_RECORDED = 1 << 26  # elements; a longer array counts as several calls
@@ -143,19 +144,26 @@ class Call(NamedTuple):
     kind: str = "allreduce"
 
 
+def _speed_of(group: Group) -> LinkSpeed:
+    """What a job on this link would choose by. A node's ranks share the rate."""
+    return LinkSpeed.rounded(group.link.bandwidth * group.per_node, 2 * group.link.latency)
+
+
 def record(call: Call, group: Group, rank: int = 0) -> _core.Schedule:
     """Raises InvalidArgument where the call would."""
     core, round_trip = call.codec.core if call.codec else None, 2 * group.link.latency
     job = group.nodes, group.per_node, round_trip
-    return _core.Schedule(call.kind, call.elements, call.dtype, call.algo, core, *job, rank, group.per_host)
+    return _core.Schedule(
+        call.kind, call.elements, call.dtype, call.algo, core, *job, rank, group.per_host, _speed_of(group)
+    )
 
 
-_kept: dict[tuple[Call, int, int, int, float], _core.Schedule] = {}
+_kept: dict[tuple[Call, int, int, int, float, LinkSpeed], _core.Schedule] = {}
 
 
 def schedule_of(call: Call, group: Group) -> _core.Schedule:
     """Rank 0's. The search for a break-even times the same ones again and again."""
-    key = call, group.nodes, group.per_node, group.per_host, group.link.latency
+    key = call, group.nodes, group.per_node, group.per_host, group.link.latency, _speed_of(group)
     if key not in _kept:
         if sum(map(len, _kept.values())) > MOST_KEPT:
             _kept.clear()

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...comm import init
-from ...comm.internal import disable_default_compression, site_of
+from ...comm.internal import disable_default_compression, link_speed, site_of
 from ...elastic.slowness.links import Link, Pair, measure, side_by_side, tournament
 from ...elastic.slowness.odd_links import OddLink, odd_links
 from ...environment.launcher import is_launched
@@ -84,6 +84,8 @@ def main(args: argparse.Namespace) -> int:
             show(figures, links, odd)
             if any(sites := site_of(comm)):
                 print(f"{max(sites) + 1} sites: {setting_for(sites, comm.hosts, range(comm.size))}")
+            if speed := link_speed(comm):
+                print(speed)
             if crowded and links["inside hosts"]:
                 print("ranks shared cores: links inside hosts were measured, but not compared")
             if args.json:
@@ -95,6 +97,7 @@ def main(args: argparse.Namespace) -> int:
                     ],
                     "links": [link._asdict() for found in links.values() for link in found],
                     "sites": sites,
+                    "link_speed": speed and speed._asdict(),
                     "odd": odd,
                 }
                 args.json.write_text(json.dumps(document, indent=1) + "\n")

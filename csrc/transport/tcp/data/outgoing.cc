@@ -177,6 +177,7 @@ bool Outgoing::begin_chunk(Stream& stream) {
   if (keeps_ && sending_.size() == 1) most = std::min(most, std::max(kLeast, next->bytes.size() / streams_.size()));
   most -= most % kAligned;
   ConstBytes bytes = next->bytes.subspan(next->given, std::min(most, next->bytes.size() - next->given)), compressed;
+  if (window_ && next->bytes.size() >= kShort && !window_->admit(*this, bytes.size(), Deadline::now())) return false;
   if (next->compression && should_compress(*next->compression, bytes.size())) {
     bytes = bytes.first(std::min(bytes.size(), kernels::lossless::kBlock));
     compressed = next->compression->compress(bytes);
@@ -234,7 +235,7 @@ void Outgoing::look() {
       stuck &= stream->pause > 0;
       continue;
     }
-    stream->patience = stream->connection->on_socket(&Socket::patience);
+    stream->patience = std::max(stream->connection->on_socket(&Socket::patience), window_ ? window_->delay(now) : 0);
     stuck &= stream->pause > 0 || stream->kept.since(now) < now - stream->patience;
   }
   // Where those that are not slow bring nothing, as their line is cut, the slow ones have to.

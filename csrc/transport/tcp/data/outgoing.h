@@ -12,11 +12,12 @@
 #include "transport/tcp/data/frame.h"
 #include "transport/tcp/data/kept.h"
 #include "transport/tcp/data/link_rate.h"
+#include "transport/tcp/data/shared_window.h"
 #include "transport/tcp/link/connection.h"
 
 namespace pycoll::tcp {
 
-class Outgoing {
+class Outgoing final : public SharedWindow::Sender {
  public:
   // done is set to true when the system has taken all of it. Its chunks are offered to `compression`, if any.
   void send(ConstBytes bytes, bool& done, Compressor* compression = nullptr);
@@ -39,11 +40,11 @@ class Outgoing {
   Progress progress() const;
   // Whether one of the connections does, as Socket's.
   bool follows_losses() const;
-  Backlog backlog() const;
+  Backlog backlog() const override;
   // The stream can be written.
   void ready(size_t place);
   // Gives the system what it takes.
-  void write();
+  void write() override;
 
   // Where chunks are not kept: from now on so many streams take turns.
   void spread(size_t streams);
@@ -54,6 +55,8 @@ class Outgoing {
   bool keeps() const { return keeps_; }
   // From now on streams share messages, each by its speed, which is looked at now.
   void share();
+  // From now on long chunks wait for room in this window.
+  void join(SharedWindow& window) { window_ = &window; }
 
   // Why messages will never be sent, in the system's words; null if nothing stands in their way.
   const char* broken() const { return sending_.empty() ? nullptr : broken_; }
@@ -111,6 +114,7 @@ class Outgoing {
   size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
   bool keeps_ = false, lends_ = false, compresses_ = false, limits_compressed_ = false;
   double looked_ = 0;  // when, for chunks that take long
+  SharedWindow* window_ = nullptr;
   LinkRate link_rate_;
   size_t sampled_ = 0;  // The streams give its samples in turns.
   const char* broken_ = nullptr;

@@ -38,6 +38,7 @@ TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<
       peers_(*link_, rank, std::move(members), std::move(addresses), node),
       spin_(crowded, sharers(crowded, node.get())),
       asks_(sharers(crowded, node.get()) ? 1 : kAsks),
+      sharers_(node ? node->size() : 1),
       round_trip_(round_trip),
       look_(crowded && node ? std::clamp(kLookPerRank * node->size(), kLookAtPeers, kRarestLook) : kLookAtPeers),
       channels_(size_t(kTraffics) * size_t(size())) {
@@ -76,6 +77,7 @@ Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffi
   const Ticket ticket = new_ticket(peer);
   Channel& channel = this->channel(peer, traffic);
   channel.bulk = bytes.size() >= kBulk;
+  if (round_trip_ >= kLongWay) window_.expect(speed().rate / sharers_, round_trip_, speed().is_lower_bound);
   if (channel.offered) take_offer(peer, traffic);
   if (channel.outgoing.streams() == 0)
     connect(peer, traffic);
@@ -140,6 +142,7 @@ std::vector<int> TcpTransport::senders() {
 // Moves what can be moved, after at most so many seconds. True if there was something.
 bool TcpTransport::poll(double seconds) {
   epoll_event events[32];
+  if (window_.has_waiting()) seconds = std::min(seconds, window_.poll_seconds());
   const int count = epoll_wait(epoll_.fd(), events, 32, int(std::ceil(seconds * 1000)));
   for (int i = 0; i < count; ++i) {
     if (char wakeups[4096]; events[i].data.u64 == tcp::Name::kNode) {
@@ -153,6 +156,7 @@ bool TcpTransport::poll(double seconds) {
     take_visits();
     news_ = true;
   }
+  if (window_.is_active()) window_.resume(Deadline::now());
   return count > 0;
 }
 
@@ -226,10 +230,13 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
     if (is_ready) return;
     if (sleeps) spin_.woke();
     if (ready()) return;
-    if (sleeps && shares_)
+    const double now = Deadline::now();
+    if (sleeps && shares_ && now - repeated_ >= kAgain) {
+      repeated_ = now;
       for (const auto& channel : channels_)
         if (channel) channel->outgoing.write();  // what takes long, over another connection
-    if (const double now = Deadline::now(); news_ || now - looked >= look_) {
+    }
+    if (news_ || now - looked >= look_) {
       looked = now;
       look_around(ready, peer, deadline);
       if (ready()) return;
@@ -295,6 +302,7 @@ bool TcpTransport::wait(double seconds) {
 void TcpTransport::abandon() {
   visits_->abandon();
   held_.clear();
+  window_.clear();
   for (int peer = 0; peer < size(); ++peer)
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
       if (!channels_[index_of(peer, traffic)]) continue;

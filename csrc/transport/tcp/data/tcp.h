@@ -112,11 +112,14 @@ class TcpTransport final : public Transport, private Wakeup {
   Wakeup* node_ = nullptr;  // peers_ keeps it alive.
   int node_pipe_ = -1;
   tcp::Spin spin_;
-  const int asks_;  // of a short message's connection, between two calls of epoll
+  const int asks_;     // of a short message's connection, between two calls of epoll
+  const int sharers_;  // The link is that of so many ranks.
   const double round_trip_;
   const double look_;      // seconds between two looks around
+  double repeated_ = 0;    // when late chunks were last looked for
   bool shares_ = false;    // messages to some peer go over several connections
   bool has_lost_ = false;  // a rank has been lost that nobody waited for when it was news: the next wait may be for it
+  tcp::SharedWindow window_;                        // of the collectives between far hosts
   std::vector<std::unique_ptr<Channel>> channels_;  // null until it is used
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;

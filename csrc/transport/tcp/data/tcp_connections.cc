@@ -28,6 +28,7 @@ void TcpTransport::connect(int peer, Traffic traffic) {
   Channel& channel = this->channel(peer, traffic);
   channel.outgoing.keep();
   channel.width = near ? tcp::Width::near(routes) : tcp::Width(tcp::Socket::can_be_steady(), routes);
+  if (!near && traffic == Traffic::collective && size() > 2) channel.outgoing.join(window_);
   shares_ = true;
   share(peer, traffic);
 }

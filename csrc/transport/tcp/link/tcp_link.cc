@@ -121,6 +121,12 @@ double TcpLink::round_trip() {
   return longest;
 }
 
+void TcpLink::ping() {
+  const std::lock_guard lock(mutex_);
+  for (const int rank : detector_.neighbours())
+    if (is_reachable(health_of(rank)) && !has_given_up(rank)) notes_.at(rank).send({tcp::Word::Kind::heartbeat, 0, 1});
+}
+
 uint64_t TcpLink::carried() {
   const std::lock_guard lock(mutex_);
   return connections_.carried();

@@ -58,6 +58,8 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   void set_lingers(bool lingers) { lingers_ = lingers; }
   // Seconds that a packet takes there and back, to the farthest rank.
   double round_trip();
+  // Sends each neighbour a heartbeat, whose acknowledgement gives round_trip() another sample.
+  void ping();
   // A number that changes while data move.
   uint64_t carried();
 

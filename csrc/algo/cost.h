@@ -1,0 +1,45 @@
+// What a call costs with each algorithm, in closed form. The default is the cheapest one that applies, as in NCCL.
+// These are guesses about speed, which a release may change. They ignore whether arrays are on a GPU, so that its sums
+// have the CPU's bits.
+#pragma once
+#include "algo/selection_input.h"
+
+namespace pycoll::algo {
+
+// The work of the busiest rank.
+struct Cost {
+  double rounds;               // latencies in a row
+  double messages, bytes;      // that it sends or receives
+  double burst = 0;            // the most bytes that are released towards one link at once
+  bool has_handshake = false;  // The ranks compare their calls in its first round. Otherwise that comes before.
+};
+// Of an algorithm that must not be this call's default.
+inline constexpr Cost kNeverDefault{HUGE_VAL, 0, 0};
+
+double seconds_of(const Cost& cost, const SelectionInput& input);
+
+Cost ring_cost(const SelectionInput& input);
+Cost tree_cost(const SelectionInput& input);
+Cost binomial_cost(const SelectionInput& input);
+Cost doubling_cost(const SelectionInput& input);
+Cost halving_cost(const SelectionInput& input);
+Cost circulant_cost(const SelectionInput& input);
+Cost pairwise_cost(const SelectionInput& input);
+Cost direct_cost(const SelectionInput& input);
+Cost dissemination_cost(const SelectionInput& input);
+
+// Whether an allreduce with a codec is faster in one shot than in two. With `in_handshake`, one shot would travel
+// while the ranks compare their calls.
+bool one_shot_pays(const codec::Codec& codec, size_t count, int ranks, LinkSpeed link, bool in_handshake);
+
+// Bytes of a segment of the double tree. It balances the number of messages against the time that fills the pipeline.
+size_t tree_segment(Kind kind, size_t bytes, int ranks, LinkSpeed link);
+// Shorter arrays take only one of the two trees, since two messages of half the size would take longer than one.
+inline constexpr size_t kMinBytesForTwoTrees = 8 << 10;
+
+// Pairwise exchanges with so many peers at once.
+inline constexpr size_t kPeersAtOnce = 16;
+// Bytes of a chunk of an alltoall up to which other ranks may pass it on.
+inline constexpr size_t kMostRelayed = 16 << 10;
+
+}  // namespace pycoll::algo

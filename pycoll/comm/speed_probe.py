@@ -1,0 +1,77 @@
+"""Finds the speed of a new group's link: from the search for sites, or else by timing one pair of hosts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+
+from ..bootstrap.group import Group
+from ..environment.link_speed import FASTEST, LinkSpeed
+from .pair_probe import Effort, Link, probe
+
+_SECONDS = 0.06
+_BUDGET, _TRIPS_TO_START = 0.36, 4  # The probe of a pair gets so many seconds, which include so many round trips.
+_FARTHEST = 0.045  # A longer round trip, in seconds, would leave no time for a transfer.
+# In their time, the search and the probe of a pair open TCP's window to at least so many bytes.
+_SEARCH_WINDOW, _PAIR_WINDOW = 200e3, 30e3
+
+
+def speed_of(links: Iterable[Link], site_of: Sequence[int], round_trip: float) -> LinkSpeed:
+    """The speed of the site, or in a single site of the host, with the slowest way out.
+
+    Noise only makes a pair look slow, so each one's best pair counts. round_trip: in seconds.
+    """
+    group_of = site_of if any(site_of) else range(len(site_of))
+    best: dict[int, float] = {}
+    for link in links:
+        ends = {group_of[link.a], group_of[link.b]}
+        for end in ends if len(ends) == 2 else ():
+            best[end] = max(best.get(end, 0), min(link.there, link.back))
+    return LinkSpeed.rounded(min(best.values(), default=0), round_trip, _SEARCH_WINDOW)
+
+
+def probe_pair(group: Group) -> LinkSpeed:
+    """Collective, before a communicator has the group's transports. So no program sees it in events or stats()."""
+    roster, (first, second) = group.roster, group.pair_to_probe
+    is_mpi = group.world.name == "mpi"
+    if is_mpi and roster.link.is_fast:
+        return LinkSpeed.rounded(min(roster.link.rate, FASTEST), 0)
+    if group.round_trip > _FARTHEST:
+        return LinkSpeed.rounded(0, group.round_trip)
+    hosts, neighbours = _Wire(group.world, group.settings.timeout), _Wire(group.node, group.settings.timeout)
+    effort = Effort(_SECONDS, (_BUDGET - _TRIPS_TO_START * group.round_trip) / 2, FASTEST, _FARTHEST)
+    group.world.compression.set_mode("off")  # The coder would learn from these bytes that nothing shrinks.
+    found = np.zeros(2)
+    for link in probe(hosts, [(first, second)], effort):
+        found[:] = min(link.there, link.back), 2 * link.latency if is_mpi else group.round_trip
+    hosts.broadcast(found, [ranks[0] for ranks in roster.ranks_by_node()])
+    neighbours.broadcast(found, range(group.node.size))
+    group.world.compression.set_mode(group.lossless)
+    return LinkSpeed.rounded(float(found[0]), float(found[1]), _PAIR_WINDOW)
+
+
+class _Wire:
+    """Blocking messages over a bare transport."""
+
+    def __init__(self, transport: Any, timeout: float) -> None:
+        self._transport, self._timeout, self.rank = transport, timeout, transport.rank
+
+    def send(self, x: np.ndarray, peer: int) -> None:
+        self._transport.transfer(peer, x, True, self._timeout)
+
+    def recv(self, x: np.ndarray, peer: int) -> np.ndarray:
+        self._transport.transfer(peer, x, False, self._timeout)
+        return x
+
+    def broadcast(self, x: np.ndarray, ranks: Sequence[int]) -> None:
+        """From the first of these ranks, on a tree so wide that a long round trip is paid once or twice."""
+        if self.rank not in ranks:
+            return
+        place, width = ranks.index(self.rank), max(16, math.isqrt(len(ranks)))
+        if place:
+            self.recv(x, ranks[(place - 1) // width])
+        for child in ranks[place * width + 1 : (place + 1) * width + 1]:
+            self.send(x, child)

@@ -1,0 +1,108 @@
+"""A job has one description of its link, which all its ranks and groups share."""
+
+import os
+
+import numpy as np
+import pytest
+from support.launch import run_group
+from support.namespaces import missing, run_on_hosts
+
+import pycoll
+from pycoll.bootstrap.group import _known_speed
+from pycoll.bootstrap.roster import found_speed
+from pycoll.comm import site_probe, speed_probe
+from pycoll.comm.internal import link_speed
+from pycoll.comm.pair_probe import Link
+from pycoll.environment.link_speed import FASTEST, LinkSpeed, pinned_speed
+
+MBIT = 1e6 / 8
+on_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+
+
+@pytest.mark.parametrize(("nominal", "wanted"), [(5, 4), (10, 16), (20, 16), (50, 64), (100, 64), (1000, 1024)])
+def test_the_readings_of_a_common_link_round_alike(nominal, wanted):
+    readings = {LinkSpeed.rounded(share * nominal * MBIT, trip) for share in (0.7, 1) for trip in (0.04, 0.06)}
+    assert readings == {(wanted * MBIT, 0.032, False)}
+
+
+def test_a_rate_that_the_probe_could_not_reach_is_a_lower_bound():
+    assert LinkSpeed.rounded(0, 0.16) == (16 * MBIT, 0.128, True)
+    assert LinkSpeed.rounded(60 * MBIT, 0.04, 200e3).is_lower_bound
+    assert not LinkSpeed.rounded(19 * MBIT, 0.04, 200e3).is_lower_bound
+    assert LinkSpeed.rounded(1e12, 5e-4) == (FASTEST, 0, True)
+
+
+@pytest.mark.parametrize("speed", [LinkSpeed.rounded(*each) for each in [(1, 0), (2e6, 0.04), (0, 0.2), (1e12, 0.001)]])
+def test_the_setting_that_is_shown_pins_the_same(speed, monkeypatch):
+    monkeypatch.setenv(*str(speed).split()[-3].split("="))
+    assert pinned_speed() == speed
+
+
+@pytest.mark.parametrize("text", ["20Mbit/s", "20Mbit/s,40", "20,40ms", "fast,far", "20Mbit/s,", "1G,inf", "1G,1ms,2"])
+def test_a_wrong_setting_is_refused(text, monkeypatch):
+    monkeypatch.setenv("PYCOLL_LINK", text)
+    with pytest.raises(pycoll.InvalidArgument, match=r"PYCOLL_LINK is .*wanted a rate .* such as 20Mbit/s,40ms"):
+        pinned_speed()
+
+
+def test_the_slowest_way_out_counts_but_one_disturbed_pair_does_not():
+    def rate(site_of, **mbit):
+        links = [Link(int(pair[1]), int(pair[2]), 0, each * MBIT, 1e9) for pair, each in mbit.items()]
+        return speed_probe.speed_of(links, site_of, 0).rate / MBIT
+
+    assert rate([0] * 3, _01=90, _12=3, _02=90) == 64
+    assert rate([0] * 3, _01=90, _12=3, _02=3) == 4
+    assert rate([0, 0, 1, 1], _01=900, _23=900, _12=18) == 16
+
+
+def test_a_group_reuses_only_a_probe_that_all_its_ranks_took_part_in(monkeypatch):
+    for key, value in found_speed.items():
+        monkeypatch.setitem(found_speed, key, value)
+    new, a, b = ({"found_speed": {"probe": name, "speed": [2e6, 0, False]}} for name in ("", "a", "b"))
+    assert _known_speed([a, a], is_admission=False) == _known_speed([new, a], is_admission=True) == (2e6, 0, False)
+    assert not any(_known_speed(facts, is_admission=False) for facts in ([a, b], [a, new], [new, new]))
+    assert not _known_speed([new, new], is_admission=True)
+
+
+def test_one_host_measures_nothing():
+    def body(comm):
+        assert link_speed(comm) is None
+
+    run_group(2, body, transport="tcp")
+
+
+@on_hosts
+@pytest.mark.slow
+@pytest.mark.parametrize(("places", "site"), [([0, 1, 0, 1], ""), ([0, 1, 2], ""), ([0, 0, 1, 2], "one")])
+def test_all_ranks_and_groups_have_the_measured_link(places, site, monkeypatch):
+    monkeypatch.setenv("PYCOLL_SITE", site)
+
+    def body(_):
+        with pycoll.init() as comm:
+            if site or max(places) == 1:
+                assert comm.stats()["operations"] == comm.stats()["wire_bytes"] == 0
+            speed, part = link_speed(comm), comm.split(comm.rank < 2)
+            assert set(comm.allgather_object(speed)) == {link_speed(part)}
+            assert speed.rate <= 16 * MBIT  # A busy machine can only lower it.
+        speed_probe.probe = site_probe.probe = None
+        with pycoll.init() as again:
+            assert link_speed(again) == speed
+
+    run_on_hosts(places, body, "20mbit")
+
+
+@on_hosts
+@pytest.mark.slow
+def test_a_pinned_link_is_not_probed_and_must_be_the_same_on_all_ranks():
+    def body(rank):
+        speed_probe.probe = site_probe.probe = None
+        os.environ["PYCOLL_LINK"] = f"{10 + rank}Mbit/s,40ms"
+        with pytest.raises(pycoll.MismatchError, match="PYCOLL_LINK differs between rank 1 and rank 0"):
+            pycoll.init()
+        os.environ["PYCOLL_LINK"] = "20Mbit/s,40ms"
+        with pycoll.init() as comm:
+            assert link_speed(comm) == (20 * MBIT, 0.04, False)
+            assert (comm.allreduce(np.ones(1 << 14, np.float32)) == 3).all()
+            assert comm.events()[-1]["algorithm"] == "direct"  # Only a long round trip allows it at this size.
+
+    run_on_hosts([0, 1, 2], body)
