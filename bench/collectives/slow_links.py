@@ -16,6 +16,7 @@ from harness.hosts import bits, bytes_sent, run_forks
 from harness.targets import Targets
 
 import pycoll
+from pycoll._core import own_hosts
 from pycoll.quantities import parse_seconds
 
 NETWORKS = ("4:20mbit", "16:20mbit", "4:20mbit:20ms", "8:20mbit:20ms")
@@ -114,8 +115,9 @@ def _timed(comm: pycoll.Communicator, call: Callable[[], object], delay: float) 
 def _time_sockets(comm: pycoll.Communicator, nbytes: int, delay: float, congestion: str) -> float:
     """Moves the bytes of an all-reduce in two shots, with one connection for each pair, and adds nothing."""
     with socket.create_server(("", PORT), backlog=comm.size) as listener, ThreadPoolExecutor(comm.size) as pool:
-        comm.barrier()
-        peers = [socket.create_connection((host, PORT)) for host in comm.hosts[: comm.rank]]
+        listener.settimeout(60)
+        hosts = comm.allgather_object(own_hosts("eth0")[0])
+        peers = [socket.create_connection((host, PORT)) for host in hosts[: comm.rank]]
         peers += [listener.accept()[0] for _ in range(comm.rank + 1, comm.size)]
         for peer in peers:
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -33,6 +33,10 @@ constexpr size_t kSlots = 4;  // segments of each child in scratch: landing, bei
 // A broadcast's leaf passes nothing on, so it waits for a segment only so many rounds later. Otherwise each tree would
 // hold up the other, and both would advance by one segment for each latency.
 constexpr ptrdiff_t kLeafLag = 256;
+// The root's two connections share a slow link unevenly, and the tree that is ahead cannot forward any faster. So below
+// this rate its children confirm each segment, and it stays at most so many ahead. A long link would idle meanwhile.
+constexpr double kConfirmedRate = 100e6;
+constexpr ptrdiff_t kRootLead = 4;
 
 // The part of the array that one tree carries, in segments.
 struct Part {
@@ -218,10 +222,21 @@ void tree_broadcast(Net& net, Buffer x, int root) {
   // A GPU's receives each hold a staging buffer.
   const auto lag = [&](int t) { return place[t].is_leaf() && x.device.is_host() ? kLeafLag : 0; };
   TreeBroadcast broadcast[2] = {{net, place[0], part[0], lag(0)}, {net, place[1], part[1], lag(1)}};
+  const bool is_confirmed =
+      x.device.is_host() && net.speed().rate < kConfirmedRate && net.speed().round_trip < kLongWay;
+  Tickets confirmations(net);
 
   for (ptrdiff_t round = 0; round < place[0].depth + part[0].segments; ++round)
-    for (int t = 0; t < 2; ++t) broadcast[t].advance(round - place[t].level, x);
+    for (int t = 0; t < 2; ++t) {
+      const ptrdiff_t s = round - place[t].level;
+      const bool confirms = is_confirmed && s >= 0 && s + kRootLead < part[1].segments;
+      if (place[t].is_root()) confirmations.wait_through(2 * (s - kRootLead) + t);
+      broadcast[t].advance(s, x);
+      if (confirms && place[t].parent == root) confirmations.send(root, {});
+      if (confirms && place[t].is_root()) confirmations.receive(std::ranges::max(place[t].children), {});
+    }
   for (int t = 0; t < 2; ++t) broadcast[t].finish();
+  confirmations.wait_through(2 * part[0].segments);
 }
 
 }  // namespace pycoll::algo
