@@ -16,7 +16,7 @@ The default's algorithm is not timed again under its name, since that sends the 
 is resumed: it keeps its results, and gains those that it lacks.
 
 With --slow-links it compares all-reduce, all-gather, broadcast and an all-reduce with elias:2 on the networks
-HOSTS:RATE[:DELAY] instead. Arrays are as long as the link carries in 0.1 and 0.4 s. A time is the median of three single
+HOSTS:RATE[:DELAY] instead. Arrays are as long as the link carries in 0.1 and 0.4 s. A time is the median of three
 calls after a first one, and its bound is one delay plus the fewest bytes that the busiest link has to carry. "sent" is
 what a host's interface carried, over those bytes. On distant hosts, the longer all-reduce is also compared with the
 faster of two plain programs, with CUBIC and with BBR, which move its bytes over one connection for each pair.
@@ -31,6 +31,7 @@ JSON: {"schema": "pycoll-algorithms/1", "environment", "settings", "results": [{
 from __future__ import annotations
 
 import argparse
+import json
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -41,6 +42,9 @@ from harness.hosts import bits, disable_lossless, require_hosts, run_forks
 from harness.targets import Targets
 
 from collectives import algorithms_rank, slow_links
+from pycoll._core import Schedule
+from pycoll.environment.link_speed import LinkSpeed
+from pycoll.quantities import parse_seconds
 
 SCHEMA = "pycoll-algorithms/1"
 Row = dict[str, Any]
@@ -48,6 +52,8 @@ Row = dict[str, Any]
 
 def main() -> None:
     args = parse()
+    if args.replay:
+        replay(args.replay, args.plot)
     if args.slow_links is not None:
         compare_on_slow_links(args.slow_links or slow_links.NETWORKS, args.json)
     settings = {"seconds": args.seconds}
@@ -67,6 +73,22 @@ def main() -> None:
     if args.plot:
         plot(rows, args.plot)
     targets.exit()
+
+
+def replay(paths: Sequence[Path], picture: Path | None) -> NoReturn:
+    rows = [row for path in paths for row in json.loads(path.read_text())["results"]]
+    for row in rows:
+        trip = 2 * parse_seconds(row["delay"] or "0")
+        link = LinkSpeed.rounded(bits(row["rate"]) / 8 * slow_links.PAYLOAD, trip)
+        job = row["hosts"], 1, trip, 0, 0, link
+        row["default"] = Schedule("allreduce", row["bytes"] // 4, "f32", None, None, *job).algo
+        show(row)
+    for rate in dict.fromkeys(row["rate"] for row in rows):
+        ratios = [ratio(row) for row in rows if row["rate"] == rate]
+        say(f"{rate}: {sum(each <= 1.1 for each in ratios)} of {len(ratios)} within 10 %, worst {max(ratios):.2f}")
+    if picture:
+        plot(rows, picture)
+    raise SystemExit
 
 
 def compare_on_slow_links(networks: Sequence[str], path: Path | None) -> NoReturn:
@@ -90,6 +112,7 @@ def parse() -> argparse.Namespace:
     add("--delay", default="", help="one-way delay, such as 5ms")
     add("--sizes", type=sizes, default="1K,4K,16K,64K,256K,1M,4M,16M", help="sizes in bytes")
     add("--seconds", type=float, default=2.0, help="time per size, unless three turns take longer")
+    add("--replay", type=Path, nargs="+", metavar="FILE", help="judge today's defaults by stored timings")
     add("--slow-links", nargs="*", metavar="NETWORK", help=f"by default {' '.join(slow_links.NETWORKS)}")
     add("--plot", type=Path, metavar="FILE", help="draw all results, including resumed ones")
     args = parser.parse_args()

@@ -41,9 +41,8 @@ def show(row: Row) -> None:
     best = min(times, key=times.get)
     bare = f"  over plain sockets {own / row['sockets']:.2f}" if row["sockets"] else ""
     what = f"{row['network']:14} {row['call']:17} {row['bytes'] >> 10:6} KiB  {row['default']:9}"
-    say(
-        f"{what} over the bound {own / row['bound']:.2f}  over {best:10} {regret(row):.2f}  sent {row['sent']:.2f}{bare}"
-    )
+    ratios = f"over the bound {own / row['bound']:.2f}  over {best:10} {regret(row):.2f}"
+    say(f"{what} {ratios}  sent {row['sent']:.2f}{bare}")
 
 
 def regret(row: Row) -> float:

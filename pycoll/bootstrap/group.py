@@ -193,7 +193,7 @@ def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
 
 
 def _known_speed(facts: list[dict[str, Any]], *, is_admission: bool) -> LinkSpeed | None:
-    """What one earlier probe has found of all these ranks. Newcomers take the members' word, so that joins stay quick."""
+    """What one earlier probe has found of all these ranks. Newcomers inherit it, so that joins stay quick."""
     found = [fact["found_speed"] for fact in facts if fact["found_speed"]["probe"] or not is_admission]
     if not found or not found[0]["probe"] or not (is_admission or all(each == found[0] for each in found)):
         return None

@@ -36,9 +36,10 @@ def speed_of(links: Iterable[Link], site_of: Sequence[int], round_trip: float) -
 def probe_pair(group: Group) -> LinkSpeed:
     """Collective, before a communicator has the group's transports. So no program sees it in events or stats()."""
     roster, (first, second) = group.roster, group.pair_to_probe
+    assert group.world is not None
     is_mpi = group.world.name == "mpi"
-    if is_mpi and roster.link.is_fast:
-        return LinkSpeed.rounded(min(roster.link.rate, FASTEST), 0)
+    if is_mpi and roster.link and roster.link.is_fast:
+        return LinkSpeed.rounded(roster.link.rate, 0)
     if group.round_trip > _FARTHEST:
         return LinkSpeed.rounded(0, group.round_trip)
     hosts, neighbours = _Wire(group.world, group.settings.timeout), _Wire(group.node, group.settings.timeout)

@@ -53,10 +53,11 @@ def pinned_speed() -> LinkSpeed | None:
     if not (given := variables.text("PYCOLL_LINK")):
         return None
     with suppress(ValueError):
-        rate, trip = given.split(",")
-        speed = LinkSpeed(parse_rate(rate.strip().removesuffix("+")), parse_seconds(trip), rate.strip().endswith("+"))
+        rate, trip = map(str.strip, given.split(","))
+        speed = LinkSpeed(parse_rate(rate.removesuffix("+")), parse_seconds(trip), rate.endswith("+"))
         # Without its unit, a round trip that was meant in milliseconds would count as seconds.
-        if speed.rate >= 1e3 and speed.round_trip <= _LONGEST_TRIP and (trip.strip()[-1].isalpha() or not speed[1]):
+        has_unit = trip[-1].isalpha() or not speed.round_trip
+        if 1e3 <= speed.rate <= 1e15 and speed.round_trip <= _LONGEST_TRIP and has_unit:
             return speed
     raise InvalidArgument(
         f"init: PYCOLL_LINK is {given!r}, wanted a rate from 8kbit/s on and a round trip of up to 60s, with their "

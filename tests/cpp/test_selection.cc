@@ -32,7 +32,7 @@ using enum Algo;
 const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
-     0xb6034bdf3439fcc3,
+     0x3585015f56d3fbe3,
      0x8f15208adca49a3b,
      0x21d55bb949dbb6f9},
     {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x7103b51fb1a37f07, 0xe04db046000c13a8, 0xcc95e4de6f7e0bdc},
