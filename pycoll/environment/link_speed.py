@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from ..errors import InvalidArgument
 from ..quantities import parse_rate, parse_seconds
-from . import variables
 
 _MBIT = 1e6 / 8
 FASTEST = 4096 * _MBIT  # Faster links choose alike, and a short probe would only time the processors.
@@ -48,9 +47,9 @@ class LinkSpeed(NamedTuple):
         return f"the link between hosts is {rate}, with a round trip of {trip}; {setting} pins this"
 
 
-def pinned_speed() -> LinkSpeed | None:
+def pinned_speed(given: str) -> LinkSpeed | None:
     """What PYCOLL_LINK says. Raises InvalidArgument."""
-    if not (given := variables.text("PYCOLL_LINK")):
+    if not given:
         return None
     with suppress(ValueError):
         rate, trip = map(str.strip, given.split(","))

@@ -230,7 +230,7 @@ class Settings:
             site=variables.text("PYCOLL_SITE"),
             sites=listed_sites(variables.text("PYCOLL_SITES")),
             message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),
-            speed=pinned_speed(),
+            speed=pinned_speed(variables.text("PYCOLL_LINK")),
         )
 
 

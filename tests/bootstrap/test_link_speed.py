@@ -33,16 +33,14 @@ def test_a_rate_that_the_probe_could_not_reach_is_a_lower_bound():
 
 
 @pytest.mark.parametrize("speed", [LinkSpeed.rounded(*each) for each in [(1, 0), (2e6, 0.04), (0, 0.2), (1e12, 0.001)]])
-def test_the_setting_that_is_shown_pins_the_same(speed, monkeypatch):
-    monkeypatch.setenv(*str(speed).split()[-3].split("="))
-    assert pinned_speed() == speed
+def test_the_setting_that_is_shown_pins_the_same(speed):
+    assert pinned_speed(str(speed).split()[-3].removeprefix("PYCOLL_LINK=")) == speed
 
 
 @pytest.mark.parametrize("text", ["20Mbit/s", "20Mbit/s,40", "20,40ms", "fast,far", "20Mbit/s,", "1G,inf", "1G,1ms,2"])
-def test_a_wrong_setting_is_refused(text, monkeypatch):
-    monkeypatch.setenv("PYCOLL_LINK", text)
+def test_a_wrong_setting_is_refused(text):
     with pytest.raises(pycoll.InvalidArgument, match=r"PYCOLL_LINK is .*wanted a rate .* such as 20Mbit/s,40ms"):
-        pinned_speed()
+        pinned_speed(text)
 
 
 def test_the_slowest_way_out_counts_but_one_disturbed_pair_does_not():

@@ -31,7 +31,7 @@ def four(link: Link = FREE) -> Group:
 
 
 def test_dense_bytes_are_those_of_the_algorithms():
-    for count in (4000, 100_000, 10_000_000):  # pairwise, circulant, ring
+    for count in (40_000, 100_000, 10_000_000):  # pairwise twice, and ring
         bytes = 4 * count * 1.5
         cost = dense(count, four(), 0.0)
         assert cost.bytes == bytes + OPENING and cost.seconds == pytest.approx(cost.bytes / 1e9)
@@ -40,7 +40,7 @@ def test_dense_bytes_are_those_of_the_algorithms():
 
 def test_latency_counts_rounds():
     for latency, rounds in (
-        (2**-10, [1, 2, 5, 6]),  # 1 to agree, or for one shot; circulant 4; pairwise 2 and ring 6, begun meanwhile
+        (2**-10, [1, 2, 2, 4]),  # 1 for one shot; pairwise 2, begun meanwhile, or 4 if its window holds only a part
         (2**-6, [1, 1, 2, 2]),  # over long ways what is short travels meanwhile, and half of what is long
     ):
         group = four(Link(latency, math.inf, math.inf))

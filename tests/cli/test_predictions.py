@@ -181,26 +181,27 @@ def test_a_replay_of_all_ranks_agrees_with_one_rank_where_all_do_the_same(algo):
     assert replayed.seconds == pytest.approx(cost.dense(1 << 20, group, 1e-10, algo=algo).seconds, rel=0.02)
 
 
-@pytest.mark.parametrize("ranks", [32, 4096])
-def test_a_short_tree_takes_a_latency_for_each_level(ranks):
+@pytest.mark.parametrize(("ranks", "segments"), [(32, 1), (4096, 2)])  # The array has an element for each rank.
+def test_a_short_tree_takes_a_latency_for_each_level(ranks, segments):
     group = Group(Link(1e-4, 1e15, 1e15), ranks)
     assert "tree" in cost.algorithms(group)
     # One pass compares the calls, one goes up the tree, and one down.
-    assert cost.dense(1, group, 0.0, algo="tree").seconds == pytest.approx(3e-4 * math.log2(ranks), rel=0.01)
+    rounds = 3 * math.log2(ranks) + segments - 1
+    assert cost.dense(1, group, 0.0, algo="tree").seconds == pytest.approx(1e-4 * rounds, rel=0.01)
 
 
 @pytest.mark.parametrize(
     ("ranks", "kib", "latency", "of_floats", "of_halves"),
     [
-        (8, 64, 1e-5, "pairwise", "pairwise"),
+        (8, 64, 1e-5, "doubling", "pairwise"),
         (12, 16, 1e-2, "doubling", "pairwise"),
         (16, 512, 1e-5, "circulant", "pairwise"),
-        (16, 1024, 1e-5, "tree", "pairwise"),
+        (16, 1024, 1e-5, "circulant", "pairwise"),
         (16, 2048, 1e-5, "ring", "pairwise"),
-        (32, 4096, 1e-5, "tree", "multilevel"),
+        (32, 4096, 1e-5, "ring", "multilevel"),
         (32, 4096, 5e-4, "circulant", "multilevel"),
         (128, 2048, 1e-5, "circulant", "multilevel"),
-        (128, 8192, 1e-5, "tree", "multilevel"),
+        (128, 8192, 1e-5, "circulant", "multilevel"),
     ],
 )
 def test_the_default_between_hosts_costs_what_its_algorithm_does(ranks, kib, latency, of_floats, of_halves):
