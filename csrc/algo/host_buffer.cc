@@ -36,7 +36,8 @@ HostBuffer::HostBuffer(Kind kind, const Operands& o, Room room, DType dtype)
       sums_(o.scratch.another()) {
   const size_t count = devices_ ? block_room_ + room.blocks * stripe_room_ : room.blocks * block_room_;
   Transport* const node = node_of_host(o);
-  if (node && node->shared() && node->shared()->host_buffer().size() >= count * size_of(dtype))
+  if (node && node->shared() && shares_host_buffer(o.net.speed()) &&
+      node->shared()->host_buffer().size() >= count * size_of(dtype))
     shared_ = node->shared();
   if (devices_) devices_->devices()->begin(o.net.deadline());
   memory_ = shared_ ? Buffer{shared_->host_buffer().data(), count, dtype} : borrow(*o.wide, count, dtype);

@@ -24,6 +24,13 @@ struct Block {
 // The ranks of this rank's host, if they are several and their GPUs reach each other's memory.
 std::optional<Net> devices_of_host(const Operands& operands);
 
+// Shared memory serves one call at a time. Where the link is slow and distant, messages between a host's ranks cost
+// nothing that shows, and they let calls overlap.
+inline bool shares_host_buffer(LinkSpeed link) {
+  constexpr double kFastRate = 128e6;  // bytes a second
+  return link.round_trip < kLongWay || link.rate > kFastRate;
+}
+
 class HostBuffer {
  public:
   struct Room {

@@ -100,8 +100,8 @@ struct Call {
   bool by_tree = false;  // as its plan says
   // A message of torch.distributed: a receive takes a shorter one, and asking whether it is done starts no timeout.
   bool lenient = false;
-  // It goes to the front of the queue. Only for a call that is made by the callback of the collective before it.
-  bool runs_next = false;
+  // The second call goes to the front of the queue. It is made by the callback of the first, which overlaps no other.
+  bool runs_alone = false, runs_next = false;
   // It runs again after a Suspension, and skips what it did before it began to wait for its peers.
   bool is_resumed = false;
   size_t largest = 0;  // alltoall: elements of the largest chunk of all ranks, once they have agreed

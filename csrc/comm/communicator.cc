@@ -150,6 +150,7 @@ std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept
 }
 
 void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
+  if (overlap_ && engine_->is_own_thread() && may_overlap(call)) return run_overlapping(call, work);
   --trace_->queued;
   std::exception_ptr error;
   try {
@@ -164,9 +165,67 @@ void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
   work->finish(error);
 }
 
+// After a failure a call runs in turn, and raises that.
+bool Communicator::may_overlap(const Call& call) {
+  return !failure_ && !peers_.failed() && overlap_->admit(call);
+}
+
+// Runs the call, and beside it those that are queued behind it, for as long as one may begin before all have ended.
+// Peers, deadlines and the program see only the oldest, as if the calls ran in turn.
+void Communicator::run_overlapping(Call& call, const std::shared_ptr<Work>& work) {
+  const auto accepts = [&](const Call& next) { return may_overlap(next); };
+  const auto has_new_call = [&] { return engine_->has_new_front(); };
+  for (begin_overlapping(call, work); !overlap_->is_empty(); engine_->drop_oldest()) {
+    const FiberCall& oldest = overlap_->oldest();
+    trace_->asynchronous = trace_->ended() + 1;
+    if (!failure_) peers_.start(signature_of(oldest.call()));
+    const Deadline deadline = deadline_of(oldest.call());
+    while (!overlap_->has_oldest_ended()) {
+      while (Engine::Item* const next = engine_->take_collective(accepts)) begin_overlapping(next->call, next->work);
+      overlap_->advance(has_new_call, deadline);
+    }
+    end_overlapping(overlap_->pop());
+  }
+}
+
+void Communicator::begin_overlapping(Call& call, const std::shared_ptr<Work>& work) {
+  --trace_->queued;
+  if (call.compression.codec) call.compression.number = encoded_++;
+  call.trace = trace_->paused ? nullptr : trace_.get();
+  if (overlap_->is_empty()) trace_->asynchronous = trace_->begun() + 1;
+  overlap_->begin(call, work, next_tag());
+}
+
+void Communicator::end_overlapping(FiberCall& fiber) {
+  const std::shared_ptr<Work> work = fiber.take_work();
+  std::exception_ptr error = fiber.error();
+  fiber.end_event(failure_ ? trace::Outcome::failed : trace::outcome_of(error), work->blocked());
+  messages().account(fiber.wire_bytes());
+  try {
+    if (failure_) failure_->raise();
+    try {
+      if (error) std::rethrow_exception(error);
+    } catch (...) {
+      fail();
+    }
+    peers_.complete();
+    operations_.store(operations_.load(std::memory_order_relaxed) + 1, std::memory_order_relaxed);
+  } catch (...) {
+    error = std::current_exception();
+  }
+  if (failure_) overlap_->fail(error);
+  work->finish(error);
+}
+
+[[gnu::noinline]] void Communicator::set_tag(uint32_t tag) {
+  for (Transport* transport : {&messages(), world_.get(), node_.get()})
+    if (transport) transport->set_tag(tag);
+}
+
 [[gnu::always_inline]] inline void Communicator::collective(Call& call, bool repeats, Deadline deadline,
                                                             const Work* work) {
   if (!call.is_resumed) {
+    if (tags_ > 1) set_tag(next_tag());
     if (call.compression.codec) call.compression.number = encoded_++;
     call.trace = trace_->paused ? nullptr : trace_.get();
     if (call.trace) bytes_before_ = collective_bytes();

@@ -12,6 +12,7 @@
 #include "comm/cuda/devices.h"
 #include "comm/engine.h"
 #include "comm/idle_buffers.h"
+#include "comm/overlap/overlap.h"
 #include "comm/p2p/p2p.h"
 #include "comm/runner.h"
 #include "core/fork.h"
@@ -128,6 +129,12 @@ class Communicator {
   void start_message(const Call& call, std::shared_ptr<Work> work);
   Engine::Progress poll_messages();
   void run_queued(Call& call, const std::shared_ptr<Work>& work);
+  bool may_overlap(const Call& call);
+  void run_overlapping(Call& call, const std::shared_ptr<Work>& work);
+  void begin_overlapping(Call& call, const std::shared_ptr<Work>& work);
+  void end_overlapping(FiberCall& fiber);
+  uint32_t next_tag() { return tag_ = (tag_ + 1) % tags_; }
+  void set_tag(uint32_t tag);
   void collective(Call& call, bool repeats, Deadline deadline, const Work* work);
   Failure own_failure(const std::string& why) const;
   void announce(const Failure& failure);
@@ -141,6 +148,10 @@ class Communicator {
   bool moves_bytes_ = false;
   const std::shared_ptr<trace::Trace> trace_;
   CollectiveRunner on_host_;
+  // Ranks may differ in whether a call overlaps others, so all calls of a group that uses a network have tags.
+  const uint32_t tags_ = world_ == node_ || size() == 1 ? 1 : world_->tags();
+  uint32_t tag_ = 0;                  // of the last collective
+  std::unique_ptr<Overlap> overlap_;  // Null if calls always run in turn.
   Devices devices_;
   std::unique_ptr<DeviceMessage> staged_;              // of a blocking message, while it is suspended
   uint64_t bytes_before_ = 0;                          // the collective under way

@@ -118,7 +118,7 @@ void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
   // First, for where it cannot start nothing is to be queued.
   if (!thread_.joinable()) thread_ = std::thread([this] { loop(); });
   queue_.insert(runs_next ? queue_.begin() : queue_.end(), {std::move(call), std::move(work)});
-  queued_.fetch_add(1);
+  if (queued_.fetch_add(1) > 0 && queue_.size() == 1) has_new_front_ = true;
   if (is_short) credit_ = std::min(credit_ + 1, kMostCredit);
   if (is_short && is_message && ++posted_ >= kPostsPerPoll) touched_ = Clock::now();
   if (is_short && is_message && queue_.size() == 1 && !busy_.exchange(true))
@@ -143,13 +143,32 @@ std::optional<Engine::Item> Engine::take_message() {
     return Footprint(first->call, rank_).conflicts_with(Footprint(call, rank_));
   };
   holds_message_ = !first->call.device.is_host() || (running_ && conflicts(*running_)) ||
+                   std::ranges::any_of(overlapping_, conflicts, &Item::call) ||
                    std::ranges::any_of(queue_.begin(), first, conflicts, &Item::call);
   if (holds_message_) return {};
   std::optional<Item> taken = std::move(*first);
   if (size_t(first - queue_.begin()) < due_) --due_;
+  if (first == queue_.begin()) has_new_front_ = true;
   queue_.erase(first);
   queued_.fetch_sub(1);
   return taken;
+}
+
+Engine::Item* Engine::take_collective(const std::function<bool(const Call&)>& accepts) {
+  const std::lock_guard lock(mutex_);
+  has_new_front_ = false;
+  if (queue_.empty() || point_to_point(queue_.front().call.kind) || !accepts(queue_.front().call)) return nullptr;
+  overlapping_.push_back(std::move(queue_.front()));
+  queue_.pop_front();
+  if (due_) --due_;
+  queued_.fetch_sub(1);
+  return &overlapping_.back();
+}
+
+void Engine::drop_oldest() {
+  if (!std::exchange(running_, nullptr)) overlapping_.pop_front();
+  const std::lock_guard lock(mutex_);
+  if (holds_message_) has_new_messages_ = true;
 }
 
 void Engine::start_new_messages() {
@@ -304,6 +323,7 @@ void Engine::await_due(std::unique_lock<std::mutex>& lock) {
 }
 
 void Engine::loop() {
+  own_thread_ = std::this_thread::get_id();
   enter_background(&trace_->blocked_since);
   int polls = 0;  // in a row without a call
   Clock::time_point yields_again;

@@ -1,5 +1,6 @@
 // One FIFO of calls and one thread that runs them, started when the first asynchronous call comes. Messages pass
-// the collectives in it: whichever thread waits in an operation starts them.
+// the collectives in it: whichever thread waits in an operation starts them. That thread may also take further
+// collectives, to overlap them (overlap/overlap.h).
 //
 // To hand a call to that thread and back takes far longer than a short operation. So a short call is put off: whoever
 // waits for it runs it, and the thread takes it only if nobody has at its next look. A short message is posted at once.
@@ -25,6 +26,10 @@ namespace pycoll {
 
 class Engine final : public Work::Driver, public WaitClock::Subscriber, public std::enable_shared_from_this<Engine> {
  public:
+  struct Item {
+    Call call;
+    std::shared_ptr<Work> work;
+  };
   // Of messages: some are under way, their data has just moved, and all of them are only being buffered.
   struct Progress {
     bool pending = false, moving = false, buffering = false;
@@ -59,6 +64,7 @@ class Engine final : public Work::Driver, public WaitClock::Subscriber, public s
   }
   // For such a body: once it has returned, the engine's thread runs `rest`, before anything else can run.
   void resume_later(std::function<void()> rest) { rest_ = std::move(rest); }
+  bool is_own_thread() const { return own_thread_.load() == std::this_thread::get_id(); }
   bool is_in_handler() const { return InlineCall::runs_handlers() && InlineCall::is_inside(is_stalled_); }
   void check_not_nested(std::string_view operation) const override;
   // is_short: it may be put off, and if it is a message, `execute` does not wait.
@@ -71,6 +77,13 @@ class Engine final : public Work::Driver, public WaitClock::Subscriber, public s
   bool has_queued() const { return queued_.load() != 0; }
   // Has the engine's thread poll for a message that this one leaves under way.
   void tend();
+  // The next three are for `execute`, while it runs a collective from the queue.
+  // Takes the first queued call, if it is a collective that `accepts`. The item stays valid until it is dropped.
+  Item* take_collective(const std::function<bool(const Call&)>& accepts);
+  // Whether the first queued call may be another than at the last attempt.
+  bool has_new_front() const { return has_new_front_.load(); }
+  // The oldest of the collectives that run has ended.
+  void drop_oldest();
   void drive(const Work& work) override;
   void hurry() override;
   void on_wait() override;
@@ -83,10 +96,6 @@ class Engine final : public Work::Driver, public WaitClock::Subscriber, public s
 
  private:
   using Clock = std::chrono::steady_clock;
-  struct Item {
-    Call call;
-    std::shared_ptr<Work> work;
-  };
   struct Release {
     Engine& engine;
     ~Release() { engine.rest_ ? engine.hand_over() : engine.release(); }
@@ -124,7 +133,8 @@ class Engine final : public Work::Driver, public WaitClock::Subscriber, public s
   const std::shared_ptr<const trace::Trace> trace_;
   const InlineCall::IsStalled is_stalled_;
   const Call* running_ = nullptr;  // from the queue; it belongs to whoever has set `busy_`
-  std::function<void()> rest_;     // and so does this
+  std::deque<Item> overlapping_;   // and so do those that have been taken since
+  std::function<void()> rest_;     // and this
   std::mutex mutex_;               // of what follows up to stopping_
   std::condition_variable changed_;
   std::deque<Item> queue_;
@@ -142,9 +152,10 @@ class Engine final : public Work::Driver, public WaitClock::Subscriber, public s
   bool is_handed_over_ = false;  // The thread has been given `busy_` and `rest_`.
   bool stopping_ = false;
   // Who sets `busy_` runs; whoever waits for it to change counts himself first.
-  std::atomic<bool> busy_{false}, has_new_messages_{false};
+  std::atomic<bool> busy_{false}, has_new_messages_{false}, has_new_front_{false};
   std::atomic<int> queued_{0}, waiters_{0};
   std::thread thread_;
+  std::atomic<std::thread::id> own_thread_;
   const bool reached_ = reached_by_heavy_fences();
 };
 

@@ -21,6 +21,12 @@ class Footprint {
     std::copy_n(call.pieces_out.begin(), std::min(call.pieces_out.size(), most), std::back_inserter(out));
   }
 
+  // Error feedback changes its residual and its own state.
+  void add(const codec::Feedback& feedback) {
+    written_.push_back({reinterpret_cast<const std::byte*>(&feedback), sizeof feedback});
+    if (feedback.residual.data) written_.push_back(feedback.residual);
+  }
+
   bool empty() const { return read_.empty() && written_.empty(); }
   // Whether one of the two writes what the other uses.
   bool conflicts_with(const Footprint& other) const {

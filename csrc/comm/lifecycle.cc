@@ -37,6 +37,10 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
                                        Engine::Context{rank(), world_rank(rank()), world_->wakeup(),
                                                        node_ && node_ != world_ ? node_->wakeup() : nullptr, trace_,
                                                        [this] { return is_stalled(); }})) {
+  // One wait has to end for the messages of both transports.
+  if (tags_ > 1 && (hybrid_ || node_size() == 1))
+    overlap_ = std::make_unique<Overlap>(Routes{messages(), hybrid_ ? node_.get() : nullptr}, on_host_.planning(),
+                                         node_of(options, size()));
   // A peer may need a message sent or received before it reaches the collective that this rank waits in.
   const auto move_messages = [this] {
     engine_->start_messages();
@@ -64,6 +68,7 @@ void Communicator::set_timeout(double seconds) {
 void Communicator::set_order(const SumOrder& order) {
   world_->set_speed(order.link);
   on_host_.set_order(order);
+  if (overlap_) overlap_->release_buffers();
   devices_.set_order(order);
 }
 
@@ -113,6 +118,7 @@ bool Communicator::release_buffers() {
   engine_->run_here([&] {
     if (failed_ || peers_.in_collective()) return;
     on_host_.trim(IdleBuffers::kLongCall);
+    if (overlap_) overlap_->release_buffers();
     is_done = !node_ || !node_->shared() || node_->shared()->release_buffers();
   });
   return is_done;

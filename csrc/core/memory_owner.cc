@@ -75,6 +75,10 @@ CallerArrays::~CallerArrays() {
   innermost = outer_;
 }
 
+const CallerArrays* CallerArrays::switch_to(const CallerArrays* arrays) {
+  return std::exchange(innermost, arrays);
+}
+
 std::shared_ptr<void> CallerArrays::owner_of(ConstBytes range) {
   const CallerArrays* const arrays = innermost;
   return arrays && (contains(arrays->in_, range) || contains(arrays->out_, range)) ? arrays->owner_.lock() : nullptr;

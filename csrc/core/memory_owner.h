@@ -26,6 +26,8 @@ class CallerArrays {
 
   // Null unless the range lies in one of them, and the call has named their owner.
   static std::shared_ptr<void> owner_of(ConstBytes range);
+  // For fibers: makes these the thread's innermost arrays, and returns the former. Either may be null.
+  static const CallerArrays* switch_to(const CallerArrays* arrays);
 
  private:
   const ConstBytes in_, out_;

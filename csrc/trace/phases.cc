@@ -12,8 +12,9 @@ constexpr size_t kLeastTransfer = 256;  // bytes: less is what ranks need to agr
 
 constinit thread_local Phases* Phases::current = nullptr;
 
-void Phases::begin() {
-  counted_ = met_ = longest_ = wait_begin_ = wait_end_ = codec_time_ = 0;
+void Phases::begin(const Event& event) {
+  event_ = event;
+  counted_ = excluded_ = met_ = longest_ = wait_begin_ = wait_end_ = codec_time_ = 0;
   transfers_.clear();
   current = this;
 }
@@ -25,6 +26,11 @@ const std::vector<Transfer>& Phases::end() {
   std::erase_if(transfers_, [](const Transfer& each) { return each.bytes < kLeastTransfer || !each.ended; });
   for (Transfer& each : transfers_) each.met = met_;
   return transfers_;
+}
+
+void Phases::exclude(Ticks span) {
+  if (wait_begin_ > wait_end_) wait_begin_ += span;
+  counted_ += span, excluded_ += span;
 }
 
 void Phases::all_came() {

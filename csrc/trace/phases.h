@@ -12,8 +12,8 @@ class Phases {
   // Of this thread's collective. Null if there is none, or it is so short that reading the clock would show.
   static constinit thread_local Phases* current;
 
-  explicit Phases(Event& event) : event_(event) {}
-  void begin();
+  void begin(const Event& event);
+  Event& event() { return event_; }
   // Those that had data.
   const std::vector<Transfer>& end();
 
@@ -26,6 +26,9 @@ class Phases {
   // Nanoseconds of processor time in encode and decode.
   void add_codec_time(int64_t nanoseconds) { codec_time_ += nanoseconds; }
   int64_t codec_time() const { return codec_time_; }
+  // The collective has been suspended for so long, while the thread ran others or waited for older ones.
+  void exclude(Ticks span);
+  Ticks excluded() const { return excluded_; }
   // All ranks have come: the waits so far were for that.
   void all_came();
 
@@ -41,8 +44,8 @@ class Phases {
  private:
   Transfer* transfer(int peer, bool incoming);
 
-  Event& event_;
-  Ticks counted_ = 0, met_ = 0, longest_ = 0;
+  Event event_;
+  Ticks counted_ = 0, excluded_ = 0, met_ = 0, longest_ = 0;
   Ticks wait_begin_ = 0, wait_end_ = 0;
   int64_t codec_time_ = 0;
   std::atomic<int> awaiting_{kNobody};

@@ -2,9 +2,9 @@
 
 namespace pycoll::trace {
 
-void Totals::add(const Event& event) {
+void Totals::add(const Event& event, Ticks excluded) {
   select(std::bit_cast<SignatureWords>(event.signature), event.codec, event.algo);
-  add_call(event.wire_bytes, event.ended - event.started, event.blocked ? event.ended - event.blocked : 0);
+  add_call(event.wire_bytes, event.ended - event.started - excluded, event.blocked ? event.ended - event.blocked : 0);
   add_arrival(event.late, event.phases[0]);
   for (size_t phase = 1; phase < kPhases; ++phase) increase((*sums_)[Series::first_phase + phase], event.phases[phase]);
 }

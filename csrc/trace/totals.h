@@ -27,7 +27,8 @@ class Totals {
   // ranks: more than any member's number in the job.
   explicit Totals(size_t ranks) : waited_for_(ranks + 1) {}
 
-  void add(const Event& event);
+  // excluded: as Phases::excluded(). So collectives that overlap count no time twice.
+  void add(const Event& event, Ticks excluded = 0);
   // The same in parts, for a short collective. Those that follow go to the series that is selected.
   void select(const SignatureWords& signature, uint32_t codec, Algo algo) {
     if (signature[0] != signature_[0] || signature[1] != signature_[1] || codec != codec_ || algo != algo_ || !sums_)

@@ -18,25 +18,30 @@ uint32_t Trace::index_of(const std::string& codec) {
 }
 
 void Trace::time_phases(Algo algo, const std::string& codec) {
-  event_ = {.signature = std::bit_cast<Signature>(signature_),
-            .sequence = begun(),
-            .started = started_,
-            .codec = index_of(codec),
-            .algo = algo};
-  timed_ = true;
-  phases_.begin();
+  if (begun() == ended() + 1) first_open_.store(begun(), std::memory_order_relaxed);
+  const uint32_t index = index_of(codec);
+  timed_ = &phases_[place_of(begun())];
+  timed_->begin({.signature = std::bit_cast<Signature>(signature_),
+                 .sequence = begun(),
+                 .started = started_,
+                 .codec = index,
+                 .algo = algo});
 }
 
 void Trace::end_timed(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes) {
-  timed_ = false;
-  for (const Transfer& transfer : phases_.end()) transfers_.push(transfer);
-  event_.outcome = outcome;
-  event_.enqueued = enqueued;
-  event_.blocked = blocked;
-  event_.wire_bytes = wire_bytes;
-  event_.ended = ticks();
-  add(event_);
-  totals_.add_codec_time(phases_.codec_time());
+  Phases& phases = *std::exchange(timed_, nullptr);
+  for (const Transfer& transfer : phases.end()) transfers_.push(transfer);
+  Event& event = phases.event();
+  event.outcome = outcome;
+  event.enqueued = enqueued ? enqueued : event.started;
+  event.blocked = enqueued ? blocked : event.started;
+  event.wire_bytes = wire_bytes;
+  event.ended = ticks();
+  totals_.add(event, phases.excluded());
+  totals_.add_codec_time(phases.codec_time());
+  event[Phase::wait] += phases.excluded();
+  events_.push(event);
+  ended_.store(event.sequence, std::memory_order_release);
 }
 
 void Trace::add(const Event& event) {
@@ -58,14 +63,19 @@ void Trace::note_failure(const std::exception_ptr& error) {
 
 std::vector<Event> Trace::under_way() const {
   std::vector<Event> found;
-  const auto open = begun_.read(ended_.load(std::memory_order_acquire), 1);
-  for (const Beginning& last : open.records)
-    found.push_back({.signature = last.signature,
-                     .sequence = open.next,
-                     .enqueued = last.started,
-                     .started = last.started,
-                     .blocked = asynchronous == open.next ? blocked_since.load() : last.started,
-                     .awaited = phases_.awaiting()});
+  const auto open = begun_.read(ended(), kMostOpen);
+  uint64_t sequence = open.next - open.records.size();
+  for (const Beginning& each : open.records) {
+    ++sequence;
+    found.push_back({.signature = each.signature,
+                     .sequence = sequence,
+                     .enqueued = each.started,
+                     .started = each.started,
+                     .blocked = !found.empty()             ? 0
+                                : asynchronous == sequence ? blocked_since.load()
+                                                           : each.started,
+                     .awaited = phases_[place_of(sequence)].awaiting()});
+  }
   for (const Event& message : message_.read(0, 1).records)
     if (message.signature.kind != Kind::none) found.push_back(message);
   return found;

@@ -5,6 +5,7 @@
 #pragma once
 #include <exception>
 #include <string>
+#include <utility>
 
 #include "trace/phases.h"
 #include "trace/ring.h"
@@ -14,6 +15,8 @@ namespace pycoll::trace {
 
 class Trace {
  public:
+  static constexpr size_t kMostOpen = 16;  // collectives that have begun and not ended
+
   // ranks: more than any member's number in the job.
   Trace(size_t capacity, size_t ranks) : events_(capacity), transfers_(2 * capacity), totals_(ranks) {
     events_.touch(128 << 10);  // for the first thousand events
@@ -31,28 +34,33 @@ class Trace {
   // Unless it is short. codec: "" if it has none.
   void time_phases(Algo algo, const std::string& codec);
   // Where another one runs than time_phases() was told.
-  void set_algorithm(Algo algo) { event_.algo = algo; }
+  void set_algorithm(Algo algo) {
+    if (timed_) timed_->event().algo = algo;
+  }
   void all_came(int last) {
     late_ = last;
     if (!timed_) return;
-    phases_.all_came();
-    event_.late = last;
+    timed_->all_came();
+    timed_->event().late = last;
+  }
+  // Collectives that overlap are timed, and end in order. This changes the one that the other functions are about, and
+  // returns the former. Either may be null.
+  Phases* switch_to(Phases* collective) {
+    Phases::current = collective;
+    return std::exchange(timed_, collective);
   }
   // Does nothing unless one has begun. enqueued: 0 if it has run on the program's thread, which was blocked all along.
   [[gnu::always_inline]] void end(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes) {
+    if (timed_) return end_timed(outcome, enqueued, blocked, wire_bytes);
     const uint64_t sequence = begun();
     if (sequence == ended_.load(std::memory_order_relaxed)) return;
     if (!enqueued) enqueued = blocked = started_;
-    if (timed_) {
-      end_timed(outcome, enqueued, blocked, wire_bytes);
-    } else {
-      const Ticks ended = ticks(), time = ended - started_;
-      events_.push_words(signature_[0], signature_[1], signature_[2], sequence, enqueued, started_, blocked, ended,
-                         time, 0, 0, 0, 0, wire_bytes, peers_word(late_, kNobody), last_word(0, Algo::direct, outcome));
-      totals_.select(signature_, 0, Algo::direct);
-      totals_.add_call(wire_bytes, time, blocked ? ended - blocked : 0);
-      totals_.add_arrival(late_, time);
-    }
+    const Ticks ended = ticks(), time = ended - started_;
+    events_.push_words(signature_[0], signature_[1], signature_[2], sequence, enqueued, started_, blocked, ended, time,
+                       0, 0, 0, 0, wire_bytes, peers_word(late_, kNobody), last_word(0, Algo::direct, outcome));
+    totals_.select(signature_, 0, Algo::direct);
+    totals_.add_call(wire_bytes, time, blocked ? ended - blocked : 0);
+    totals_.add_arrival(late_, time);
     ended_.store(sequence, std::memory_order_release);
   }
 
@@ -66,7 +74,7 @@ class Trace {
   void note_failure(const std::exception_ptr& error);
 
   std::atomic<int> queued{0};             // calls that wait for the engine's thread
-  std::atomic<uint64_t> asynchronous{0};  // the sequence of the last collective on that thread
+  std::atomic<uint64_t> asynchronous{0};  // the sequence of the oldest collective on that thread
   std::atomic<Ticks> blocked_since{0};    // the program waits for one of these calls; 0: it does not
   std::atomic<bool> closed{false};
   bool paused = false;  // collectives are left out: for measuring what all this costs
@@ -78,7 +86,8 @@ class Trace {
   const Totals& totals() const { return totals_; }
   // Collectives so far.
   uint64_t begun() const { return begun_.written(); }
-  // The collective that has begun and not ended, and the message that is shown.
+  uint64_t ended() const { return ended_.load(std::memory_order_acquire); }
+  // The collectives that have begun and not ended, and the message that is shown.
   std::vector<Event> under_way() const;
   // The first is "".
   std::vector<std::string> codecs() const;
@@ -96,6 +105,9 @@ class Trace {
     Ticks started;
   };
 
+  size_t place_of(uint64_t sequence) const {
+    return (sequence - first_open_.load(std::memory_order_relaxed)) % kMostOpen;
+  }
   uint32_t index_of(const std::string& codec);
   void end_timed(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes);
 
@@ -103,16 +115,17 @@ class Trace {
   SignatureWords signature_{};
   Ticks started_ = 0;
   int late_ = kNobody;
-  bool timed_ = false;
-  Event event_;  // if it is timed
+  Phases* timed_ = nullptr;
 
   std::atomic<uint64_t> ended_{0};  // collectives
-  Ring<Beginning> begun_{3};
+  Ring<Beginning> begun_{kMostOpen + 2};
   Ring<Event> events_, message_{3};
   Ring<Transfer> transfers_;
   Totals totals_;
-  Phases phases_{event_};
-  mutable std::mutex mutex_;  // for changes to what follows, and for readers
+  // Open collectives take these in turn. One that is alone takes the first, which is likely to be in the cache.
+  std::array<Phases, kMostOpen> phases_;
+  std::atomic<uint64_t> first_open_{0};  // the sequence that has taken the first
+  mutable std::mutex mutex_;             // for changes to what follows, and for readers
   std::vector<std::string> codecs_{""};
   LastFailure failure_;
 };

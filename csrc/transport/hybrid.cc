@@ -21,6 +21,7 @@ HybridTransport::HybridTransport(Transport& network, Transport& node, const std:
 Transport::Ticket HybridTransport::post(auto method, int peer, auto bytes, Traffic traffic) {
   const int local = node_rank_[size_t(peer)];
   const bool is_local = local >= 0, is_collective = traffic == Traffic::collective;
+  side(is_local).set_tag(tag_of(Traffic::collective));
   const Ticket inner = (side(is_local).*method)(is_local ? local : peer, bytes, traffic);
   if (free_.empty()) {
     free_.push_back(posted_.size());
@@ -82,7 +83,14 @@ void HybridTransport::wait(Ticket ticket, Deadline deadline) {
 }
 
 void HybridTransport::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
-  network_.wait_until(ready, peer, deadline);
+  const int local = peer == kAnySource ? -1 : node_rank_[size_t(peer)];
+  const bool needs_network = local < 0 || open_[false] || has_messages_() || !peers().in_collective();
+  needs_network ? network_.wait_until(ready, peer, deadline) : node_.wait_until(ready, local, deadline);
+}
+
+void HybridTransport::progress() {
+  node_.progress();
+  progress_network();
 }
 
 bool HybridTransport::progress_network() {

@@ -19,6 +19,7 @@ class HybridTransport final : public Transport {
   size_t longest_early_send() const override { return network_.longest_early_send(); }
   double round_trip() const override { return network_.round_trip(); }
   LinkSpeed speed() const override { return network_.speed(); }
+  uint32_t tags() const override { return network_.tags(); }
   Peers& peers() override { return network_.peers(); }
 
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
@@ -28,6 +29,7 @@ class HybridTransport final : public Transport {
   std::vector<int> senders() override;
   void wait(Ticket ticket, Deadline deadline) override;
   bool test(Ticket ticket) override;
+  void progress() override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
   bool has_moved() override { return network_.has_moved() || node_.has_moved(); }
   void abandon() override;

@@ -129,6 +129,7 @@ class Peers {
     ~Waiting() { peers.awaited_ = Awaited::data; }
     Peers& peers;
   };
+  Awaited awaited() const { return awaited_; }
   // A transport's wait calls this with each look around, in place of poll_interrupt().
   void poll_long_wait() const;
 

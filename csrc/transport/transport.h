@@ -25,6 +25,9 @@ class Wakeup;
 enum class Traffic : uint8_t { collective, p2p, membership };
 inline constexpr int kTraffics = 3;
 
+// A group's collectives take so many tags in turn, and so many can be in flight at once.
+inline constexpr uint32_t kTags = 16;
+
 // Seconds of a round trip from which on a way is long: then the number of rounds rules what an operation takes.
 inline constexpr double kLongWay = 0.002;
 
@@ -46,8 +49,8 @@ struct Pipeline {
   size_t least = 16 << 10;  // To cut a message finer than this costs more than the overlap saves.
 };
 
-// Messages between two ranks arrive in the order posted, per traffic class; sender and receiver agree on the byte
-// count.
+// Messages between two ranks arrive in the order posted, per traffic class and tag; sender and receiver agree on the
+// byte count. A message for which no receive is posted does not hold up those of other tags.
 class Transport {
  public:
   using Ticket = uint64_t;  // below 2^39
@@ -78,6 +81,12 @@ class Transport {
   // What carries the host's memory between the same ranks. The two must not both have messages under way to one peer,
   // or from one.
   virtual Transport& of_host() { return *this; }
+
+  // The messages of Traffic::collective that are posted from now on have this tag, which is below tags().
+  void set_tag(uint32_t tag) { tag_ = tag; }
+  uint32_t tag_of(Traffic traffic) const { return traffic == Traffic::collective ? tag_ : 0; }
+  // It is kTags or 1, and the same on all ranks.
+  virtual uint32_t tags() const { return 1; }
 
   // The memory must stay valid until wait() returns for the ticket, or test() says true. Each ticket is completed once.
   virtual Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) = 0;
@@ -138,6 +147,7 @@ class Transport {
   std::function<void()> progress_hook_;
   const int rank_, size_;
   LinkSpeed speed_;
+  uint32_t tag_ = 0;
   std::atomic<uint64_t> wire_bytes_{0};
 };
 

@@ -29,7 +29,7 @@ function(pycoll_tests program pattern)
 endfunction()
 
 # `make tsan` runs the first of these, and `make arm-test` the second.
-pycoll_tests(thread_tests "collectives|choices|device_collectives|meeting_order|messages|tcp|trace")
+pycoll_tests(thread_tests "collectives|choices|device_collectives|meeting_order|messages|overlap|tcp|trace")
 pycoll_tests(kernel_tests "reduce|quantize|topk|tiles|elias|delta|codec|sparse_codecs|same_bytes|lossless")
 pycoll_tests(network_tests "data_port|far_tcp|fuzz_[a-z]+|liveness|membership|quorum|redial|sparse_link|tcp_flows|tcp_wakeups")
 pycoll_tests(device_tests "device|device_(codecs|entries|reduce|sparse|wires)|meeting")

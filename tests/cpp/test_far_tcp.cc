@@ -148,9 +148,9 @@ TEST("what nobody wants yet does not stand before what another connection has fa
   tcp::Incoming incoming;
   for (const auto& [caller, called] : ends) incoming.add(called, uint32_t(incoming.streams()));
   struct {
-    tcp::Frame second{1, 8, 0, 0, 8};
+    tcp::Frame second{1, 8, 0, 0, 0, 8};
     uint64_t two = 2;
-    tcp::Frame first{0, 8, 1, 0, 8};
+    tcp::Frame first{0, 8, 0, 1, 0, 8};
     uint64_t one = 1;
   } sent;
   const iovec from[] = {{&sent, sizeof sent}};

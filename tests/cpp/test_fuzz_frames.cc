@@ -66,12 +66,13 @@ struct Message {
 };
 
 void mutate(Random& random, Frame& frame) {
-  switch (random.below(7)) {
+  switch (random.below(8)) {
     case 0: frame.message = uint32_t(random.instead_of(frame.message)); break;
-    case 1: frame.bytes = uint32_t(random.instead_of(frame.bytes)) & 0x7fffffff; break;
+    case 1: frame.bytes = uint32_t(random.instead_of(frame.bytes)) & 0x7ffffff; break;
     case 2: frame.again = !frame.again; break;
     case 3: frame.total = random.instead_of(frame.total); break;
     case 4: frame.compressed = random.instead_of(frame.compressed); break;
+    case 5: frame.tag = uint32_t(random.below(kTags)) & 15; break;
     default: frame.at = random.instead_of(frame.at);
   }
 }
@@ -87,7 +88,7 @@ void deal(Random& random, const std::deque<Message>& messages, std::deque<Sender
       coded.resize(random.one_in(4) ? 0
                                     : kernels::lossless::compress(std::span(message).subspan(at, bytes), coded.data()));
       for (size_t copy = 0, copies = 1 + random.one_in(3); copy < copies; ++copy) {
-        Frame frame{number, uint32_t(bytes) & 0x7fffffff, copy > 0, at, message.size(), coded.size()};
+        Frame frame{number, uint32_t(bytes) & 0x7ffffff, 0, copy > 0, at, message.size(), coded.size()};
         if (garbled && random.one_in(6)) mutate(random, frame);
         Sender& sender = senders[random.below(senders.size())];
         sender.append(&frame, sizeof frame);
@@ -145,7 +146,7 @@ TEST("a stream may end within a chunk while another is still bringing it") {
     Random random(1);
     Sender slow, other;
     Message message{Data(100, std::byte{7}), Data(100)};
-    const Frame first{0, 100, 0, 0, 100}, again{0, 100, 1, 0, 100};
+    const Frame first{0, 100, 0, 0, 0, 100}, again{0, 100, 0, 1, 0, 100};
     slow.append(&first, sizeof first), slow.append(message.sent.data(), 50);
     other.append(&again, sizeof again), other.append(message.sent.data(), brought ? 100 : 99);
     Incoming incoming;

@@ -73,7 +73,7 @@ Memory framed(uint32_t number, const Memory& message, bool compresses = false) {
   Memory payload(compresses ? kernels::lossless::bound(message.size()) : 0);
   if (compresses) payload.resize(kernels::lossless::compress(message, payload.data()));
   CHECK(payload.empty() != compresses);
-  const tcp::Frame frame{number, uint32_t(message.size()), 0, 0, message.size(), payload.size()};
+  const tcp::Frame frame{number, uint32_t(message.size()), 0, 0, 0, message.size(), payload.size()};
   Memory all(sizeof frame + frame.payload());
   std::memcpy(all.data(), &frame, sizeof frame);
   std::ranges::copy(compresses ? payload : message, all.begin() + sizeof frame);

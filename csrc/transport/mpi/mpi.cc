@@ -73,7 +73,7 @@ MpiTransport::MpiTransport(MpiLink& link, int rank, std::vector<Member> members,
       link_(link),
       mode_(mode),
       peers_(link, rank, std::move(members), std::move(addresses), std::move(node)),
-      queues_(2 * size_t(kAllTraffics) * size_t(size())) {
+      queues_(2 * (kAllTraffics - 1 + tags()) * size_t(size())) {
   // MPI may fetch a short send only when its receive is posted, which can be long after the sender has left.
   peers_.set_coming([this](int peer) {
     const auto& queue = queues_[index_of(peer, Traffic::p2p, Direction::receive)];
@@ -99,6 +99,11 @@ size_t MpiTransport::longest_early_send() const {
   return mode_.network == MpiNetwork::fast ? kTunings[size_t(mode_.network)].eager : SIZE_MAX;
 }
 
+// Where messages take microseconds, there is no round trip to hide.
+uint32_t MpiTransport::tags() const {
+  return mode_.network == MpiNetwork::low_latency ? 1 : link_.tags().of_collectives();
+}
+
 MpiQueue::Limits MpiTransport::limits_of(Traffic traffic) const {
   if (traffic == kDeviceTraffic) return {kEagerPiece, 0, kLongestSegment, 2 * kLongestSegment};
   const bool is_tuned = traffic == Traffic::collective || traffic == Traffic::p2p;
@@ -110,12 +115,12 @@ MpiQueue::Limits MpiTransport::limits_of(Traffic traffic) const {
 }
 
 MpiQueue& MpiTransport::queue_of(int peer, Traffic traffic, Direction direction) {
-  auto& queue = queues_[index_of(peer, traffic, direction)];
+  auto& queue = queues_[index_of(peer, traffic, direction, tag_of(traffic))];
   if (!queue) {
     const uint32_t inbox = peers_.address(direction == Direction::send ? peer : rank()).inbox;
     const double rate = peers_.member(peer).host == peers_.member(rank()).host ? HUGE_VAL : link_.rate;
-    queue = std::make_unique<MpiQueue>(link_, peers_.address(peer).rank, inbox, traffic, direction, limits_of(traffic),
-                                       *compression_, rate);
+    queue = std::make_unique<MpiQueue>(link_, peers_.address(peer).rank, inbox, traffic, tag_of(traffic), direction,
+                                       limits_of(traffic), *compression_, rate);
   }
   return *queue;
 }
@@ -283,8 +288,9 @@ void MpiTransport::abandon() {
   // Receives come first, since a send from a device may use up the time.
   for (const Direction direction : {Direction::receive, Direction::send})
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p, kDeviceTraffic})
-      for (int peer = 0; peer < size(); ++peer)
-        if (const auto& queue = queues_[index_of(peer, traffic, direction)]) queue->abandon(deadline);
+      for (uint32_t tag = 0; tag < (traffic == Traffic::collective ? tags() : 1); ++tag)
+        for (int peer = 0; peer < size(); ++peer)
+          if (const auto& queue = queues_[index_of(peer, traffic, direction, tag)]) queue->abandon(deadline);
   for (Transfer& transfer : transfers_) transfer.owner.reset();
   link_.release_abandoned();
 }

@@ -34,6 +34,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   bool takes(Device device) const override { return device.is_host() || state == State::taken; }
   Pipeline pipeline() const override;
   size_t longest_early_send() const override;
+  uint32_t tags() const override;
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
@@ -52,8 +53,10 @@ class MpiTransport final : public Transport, public DeviceMemory {
   using Transfer = MpiQueue::Transfer;
   using Direction = MpiQueue::Direction;
 
-  static size_t index_of(int peer, Traffic traffic, Direction direction) {
-    return 2 * (size_t(peer) * kAllTraffics + size_t(traffic)) + size_t(direction);
+  // The further tags of collectives follow the traffic classes.
+  size_t index_of(int peer, Traffic traffic, Direction direction, uint32_t tag = 0) const {
+    const size_t kind = tag ? kAllTraffics - 1 + tag : size_t(traffic);
+    return 2 * (kind * size_t(size()) + size_t(peer)) + size_t(direction);
   }
   MpiQueue& queue_of(int peer, Traffic traffic, Direction direction);
   MpiQueue::Limits limits_of(Traffic traffic) const;

@@ -20,12 +20,13 @@ constexpr double kFetching = 0.5;  // seconds, in which the sender's link thread
 
 }  // namespace
 
-MpiQueue::MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction, Limits limits,
-                   Compressor& compression, double link_rate)
+MpiQueue::MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, uint32_t tag, Direction direction,
+                   Limits limits, Compressor& compression, double link_rate)
     : link_(link),
       peer_(peer),
       traffic_(traffic),
-      tag_(link.tags().tag(inbox, traffic)),
+      tag_(link.tags().tag(inbox, traffic, tag)),
+      confirmation_tag_(link.tags().confirmation_tag(inbox, traffic, tag)),
       inbox_(std::make_shared<uint32_t>(inbox)),
       direction_(direction),
       limits_(limits),

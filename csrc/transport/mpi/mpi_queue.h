@@ -1,4 +1,5 @@
-// The transfers of one group to or from one peer in one traffic class. They travel in order, as MPI messages
+// The transfers of one group to or from one peer in one traffic class, with one tag. They travel in order, as MPI
+// messages
 // ("pieces").
 //
 // Eager pieces are short enough for MPI to send at once. Long pieces go straight from the caller's array, which its
@@ -56,8 +57,9 @@ class MpiQueue {
     size_t window;
   };
 
-  // `peer` is a rank of the link, and `inbox` is the receiver's. `link_rate` is as Compressor takes it.
-  MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction, Limits limits,
+  // `peer` is a rank of the link, `inbox` is the receiver's, and `tag` as Transport::tag_of(). `link_rate` is as
+  // Compressor takes it.
+  MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, uint32_t tag, Direction direction, Limits limits,
            Compressor& compression, double link_rate);
 
   // The transfer must stay where it is until it is complete, or the queue has failed or is abandoned.
@@ -131,7 +133,7 @@ class MpiQueue {
   MpiLink& link_;
   const int peer_;
   const Traffic traffic_;
-  const int tag_;
+  const int tag_, confirmation_tag_;
   // A confirmation holds this number, so that none of a closed group with the same tags can pass for it.
   const std::shared_ptr<uint32_t> inbox_;
   const Direction direction_;

@@ -52,13 +52,12 @@ void MpiQueue::learn_cut(MpiPiece& piece) {
 
 // A probe leaves no request behind if the confirmation never comes.
 void MpiQueue::receive_confirmation(MpiPiece& piece) {
-  const int tag = link_.tags().confirmation_tag(*inbox_, traffic_);
   for (uint32_t inbox = 0; inbox != *inbox_;) {
     int there = 0;
-    int code = MPI_Iprobe(peer_, tag, link_.comm(), &there, MPI_STATUS_IGNORE);
+    int code = MPI_Iprobe(peer_, confirmation_tag_, link_.comm(), &there, MPI_STATUS_IGNORE);
     if (code == MPI_SUCCESS && !there) return;
     if (code == MPI_SUCCESS)
-      code = MPI_Recv(&inbox, sizeof inbox, MPI_BYTE, peer_, tag, link_.comm(), MPI_STATUS_IGNORE);
+      code = MPI_Recv(&inbox, sizeof inbox, MPI_BYTE, peer_, confirmation_tag_, link_.comm(), MPI_STATUS_IGNORE);
     if (code != MPI_SUCCESS) return fail(code);
   }
   piece.is_unconfirmed = false;

@@ -142,8 +142,8 @@ bool MpiQueue::send_confirmation(MpiPiece& piece) {
   if (piece.owner != inbox_) {
     piece.owner = inbox_;
     piece.is_exposed = false;
-    const int tag = link_.tags().confirmation_tag(*inbox_, traffic_);
-    if (const int code = start_send(inbox_.get(), sizeof *inbox_, peer_, tag, link_.comm(), &piece.request)) {
+    if (const int code =
+            start_send(inbox_.get(), sizeof *inbox_, peer_, confirmation_tag_, link_.comm(), &piece.request)) {
       piece.request = MPI_REQUEST_NULL;
       fail(code);
       return false;

@@ -16,18 +16,25 @@ namespace pycoll {
 class MpiTags {
  public:
   // `highest` is MPI_TAG_UB, which is the same on all ranks.
-  explicit MpiTags(int highest = 32767) : slots_(uint32_t(std::min(highest / kPerSlot - 1, kMostSlots))) {}
+  explicit MpiTags(int highest = 32767)
+      : per_slot_(highest / kPerWideSlot > kLeastWideSlots ? kPerWideSlot : kPerSlot),
+        slots_(uint32_t(std::min(highest / per_slot_ - 1, kMostSlots))) {}
 
-  // The lowest tags are the link's own.
-  int tag(uint32_t inbox, Traffic traffic) const { return kPerSlot * int(slot_of(inbox) + 1) + int(traffic); }
+  // As Transport::tags(). Where MPI has few tags, they are kept for groups, and collectives do not overlap.
+  uint32_t of_collectives() const { return per_slot_ == kPerWideSlot ? kTags : 1; }
+  // The lowest tags are the link's own. `of_collective` is as Transport::tag_of().
+  int tag(uint32_t inbox, Traffic traffic, uint32_t of_collective = 0) const {
+    const int offset = of_collective ? kOfTraffics + 2 * int(of_collective - 1) : int(traffic);
+    return per_slot_ * int(slot_of(inbox) + 1) + offset;
+  }
   // Only collectives and the users' messages have one.
-  int confirmation_tag(uint32_t inbox, Traffic traffic) const {
-    return tag(inbox, traffic) + DeviceMemory::kAllTraffics;
+  int confirmation_tag(uint32_t inbox, Traffic traffic, uint32_t of_collective = 0) const {
+    return tag(inbox, traffic, of_collective) + (of_collective ? 1 : DeviceMemory::kAllTraffics);
   }
   // Unlike all others, messages with this tag come from the owner of the inbox.
   int ready_tag(uint32_t inbox) const { return group_tag(slot_of(inbox)) - 1; }
   // Open MPI sends the messages of MPI_Comm_create_group under the caller's tag, so no other message has these.
-  int group_tag(uint32_t hash) const { return kPerSlot * int(hash % slots_ + 2) - 1; }
+  int group_tag(uint32_t hash) const { return per_slot_ * int(hash % slots_ + 2) - 1; }
   // Whether messages for an earlier inbox may still arrive under these tags.
   bool is_reused(uint32_t inbox) const { return inbox > slots_; }
 
@@ -49,12 +56,14 @@ class MpiTags {
   }
 
  private:
-  static constexpr int kPerSlot = DeviceMemory::kAllTraffics + 4;
+  static constexpr int kOfTraffics = DeviceMemory::kAllTraffics + 2, kPerSlot = kOfTraffics + 2;
+  static constexpr int kPerWideSlot = kPerSlot + 2 * int(kTags - 1), kLeastWideSlots = 4096;
   // It bounds newest_. Each group maps a segment, and by default Linux allows a process fewer mappings than this.
   static constexpr int kMostSlots = 1 << 16;
 
   uint32_t slot_of(uint32_t inbox) const { return (inbox - 1) % slots_; }
 
+  int per_slot_;
   uint32_t slots_;
   std::unordered_set<uint32_t> open_;
   std::unordered_map<int, std::vector<uint32_t>> newest_;  // the last inbox sent to, by rank and slot

@@ -19,6 +19,7 @@ class Channel {
   struct Head {
     uint64_t bytes;
     uint64_t address;  // in the sender's memory, of a message that is offered; else 0
+    uint64_t tag;
   };
 
   // What a channel with a ring of so many bytes takes. Each counter has two lines, since processors fetch pairs.
@@ -53,17 +54,18 @@ class Channel {
     return place_ + bytes <= seen_ + bytes_;
   }
   // Begins a message; false if there is no room yet.
-  bool write_length(uint64_t bytes) {
+  bool write_length(uint64_t bytes, uint32_t tag = 0) {
     if (size_t(here() - ring_) >= kRestart && emptied_->load(std::memory_order_acquire) == place_) restart();
     if (!has_room()) return false;
-    std::memcpy(here(), &bytes, sizeof bytes);
+    const uint64_t word = bytes | uint64_t(tag) << kTagShift;
+    std::memcpy(here(), &word, sizeof word);
     place_ += offset_of(bytes);
     return true;
   }
   // Begins a message that the receiver may read where it lies. Nothing more is written until taken() has an answer.
-  bool write_offer(ConstBytes message) {
+  bool write_offer(ConstBytes message, uint32_t tag = 0) {
     if (!write_length(kOffer)) return false;
-    const Head head{message.size(), reinterpret_cast<uint64_t>(message.data())};
+    const Head head{message.size(), reinterpret_cast<uint64_t>(message.data()), tag};
     std::memcpy(ring_ + ((place_ - kLine) & (bytes_ - 1)) + sizeof kOffer, &head, sizeof head);
     return true;
   }
@@ -127,10 +129,11 @@ class Channel {
   }
   std::optional<Head> read_head() {
     if (!has_bytes()) return {};
-    Head head{0, 0};
-    std::memcpy(&head.bytes, here(), sizeof head.bytes);
+    uint64_t word;
+    std::memcpy(&word, here(), sizeof word);
+    Head head{word & ((uint64_t(1) << kTagShift) - 1), 0, word >> kTagShift};
     const size_t offset = offset_of(head.bytes);
-    if (head.bytes == kOffer) std::memcpy(&head, here() + sizeof kOffer, sizeof head);
+    if (word == kOffer) std::memcpy(&head, here() + sizeof kOffer, sizeof head);
     place_ += offset;
     return head;
   }
@@ -163,6 +166,7 @@ class Channel {
   static constexpr size_t kRestart = 16 << 10;
   static constexpr size_t kFetched = 8;           // lines
   static constexpr uint64_t kOffer = UINT64_MAX;  // in place of a length
+  static constexpr int kTagShift = 56;            // The highest byte of a length is its tag.
 
   // A short message shares a line with its length.
   static size_t offset_of(uint64_t bytes) { return bytes <= kLine - sizeof bytes ? sizeof bytes : kLine; }

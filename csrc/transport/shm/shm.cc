@@ -267,18 +267,23 @@ void ShmTransport::take_ring_back(Queue& queue) {
   queue.channel.move_to({segment_->data() + at, shm::kOwnRing});
 }
 
+[[gnu::always_inline]] inline Transport::Ticket ShmTransport::new_ticket(const Transfer& transfer) {
+  if (free_.empty()) {
+    free_.push_back(transfers_.size());
+    transfers_.emplace_back();
+  }
+  const Ticket ticket = free_.back();
+  free_.pop_back();
+  transfers_[ticket] = transfer;
+  return ticket;
+}
+
 Transport::Ticket ShmTransport::post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed) {
   Queue& queue = queue_of(peer, traffic, sending);
-  Ticket ticket;
-  if (free_.empty()) {
-    ticket = transfers_.size();
-    transfers_.emplace_back();
-  } else {
-    ticket = free_.back();
-    free_.pop_back();
-  }
   const bool offered = sending && offers(bytes, true);
-  transfers_[ticket] = {const_cast<std::byte*>(bytes.data()), bytes.size(), 0, peer, false, false, followed, offered};
+  const Ticket ticket = new_ticket(
+      {const_cast<std::byte*>(bytes.data()), bytes.size(), 0, peer, false, false, followed, offered, tag_of(traffic)});
+  if (!queue.unexpected.empty() && take_unexpected(queue, ticket)) return ticket;
   if (queue.tickets.empty() && !queue.quiet) active_.push_back(&queue);
   queue.tickets.push_back(ticket);
   progress();
@@ -328,8 +333,8 @@ void ShmTransport::notify(const Queue& queue) {
 [[gnu::always_inline]] inline bool ShmTransport::write(Queue& queue, shm::Channel& to) {
   Transfer& transfer = transfers_[queue.tickets.front()];
   if (!transfer.begun)
-    transfer.begun =
-        transfer.offered ? to.write_offer({transfer.data, transfer.bytes}) : to.write_length(transfer.bytes);
+    transfer.begun = transfer.offered ? to.write_offer({transfer.data, transfer.bytes}, transfer.tag)
+                                      : to.write_length(transfer.bytes, transfer.tag);
   if (const auto taken = transfer.begun && transfer.offered ? to.taken() : std::nullopt) {
     transfer.offered = false;
     transfer.complete = *taken;
@@ -369,15 +374,48 @@ bool ShmTransport::push(Queue& queue) {
   return write(queue, *queue.overflow);
 }
 
-// Reads what has come of the first message of the queue; true if it is all there.
+[[gnu::always_inline]] inline void ShmTransport::check_length(const Transfer& transfer, uint64_t bytes) const {
+  PYCOLL_CHECK_AS(TransportError, bytes == transfer.bytes, "shm: rank ", control_.world_rank(rank()), " got ", bytes,
+                  " bytes from rank ", control_.world_rank(transfer.peer), ", wanted ", transfer.bytes);
+}
+
+// Makes the receive of this message the first of the queue. If none is posted, the message gets memory of its own.
+void ShmTransport::bring_forward(Queue& queue, const shm::Channel::Head& head) {
+  const auto own = std::ranges::find(queue.tickets, head.tag, [&](Ticket ticket) { return transfers_[ticket].tag; });
+  if (own != queue.tickets.end()) return void(std::rotate(queue.tickets.begin(), own, own + 1));
+  auto memory = std::make_unique_for_overwrite<std::byte[]>(head.bytes);
+  queue.tickets.push_front(
+      new_ticket({memory.get(), head.bytes, 0, queue.peer, false, false, false, false, uint32_t(head.tag)}));
+  queue.unexpected.push_back({queue.tickets.front(), std::move(memory)});
+}
+
+// A new receive takes over from the oldest unexpected message with its tag. False if there is none.
+bool ShmTransport::take_unexpected(Queue& queue, Ticket ticket) {
+  Transfer& transfer = transfers_[ticket];
+  const auto found = std::ranges::find(queue.unexpected, transfer.tag,
+                                       [&](const Unexpected& each) { return transfers_[each.ticket].tag; });
+  if (found == queue.unexpected.end()) return false;
+  const Transfer& aside = transfers_[found->ticket];
+  check_length(transfer, aside.bytes);
+  std::copy_n(aside.data, aside.complete ? aside.bytes : aside.done, transfer.data);
+  transfer.begun = true, transfer.done = aside.done, transfer.complete = aside.complete;
+  if (!aside.complete) queue.tickets.front() = ticket;
+  free_.push_back(found->ticket);
+  queue.unexpected.erase(found);
+  return true;
+}
+
+// Reads what has come of the next message; true if it is all there. Its receive is then the first of the queue.
 bool ShmTransport::pull(Queue& queue) {
-  Transfer& transfer = transfers_[queue.tickets.front()];
   shm::Channel* from = &queue.to_read();
-  if (!transfer.begun) {
-    const auto head = from->read_head();
-    if (!head) return false;
-    PYCOLL_CHECK_AS(TransportError, head->bytes == transfer.bytes, "shm: rank ", control_.world_rank(rank()), " got ",
-                    head->bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted ", transfer.bytes);
+  std::optional<shm::Channel::Head> head;
+  if (const Transfer& first = transfers_[queue.tickets.front()]; !first.begun) {
+    if (!(head = from->read_head())) return false;
+    if (head->tag != first.tag) bring_forward(queue, *head);
+  }
+  Transfer& transfer = transfers_[queue.tickets.front()];
+  if (head) {
+    check_length(transfer, head->bytes);
     transfer.begun = true;
     if (head->address && from->resolve_offer())
       transfer.complete = take_offer(queue, {transfer.data, transfer.bytes}, head->address);
@@ -458,6 +496,7 @@ void ShmTransport::abandon() {
     if (!queue || queue->traffic == Traffic::membership) continue;
     if (queue->sending && !queue->tickets.empty()) queue->channel.withdraw();
     queue->tickets.clear();
+    queue->unexpected.clear();
   }
   std::erase_if(active_, [](const Queue* queue) { return queue->tickets.empty(); });
 }

@@ -44,6 +44,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores);
 
   std::string name() const override { return "shm"; }
+  uint32_t tags() const override { return kTags; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   bool has_room(int peer, size_t bytes) override;
@@ -95,6 +96,12 @@ class ShmTransport final : public Transport, public SharedMemory {
     bool begun, complete;
     bool followed;  // by another at once, with which the receiver gets to see it
     bool offered;   // to be read where it lies, and the receiver has not answered yet
+    uint32_t tag;
+  };
+  // A message that had no receive, and was in the way of one with another tag.
+  struct Unexpected {
+    Ticket ticket;
+    std::unique_ptr<std::byte[]> memory;
   };
   struct Queue {
     std::deque<Ticket> tickets;
@@ -109,6 +116,7 @@ class ShmTransport final : public Transport, public SharedMemory {
     std::optional<shm::Channel> overflow = {};
     bool overflows = false;
     double stalled_since = 0;  // 0: the sender's last attempt got further.
+    std::vector<Unexpected> unexpected = {};
 
     shm::Channel& to_read() { return overflow && overflow->has_bytes() && !channel.has_bytes() ? *overflow : channel; }
   };
@@ -132,6 +140,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   float flag_ns(int peer, Deadline deadline);
   double exchange(int peer, Stores stores, size_t place, Deadline deadline);
   bool try_read(int peer, Bytes to, uint64_t from) const;
+  Ticket new_ticket(const Transfer& transfer);
   Ticket post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed);
   static size_t channel_of(int peer, Traffic traffic) { return size_t(peer * kTraffics + int(traffic)); }
   Queue& queue_of(int peer, Traffic traffic, bool sending) {
@@ -149,6 +158,9 @@ class ShmTransport final : public Transport, public SharedMemory {
   bool write(Queue& queue, shm::Channel& to);
   Bytes overflow_ring(int from, int to) const;
   bool pull(Queue& queue);
+  void bring_forward(Queue& queue, const shm::Channel::Head& head);
+  bool take_unexpected(Queue& queue, Ticket ticket);
+  void check_length(const Transfer& transfer, uint64_t bytes) const;
   bool take_offer(Queue& queue, Bytes to, uint64_t from);
 
   std::shared_ptr<Segment> segment_;

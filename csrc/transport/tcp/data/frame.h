@@ -9,8 +9,9 @@ namespace pycoll::tcp {
 struct Frame {
   static constexpr size_t kMost = 256 << 10;  // bytes of a chunk
 
-  uint32_t message;              // its number between two ranks of a group, by traffic class
-  uint32_t bytes : 31;           // of this chunk
+  uint32_t message;              // its number between two ranks of a group, by traffic class and tag
+  uint32_t bytes : 27;           // of this chunk
+  uint32_t tag : 4;              // as Transport::set_tag()
   uint32_t again : 1;            // it has been sent before, over another connection
   uint64_t at;                   // where it lies in the message
   uint64_t total : 48;           // bytes of the message

@@ -38,7 +38,7 @@ bool Incoming::open() const {
 bool Incoming::broken() const {
   if (failed_) return true;
   const auto is_missing = [&](const Frame& frame) { return !is_spare(frame); };
-  return std::ranges::any_of(cut_, is_missing) && (ordered_ || !open());
+  return (has_cut_header_ || std::ranges::any_of(cut_, is_missing)) && (ordered_ || !open());
 }
 
 void Incoming::read() {
@@ -84,10 +84,8 @@ bool Incoming::begin_chunk(Stream& stream) {
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= Frame::kMost, "tcp: got a chunk of ", uint32_t(frame.bytes), " bytes");
   // Other connections may not be here yet, and have brought nothing; this one may bring a chunk twice all the same.
   const bool spare = !ordered_ && (streams_.size() > 1 || frame.again) && is_spare(frame);
-  const uint32_t place = frame.message - first_;
-  const bool early = !spare && place >= wanted_.size() && int32_t(place) >= 0;
-  // Behind an early chunk there may be one that another stream has failed to bring, of the message that is waited for.
-  stream.held_up = early && (ordered_ || streams_.size() == 1 || wanted_.empty());
+  const bool early = is_early(frame);
+  stream.held_up = early && !may_hide_wanted(frame);
   if (stream.held_up) return false;
   stream.begin += sizeof(Frame);
   stream.within = true;
@@ -95,35 +93,46 @@ bool Incoming::begin_chunk(Stream& stream) {
   if (spare) {
     make_spare(stream, frame.payload());
   } else if (early || frame.compressed) {
-    if (!early) check(frame);
+    if (!early) landing(frame);
     stream.early = true;
     stream.aside.resize(frame.payload());
     stream.rest = stream.aside;
   } else {
-    check(frame);
-    stream.rest = wanted_[place].to.subspan(frame.at, frame.bytes);
+    stream.rest = landing(frame);
   }
   return true;
 }
 
-void Incoming::check(const Frame& frame) const {
-  const uint32_t place = frame.message - first_;
-  PYCOLL_CHECK_AS(TransportError, place < wanted_.size() && wanted_[place].done, "tcp: message ", frame.message,
-                  " came again");
+// Behind an early chunk there may be one of another tag, or one that another stream has failed to bring.
+bool Incoming::may_hide_wanted(const Frame& frame) const {
+  const bool may_repeat = !ordered_ && streams_.size() > 1;
+  return std::ranges::any_of(wanted_, [&](const Wanted& wanted) { return may_repeat || wanted.tag != frame.tag; });
+}
+
+// Where the chunk's message is in `wanted_`, or the size of that.
+size_t Incoming::place_of(const Frame& frame) const {
+  const auto is_it = [&](const Wanted& wanted) { return wanted.number == frame.message && wanted.tag == frame.tag; };
+  return size_t(std::ranges::find_if(wanted_, is_it) - wanted_.begin());
+}
+
+// Where a chunk goes that is not early. Raises TransportError if it fits nowhere.
+Bytes Incoming::landing(const Frame& frame) const {
+  const size_t place = place_of(frame);
+  PYCOLL_CHECK_AS(TransportError, place < wanted_.size(), "tcp: message ", frame.message, " came again");
   const Wanted& wanted = wanted_[place];
   PYCOLL_CHECK_AS(TransportError, frame.total == wanted.to.size(), "tcp: got a message of ", uint64_t(frame.total),
                   " bytes, wanted ", wanted.to.size());
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing && frame.at <= wanted.to.size() - frame.bytes,
                   "tcp: bytes ", frame.at, " to ", frame.at + frame.bytes, " are not in a message of ",
                   uint64_t(frame.total));
+  return wanted.to.subspan(frame.at, frame.bytes);
 }
 
 // Whether a chunk has come already, by another stream.
 bool Incoming::is_spare(const Frame& frame) const {
-  const uint32_t place = frame.message - first_;
-  if (place >= wanted_.size()) return int32_t(place) < 0;
-  const Wanted& wanted = wanted_[place];
-  return !wanted.done || std::find(wanted.chunks.begin(), wanted.chunks.end(), frame.at) != wanted.chunks.end();
+  if (is_early(frame)) return false;
+  const size_t place = place_of(frame);
+  return place == wanted_.size() || std::ranges::find(wanted_[place].chunks, frame.at) != wanted_[place].chunks.end();
 }
 
 void Incoming::make_spare(Stream& stream, size_t left) {
@@ -159,7 +168,7 @@ bool Incoming::receive(Stream& stream) {
   if (!got) return stream.readable = stream.ending = false;
   if (*got == 0) {  // the end
     if (stream.within && !stream.frame.again) cut_.push_back(stream.frame);
-    if (!stream.within && stream.end > 0 && (ordered_ || streams_.size() == 1)) cut_.push_back({first_, 0, 0, 0, 0});
+    if (!stream.within && stream.end > 0 && (ordered_ || streams_.size() == 1)) has_cut_header_ = true;
     stream.connection.reset();
     return false;
   }
@@ -181,37 +190,35 @@ void Incoming::finish_chunk(Stream& stream) {
   land(stream.frame);
 }
 
-// A chunk is where it belongs. Chunks that overlap pass check() while they are under way side by side, and none of them
-// may go on writing into a message that is done.
+// A chunk is where it belongs. Chunks that overlap pass landing() while they are under way side by side, and none of
+// them may go on writing into a message that is done.
 void Incoming::land(const Frame& frame) {
-  Wanted& wanted = wanted_[frame.message - first_];
+  const auto place = wanted_.begin() + ptrdiff_t(place_of(frame));
+  Wanted& wanted = *place;
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing, "tcp: chunks of message ", frame.message, " overlap");
   const bool last = frame.bytes == wanted.missing;
   for (const auto& other : streams_)
-    if (other->within && !other->spare && other->frame.message == frame.message &&
+    if (other->within && !other->spare && other->frame.message == frame.message && other->frame.tag == frame.tag &&
         (last || other->frame.at == frame.at))
       make_spare(*other, other->rest.size());
   wanted.missing -= frame.bytes;
   if (wanted.missing && !ordered_) wanted.chunks.push_back(frame.at);
   if (wanted.missing) return;
   *wanted.done = true;
-  wanted.done = nullptr;
-  for (; !wanted_.empty() && !wanted_.front().done; wanted_.pop_front()) ++first_;
+  place == wanted_.begin() ? wanted_.pop_front() : void(wanted_.erase(place));
 }
 
-void Incoming::want(Bytes to, bool& done) {
-  wanted_.push_back({to, to.size(), &done, {}});
+void Incoming::want(Bytes to, bool& done, uint32_t tag) {
+  wanted_.push_back({tag, next_[tag]++, to, to.size(), &done, {}});
   take_early();
 }
 
 void Incoming::take_early() {
   std::erase_if(early_, [&](const Early& early) {
     const Frame& frame = early.frame;
+    if (is_early(frame)) return false;
     if (is_spare(frame)) return true;
-    const uint32_t place = frame.message - first_;
-    if (place >= wanted_.size()) return false;
-    check(frame);
-    const Bytes to = wanted_[place].to.subspan(frame.at, frame.bytes);
+    const Bytes to = landing(frame);
     if (!frame.compressed) std::ranges::copy(early.bytes, to.begin());
     PYCOLL_CHECK_AS(TransportError, !frame.compressed || kernels::lossless::decompress(early.bytes, to),
                     "tcp: wanted bytes ", frame.at, " to ", frame.at + frame.bytes, " of message ", frame.message,

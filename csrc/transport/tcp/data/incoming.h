@@ -1,5 +1,6 @@
 // The messages of one traffic class that a peer sends to this rank: received straight into the memory where they are
-// wanted. What nobody wants yet stays with the system, whose buffers are full some time; then the sender waits.
+// wanted. What nobody wants yet stays with the system, whose buffers are full some time; then the sender waits. It is
+// put aside only if something that is wanted may lie behind it.
 #pragma once
 #include <array>
 #include <deque>
@@ -9,13 +10,14 @@
 #include "core/bytes.h"
 #include "transport/tcp/data/frame.h"
 #include "transport/tcp/link/connection.h"
+#include "transport/transport.h"
 
 namespace pycoll::tcp {
 
 class Incoming {
  public:
-  // The next message, in the order sent, goes to `to`. done is set to true when it is there.
-  void want(Bytes to, bool& done);
+  // The next message with that tag, in the order sent, goes to `to`. done is set to true when it is there.
+  void want(Bytes to, bool& done, uint32_t tag = 0);
 
   // The next stream; ready() calls it by its place among them. number: as the sender numbers it.
   void add(SharedConnection connection, uint32_t number);
@@ -48,6 +50,7 @@ class Incoming {
 
  private:
   struct Wanted {
+    uint32_t tag, number;
     Bytes to;
     size_t missing;
     bool* done;
@@ -78,7 +81,10 @@ class Incoming {
   void read(Stream& stream);
   bool advance(Stream& stream);
   bool begin_chunk(Stream& stream);
-  void check(const Frame& frame) const;
+  bool is_early(const Frame& frame) const { return int32_t(frame.message - next_[frame.tag]) >= 0; }
+  bool may_hide_wanted(const Frame& frame) const;
+  size_t place_of(const Frame& frame) const;
+  Bytes landing(const Frame& frame) const;
   void land(const Frame& frame);
   void take_early();
   bool is_spare(const Frame& frame) const;
@@ -90,9 +96,10 @@ class Incoming {
   std::vector<std::unique_ptr<Stream>> streams_;
   Stream* last_ = nullptr;  // that has brought the last chunk
   bool ordered_ = false, called_ = false, failed_ = false;
-  std::deque<Wanted> wanted_;
-  uint32_t first_ = 0;              // the number of the first wanted message
-  std::vector<std::byte> nowhere_;  // what is spare
+  bool has_cut_header_ = false;         // A stream has ended within the header of a frame.
+  std::deque<Wanted> wanted_;           // that are not complete
+  std::array<uint32_t, kTags> next_{};  // by tag, the number of the first message that nobody has wanted
+  std::vector<std::byte> nowhere_;      // what is spare
   std::vector<Early> early_;
   std::vector<Frame> cut_;  // chunks within which streams have ended
 };

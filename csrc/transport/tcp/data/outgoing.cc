@@ -21,12 +21,13 @@ constexpr size_t kShort = 4 << 10;             // bytes that are not worth a str
 constexpr size_t kAtOnce = 1 << 20;            // bytes of a batch
 constexpr size_t kUnsentCompressed = 1 << 20;  // They last for a time slice on a link of 1 Gbit/s.
 constexpr size_t kAligned = 512;               // Chunks end between elements, so that they compress well.
+static_assert(kTags <= 16, "a tag must fit a frame");
 static_assert(kernels::lossless::kBlock <= 1 << 16, "a compressed block is shorter, and its size must fit a frame");
 
 }  // namespace
 
-void Outgoing::send(ConstBytes bytes, bool& done, Compressor* compression) {
-  sending_.push_back({next_++, bytes, &done, compression});
+void Outgoing::send(ConstBytes bytes, bool& done, Compressor* compression, uint32_t tag) {
+  sending_.push_back({tag, next_[tag]++, bytes, &done, compression});
 }
 
 void Outgoing::reclaim(ConstBytes bytes) {
@@ -182,7 +183,8 @@ bool Outgoing::begin_chunk(Stream& stream) {
     bytes = bytes.first(std::min(bytes.size(), kernels::lossless::kBlock));
     compressed = next->compression->compress(bytes);
   }
-  const Frame frame{next->number, uint32_t(bytes.size()), 0, next->given, next->bytes.size(), compressed.size()};
+  const Frame frame{next->number, uint32_t(bytes.size()), next->tag,        0,
+                    next->given,  next->bytes.size(),     compressed.size()};
   next->begun = true;
   next->given += bytes.size();
   ++next->open;
@@ -308,7 +310,8 @@ bool Outgoing::lose(const char* why) {
 
 void Outgoing::finish_chunk(Stream& stream, const Frame& frame) {
   if (stream.copy && std::exchange(stream.copy->written, true)) return;  // by another one, before
-  Message& message = sending_[frame.message - sending_.front().number];
+  Message& message = *std::ranges::find_if(
+      sending_, [&](const Message& each) { return each.number == frame.message && each.tag == frame.tag; });
   --message.open;
   if (message.complete()) *message.done = true;
   while (!sending_.empty() && sending_.front().complete()) sending_.pop_front();

@@ -14,13 +14,14 @@
 #include "transport/tcp/data/link_rate.h"
 #include "transport/tcp/data/shared_window.h"
 #include "transport/tcp/link/connection.h"
+#include "transport/transport.h"
 
 namespace pycoll::tcp {
 
 class Outgoing final : public SharedWindow::Sender {
  public:
   // done is set to true when the system has taken all of it. Its chunks are offered to `compression`, if any.
-  void send(ConstBytes bytes, bool& done, Compressor* compression = nullptr);
+  void send(ConstBytes bytes, bool& done, Compressor* compression = nullptr, uint32_t tag = 0);
   // From now on the memory of long messages stays in use when they are done, until it is reclaimed. The later that is,
   // the less of it has to be copied.
   void lend() { lends_ = true; }
@@ -65,7 +66,7 @@ class Outgoing final : public SharedWindow::Sender {
 
  private:
   struct Message {
-    uint32_t number;
+    uint32_t tag, number;
     ConstBytes bytes;
     bool* done;
     Compressor* compression;
@@ -110,8 +111,8 @@ class Outgoing final : public SharedWindow::Sender {
 
   std::vector<std::unique_ptr<Stream>> streams_;
   std::deque<Message> sending_;
-  uint32_t next_ = 0;             // number of the next message
-  size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
+  std::array<uint32_t, kTags> next_{};  // by tag, the number of the next message
+  size_t spread_ = 1, turn_ = 0;        // streams that take turns, and whose turn it is
   bool keeps_ = false, lends_ = false, compresses_ = false, limits_compressed_ = false;
   double looked_ = 0;  // when, for chunks that take long
   SharedWindow* window_ = nullptr;

@@ -93,7 +93,7 @@ Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffi
   }
   if (traffic == Traffic::collective) channel.outgoing.limit_compressed();
   channel.outgoing.send(bytes, transfers_[ticket].done,
-                        compression_->considers(bytes.size()) ? compression_.get() : nullptr);
+                        compression_->considers(bytes.size()) ? compression_.get() : nullptr, tag_of(traffic));
   return ticket;
 }
 
@@ -124,7 +124,7 @@ Transport::Ticket TcpTransport::post_recv(int peer, Bytes bytes, Traffic traffic
   tcp::Incoming& incoming = channel(peer, traffic).incoming;
   const bool soon = bytes.size() <= kAsked;
   const Ticket ticket = new_ticket(peer, soon ? &incoming : nullptr);
-  incoming.want(bytes, transfers_[ticket].done);
+  incoming.want(bytes, transfers_[ticket].done, tag_of(traffic));
   incoming.read();
   if (soon && traffic == Traffic::p2p && !transfers_[ticket].done) incoming.delay_acknowledgements();
   return ticket;

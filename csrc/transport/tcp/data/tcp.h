@@ -31,6 +31,7 @@ class TcpTransport final : public Transport, private Wakeup {
   static Pipeline pipeline_for(double round_trip);
   Pipeline pipeline() const override { return pipeline_for(round_trip_); }
   double round_trip() const override { return round_trip_; }
+  uint32_t tags() const override { return kTags; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_batched(int peer, ConstBytes bytes, Traffic traffic) override {

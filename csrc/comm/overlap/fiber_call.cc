@@ -1,0 +1,131 @@
+#include "comm/overlap/fiber_call.h"
+
+#include <utility>
+
+namespace pycoll {
+namespace {
+
+std::vector<Member> members_of(const Peers& peers) {
+  std::vector<Member> members;
+  for (int rank = 0; rank < peers.size(); ++rank)
+    members.push_back({.world_rank = peers.world_rank(rank), .host = {}, .process = {}});
+  return members;
+}
+
+// All ranks, or those of one node.
+std::vector<int> ranks_on(const std::vector<int>& node_of, std::optional<int> node) {
+  std::vector<int> ranks;
+  for (size_t rank = 0; rank < node_of.size(); ++rank)
+    if (!node || node_of[rank] == *node) ranks.push_back(int(rank));
+  return ranks;
+}
+
+}  // namespace
+
+FiberCall::Proxy::Proxy(FiberCall& owner, Transport& target, std::vector<int> ranks)
+    : Transport(target.rank(), target.size()),
+      owner_(owner),
+      target_(target),
+      ranks_(std::move(ranks)),
+      peers_(target.rank(), members_of(target.peers())) {}
+
+void FiberCall::Proxy::begin(uint32_t tag) {
+  set_tag(tag);
+  peers_.is_agreed = false;
+}
+
+Transport::Ticket FiberCall::Proxy::post(auto method, int peer, auto bytes, Traffic traffic) {
+  if (owner_.failure_) std::rethrow_exception(owner_.failure_);
+  target_.set_tag(tag_of(traffic));
+  const Ticket ticket = (target_.*method)(peer, bytes, traffic);
+  peer_of_[ticket] = ranks_[size_t(peer)];
+  return ticket;
+}
+
+Transport::Ticket FiberCall::Proxy::post_send(int peer, ConstBytes bytes, Traffic traffic) {
+  return post(&Transport::post_send, peer, bytes, traffic);
+}
+
+Transport::Ticket FiberCall::Proxy::post_header(int peer, ConstBytes bytes, Traffic traffic) {
+  return post(&Transport::post_header, peer, bytes, traffic);
+}
+
+Transport::Ticket FiberCall::Proxy::post_recv(int peer, Bytes bytes, Traffic traffic) {
+  return post(&Transport::post_recv, peer, bytes, traffic);
+}
+
+// Only the oldest call has a deadline, which Overlap watches.
+void FiberCall::Proxy::wait(Ticket ticket, Deadline) {
+  owner_.await({&target_, ticket, peer_of_.extract(ticket).mapped(), peers_.awaited()});
+}
+
+void FiberCall::Proxy::abandon() {
+  owner_.abandon();
+}
+
+void FiberCall::Proxy::unsupported() {
+  throw Error("a collective that overlaps others can only wait for its messages");
+}
+
+FiberCall::FiberCall(Routes routes, const Planning& planning, const std::vector<int>& node_of,
+                     std::exception_ptr& failure)
+    : transport_(routes.world),
+      failure_(failure),
+      world_(*this, routes.world, ranks_on(node_of, {})),
+      node_(routes.node
+                ? std::make_unique<Proxy>(*this, *routes.node, ranks_on(node_of, node_of[size_t(world_.rank())]))
+                : nullptr),
+      runner_({world_, node_.get()}, planning, node_of) {}
+
+void FiberCall::begin(Call& call, std::shared_ptr<Work> work, uint32_t tag) {
+  call_ = &call, work_ = std::move(work), error_ = nullptr;
+  bytes_before_ = total_bytes();
+  world_.begin(tag);
+  if (node_) node_->begin(tag);
+  fiber_.assign([this] {
+    try {
+      runner_.run(*call_, runner_.repeats(*call_), Deadline::after(Work::kForever));
+    } catch (...) {
+      error_ = std::current_exception();
+    }
+  });
+  resume();
+}
+
+bool FiberCall::test() {
+  if (!has_ended() && !is_ready() && awaited_.transport->test(awaited_.ticket)) awaited_.transport = nullptr;
+  return is_ready();
+}
+
+void FiberCall::resume() {
+  if (phases_) phases_->exclude(ticks() - suspended_);
+  if (call_->trace) call_->trace->switch_to(phases_);
+  const CallerArrays* const outer = CallerArrays::switch_to(arrays_);
+  fiber_.resume();
+  arrays_ = CallerArrays::switch_to(outer);
+  if (call_->trace) phases_ = call_->trace->switch_to(nullptr);
+  suspended_ = ticks();
+  // The messages of the other calls have been abandoned too.
+  if (has_abandoned_ && !failure_) failure_ = error_;
+}
+
+void FiberCall::await(const Awaited& awaited) {
+  awaited_ = awaited;
+  if (!test()) fiber_.yield();
+  if (failure_) std::rethrow_exception(failure_);
+}
+
+// Whoever has set `failure_` has done it already.
+void FiberCall::abandon() {
+  has_abandoned_ = true;
+  if (!failure_) transport_.abandon();
+}
+
+void FiberCall::end_event(trace::Outcome outcome, Ticks blocked) {
+  if (!phases_) return;
+  phases_->exclude(ticks() - suspended_);
+  call_->trace->switch_to(std::exchange(phases_, nullptr));
+  call_->trace->end(outcome, call_->enqueued, blocked, wire_bytes());
+}
+
+}  // namespace pycoll

@@ -1,0 +1,67 @@
+// Lets queued collectives begin while earlier ones wait for the network. See docs/design.md.
+//
+// Each has a tag of its own, so its messages meet only those of the same call on other ranks, whether those overlap it
+// or not. So each rank decides for itself which calls overlap.
+#pragma once
+#include <deque>
+#include <memory>
+#include <vector>
+
+#include "comm/footprint.h"
+#include "comm/overlap/fiber_call.h"
+
+namespace pycoll {
+
+class Overlap {
+ public:
+  // The arrays of the calls in flight have at most so many bytes together.
+  static constexpr size_t kMostArrayBytes = 64 << 20;
+
+  // `planning` is that of the calls that run in turn, and stays valid. `routes` has a node only if that has several
+  // ranks.
+  Overlap(Routes routes, const Planning& planning, std::vector<int> node_of)
+      : routes_(routes), planning_(planning), node_of_(std::move(node_of)) {}
+
+  // Whether the call may begin now. If so, begin() has to follow.
+  bool admit(const Call& call);
+  void begin(Call& call, std::shared_ptr<Work> work, uint32_t tag);
+
+  bool is_empty() const { return running_.empty(); }
+  const FiberCall& oldest() const { return *running_.front().slot->fiber; }
+  bool has_oldest_ended() const { return oldest().has_ended(); }
+  // Waits until a call can go on or is_interrupted(), and lets those go on that can. The deadline is the oldest call's.
+  void advance(const std::function<bool()>& is_interrupted, Deadline deadline);
+  // Takes the oldest call, which has ended. Its fiber is valid until the next admit().
+  FiberCall& pop();
+  // The transports have been abandoned, so all calls that have not ended raise this.
+  void fail(std::exception_ptr error);
+  // Only while no call is in flight.
+  void release_buffers() { slots_.clear(); }
+
+ private:
+  struct Slot {
+    std::unique_ptr<FiberCall> fiber;
+    size_t largest = 0;  // bytes of the arrays that its scratch memory has served
+    bool is_free = true;
+  };
+  struct Running {
+    Slot* slot;
+    Footprint footprint;
+    size_t array_bytes, wire_bytes;
+  };
+
+  bool needs_turn(const Call& call) const;
+  Slot& slot_for(size_t array_bytes);
+  void show_agreement();
+
+  const Routes routes_;
+  const Planning& planning_;
+  const std::vector<int> node_of_;
+  std::deque<Slot> slots_;
+  std::deque<Running> running_;
+  std::optional<Running> admitted_;
+  bool is_agreement_shown_ = false;  // of the oldest call
+  std::exception_ptr failure_;
+};
+
+}  // namespace pycoll
