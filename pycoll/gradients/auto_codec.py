@@ -14,7 +14,6 @@ from ..comm.internal import link_speed
 from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
-from .bucket_size import HIGH_LATENCY_SECONDS
 from .candidates import AVERAGING, CHOICES, EXACT_WORTH, LOW_RANK, NONE, Choice, cost_of
 from .link_probe import LinkEstimate, Workload, probe
 from .step_model import Step, choose, shared_step, unseen_step
@@ -29,6 +28,7 @@ _EARLY_PROBE_ELEMENTS = (
     1 << 23
 )  # From so many elements on, one dense step on a slow link takes much longer than a probe.
 _INTERVAL_STEPS, _MOST_INTERVALS = 8, 4  # Later ones are so many steps apart, or several times that if latency is high.
+_HIGH_LATENCY_SECONDS = 0.008
 _PROBE_TIME_FRACTION = 0.01  # Routine probes take at most this share of the time.
 _UNUSUAL_FACTOR = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
 # Another choice must promise to save this share. The first steps allocate and compile, and so say little.
@@ -171,6 +171,7 @@ class AutoCodec(Codec):
             # A probe keeps its fastest times, so real steps are expected to be slower than it, but not faster.
             least = sum(self._link.latency + size * self._link.seconds[self.choice.codec] for size in work.sizes)
             most = least * _UNUSUAL_FACTOR
+            least -= self._link.latency * (len(work.sizes) - 1) * work.overlaps
         else:
             return False
         slack = EXACT_WORTH * step.seconds
@@ -229,9 +230,9 @@ class AutoCodec(Codec):
     def _next_decision(self, link: LinkEstimate | None, step: Step) -> int:
         """The step that it follows. A decision costs a round trip, so decisions are rarer at high latency."""
         intervals = 1
-        if link and link.latency > HIGH_LATENCY_SECONDS:
+        if link and link.latency > _HIGH_LATENCY_SECONDS:
             intervals = math.ceil(
-                link.latency / (_PROBE_TIME_FRACTION * _INTERVAL_STEPS * max(step.seconds, HIGH_LATENCY_SECONDS))
+                link.latency / (_PROBE_TIME_FRACTION * _INTERVAL_STEPS * max(step.seconds, _HIGH_LATENCY_SECONDS))
             )
         later = self._steps + _INTERVAL_STEPS * min(intervals, _MOST_INTERVALS)
         return next((each for each in _FIRST_DECISIONS if each > self._steps), later)

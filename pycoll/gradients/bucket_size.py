@@ -1,24 +1,46 @@
-"""Whether compressed gradients go into small buckets.
+"""The size of the buckets of compressed gradients.
 
-Those start to travel early in the backward pass, but each one costs the link's latency.
+Small ones start to travel early in the backward pass, and little is left to send after it.
 """
 
 from __future__ import annotations
 
+from ..environment.link_speed import LinkSpeed
+
 MIB = 1 << 20
-#: From this latency on, further collectives cost more than they save, whatever their size.
-HIGH_LATENCY_SECONDS = 0.008
-#: DDP's own 25 MiB would start most of a small model's communication after the backward pass. Its buckets mix vectors
-#: with matrices, and so take two collectives each, which makes still smaller ones costly.
-SMALL_DDP_BYTES = 4 * MIB
-
-_LATENCY_SECONDS_PER_MIB = 0.002
-_WRAPPER_BUCKETS = 8  # All but the last overlap the backward pass.
 
 
-def small_wrapper_bytes(model_bytes: int) -> int:
-    return max(model_bytes // _WRAPPER_BUCKETS, MIB)
+class _Default(int):
+    """It tells a script that leaves the size open from one that asks for the same number."""
 
 
-def small_buckets_pay(bucket_bytes: int, latency_seconds: float) -> bool:
-    return latency_seconds < min(_LATENCY_SECONDS_PER_MIB * bucket_bytes / MIB, HIGH_LATENCY_SECONDS)
+#: The size of dense buckets, as in DDP.
+DEFAULT_BYTES = _Default(25 * MIB)
+
+_BUCKETS = 16  # All but the last overlap the backward pass.
+# A CPU's backward pass is slow enough for the Python of many buckets.
+_MOST_ON_CPU = 4 * MIB
+# A bucket holds what the link carries in so many round trips. Collectives that run in turn need more, because nothing
+# hides their latency, and two bits are a sixteenth of the bytes.
+_ROUND_TRIPS, _ROUND_TRIPS_IN_TURN = 2, 64
+
+
+def is_default(bucket_bytes: int) -> bool:
+    return isinstance(bucket_bytes, _Default)
+
+
+def least_bytes(link: LinkSpeed, *, overlaps: bool = True) -> int:
+    """The smallest bucket that suits the link. overlaps: a collective can begin while an earlier one waits."""
+    round_trips = _ROUND_TRIPS if overlaps else _ROUND_TRIPS_IN_TURN
+    return int(min(max(link.rate * link.round_trip * round_trips, MIB), DEFAULT_BYTES))
+
+
+def bucket_bytes(model_bytes: int, least: int = MIB, *, is_cpu: bool = True) -> int:
+    """least: as least_bytes() returns it."""
+    return max(min(model_bytes // _BUCKETS, _MOST_ON_CPU if is_cpu else DEFAULT_BYTES), least)
+
+
+def former_auto_bytes(model_bytes: int, latency_seconds: float) -> int | None:
+    """The rule of "auto" up to 0.6.0, for its checkpoints and for scripts that give a size. None keeps that size."""
+    small = max(model_bytes // 8, MIB)
+    return small if latency_seconds < min(0.002 * small / MIB, 0.008) else None

@@ -53,6 +53,11 @@ class Workload(NamedTuple):
     def is_cuda(self) -> bool:
         return bool(getattr(self.like, "is_cuda", False))
 
+    @property
+    def overlaps(self) -> bool:
+        """Whether a bucket's collective begins while earlier ones wait for the network."""
+        return not (self.blocks or self.is_cuda or self.is_compiled)
+
 
 class LinkEstimate(NamedTuple):
     """seconds: by codec, what each element adds to a collective. processor: what of that a rank's processor works.

@@ -80,7 +80,7 @@ def replay(step: StepTime, link: LinkEstimate, work: Workload, of: Choice, codec
 
 
 def _end(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec: str) -> float:
-    """When the last collective would end. They run in turn, and what they compute delays the later gradients."""
+    """When the last collective would end. They share the link, and what they compute delays the later gradients."""
     ready = done = delay = 0.0
     more_latency = link.latency * ((codec != NONE) - (present != NONE))
     for bucket in step.buckets:
@@ -91,7 +91,9 @@ def _end(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec
         changed = took + factor * (after - before) + bucket.splits * more_latency
         takes = took if codec == present else max(changed, after)
         ready = max(ready, bucket.ready + delay)
-        done = max(done, ready) + takes
+        # A bucket that is queued behind another one spends its latency meanwhile.
+        busy = max(takes - link.latency * (1 + bucket.splits), min(after, takes)) if work.overlaps else takes
+        done = max(done + busy, ready + max(takes, busy + link.latency * work.overlaps))
         delay += takes - took if work.blocks else bucket.elements * (link.processor[codec] - link.processor[present])
     return done
 

@@ -169,11 +169,12 @@ class FeedbackStore:
             self.retire(view)
 
     def add_dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
-        """Allocates the velocity of a parameter whose gradient is not compressed."""
+        """Allocates the velocity of a parameter whose gradient is not compressed, unless it has one."""
         from .layout import FlatLayout
 
-        layout = FlatLayout.without_gaps([parameter])
-        self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
+        if parameter not in self.dense_velocities:
+            layout = FlatLayout.without_gaps([parameter])
+            self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
         return self.dense_velocities[parameter]
 
     def tensors(self) -> list[torch.Tensor]:

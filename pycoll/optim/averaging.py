@@ -47,23 +47,29 @@ class GradientAveraging(Strategy):
     def add(self, trained: list[Named]) -> None:
         if self._unused:
             codec, buckets = self._unused
-            buckets += codec.make_buckets(self._group.comm, trained, self._bucket_bytes)
+            buckets += codec.add(self._group.comm, trained)
         if self._codec:
-            self._buckets.extend(self._codec.make_buckets(self._group.comm, trained, self._bucket_bytes))
+            self._buckets.extend(self._codec.add(self._group.comm, trained))
         elif self._group.comm.size > 1 or self._group.recovery:
             make = partial(dense_bucket, self._group.comm, continues=bool(self._group.recovery))
             self._buckets.extend(map(make, plan(trained, self._bucket_bytes)))
 
-    def _follow_auto(self) -> None:
-        """Precedes a round, since a checkpoint may change the choice in the midst of one."""
-        if self._unused and not self._buckets.is_started and not self._unused[0].compressor.is_idle:
+    def _choose_buckets(self) -> None:
+        """Precedes a round, since a checkpoint may change their size or the choice of "auto" in the midst of one."""
+        if self._buckets.is_started:
+            return
+        if self._codec and self._codec.has_other_sizes():
+            self._buckets.replace(self._codec.remake(self._group.comm))
+        if self._unused and self._unused[0].has_other_sizes():
+            self._unused = self._unused[0], self._unused[0].remake(self._group.comm)
+        if self._unused and not self._unused[0].compressor.is_idle:
             (self._codec, buckets), self._unused = self._unused, None
             self._buckets.replace(buckets)
 
     # The hook.
 
     def on_gradient(self, parameter: torch.Tensor) -> None:
-        self._follow_auto()
+        self._choose_buckets()
         is_final = not (self._codec and self._codec.clips("before"))  # That needs the norm of all gradients.
         if self._buckets.receive(parameter, is_final=is_final) and is_final:
             while self._buckets.is_next_full:
@@ -79,7 +85,7 @@ class GradientAveraging(Strategy):
         group.check_open()
         if self._buckets.is_averaged:
             return
-        self._follow_auto()
+        self._choose_buckets()
         self._parameters.check_frozen(group.who)
         if self._buckets:
             self._parameters.check_added(group.who, group.comm.rank)

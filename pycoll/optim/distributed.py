@@ -17,6 +17,7 @@ from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..gradients.argument import compression_of, drop_auto_in_shared_memory, optimizer_codec
 from ..gradients.auto_codec import is_auto
+from ..gradients.bucket_size import DEFAULT_BYTES
 from ..gradients.compression import Compression
 from ..gradients.warnings import warn_if_idle, warn_if_sparse
 from ..membership.confirmation import confirm
@@ -84,7 +85,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             does not have (frozen ones) are broadcast as well. Without it, names are ``group0.0``, ``group0.1``, ...
         comm: the ranks to average over, by default ``pycoll.init()``. Gradients are sent on a duplicate of it, so that
             your own collectives cannot interleave with them.
-        bucket_bytes: the maximum size of a bucket (a larger parameter gets its own).
+        bucket_bytes: the maximum size of a bucket (a larger parameter gets its own). Unless it is given, a codec takes
+            smaller buckets between hosts, which start earlier in the backward pass.
         codec: how gradients are compressed, ``"int8"`` for example; the same on all ranks. Error feedback is enabled;
             its residuals are kept per parameter and saved by ``state_dict()``. Small parameters, biases and
             normalisation stay dense. A :class:`pycoll.Compression` can change these defaults, and add clipping and
@@ -110,7 +112,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         optimizer: torch.optim.Optimizer,
         named_parameters: Iterable[Named] | None = None,
         comm: Communicator | None = None,
-        bucket_bytes: int = 25 << 20,
+        bucket_bytes: int = DEFAULT_BYTES,
         codec: Codec | Compression | str | None = None,
         on_failure: Literal["raise", "continue"] = "raise",
         on_members: Callable[[list[int]], object] | None = None,
@@ -132,7 +134,9 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
                 check_no_momentum(optimizer)
         super().__init__(comm, on_members)
         group, parameters = self._group, self._parameters
-        self._codec = CodecBuckets(how, parameters, continues=self.goes_on) if how else None
+        self._codec = None
+        if how:
+            self._codec = CodecBuckets(how, parameters, group.comm, bucket_bytes, continues=self.goes_on)
         auto = self._codec.compressor.auto if self._codec else None
         self._switch: StrategySwitch | None = None
         self._strategy: Strategy

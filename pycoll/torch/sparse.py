@@ -52,7 +52,8 @@ class _Sum:
 
     def start(self, timeout: float | None, wait: bool = True) -> _Sum:
         self._timeout = timeout
-        self._first = self._comm.allgather(self._own, self._facts, timeout=timeout, wait=False)
+        options = {"timeout": timeout, "runs_alone": True}
+        self._first = call(self._comm, "allgather", self._own, self._facts, self._facts, False, **options)
         if (
             self._records.is_cpu
         ):  # Also in a blocking call, or a signal handler's collective could come between the two.

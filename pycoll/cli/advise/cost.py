@@ -18,6 +18,7 @@ from ...codec import Codec
 from ...codec.low_rank import FACTOR_CODEC, NARROW_CODEC
 from ...codec.powersgd import PowerSGD
 from ...environment.link_speed import LinkSpeed
+from ...gradients.bucket_size import bucket_bytes, least_bytes
 
 MOST_RANKS = 1 << 20
 MOST_RECORDED = 1 << 26  # elements; a longer array counts as several calls
@@ -102,6 +103,7 @@ class Bucket:
 
     shapes: tuple[tuple[int, ...], ...]
     compressed: bool = True  # False: too small, or of one dimension
+    is_given: bool = True  # False: between hosts, a codec takes smaller ones in its place
 
     @property
     def count(self) -> int:
@@ -261,11 +263,22 @@ def crossing(falls: Callable[[float], float], low: float, high: float) -> float:
     return math.sqrt(low * high)
 
 
-def exposed(seconds: list[float], compute: float) -> float:
+def exposed(seconds: list[float], compute: float, latency: float = 0.0) -> float:
     """Seconds a step beyond `compute`: buckets become ready evenly over its last two thirds, the backward pass, and
-    travel one after the other beside it."""
+    share the link beside it. latency: the part of each one's seconds that passes while earlier ones travel."""
     end = 0.0
     for i, taken in enumerate(seconds):
         ready = compute / 3 + compute * 2 / 3 * (i + 1) / len(seconds)
-        end = max(end, ready) + taken
+        end = max(end + max(taken - latency, 0), ready + taken)
     return max(0.0, end - compute)
+
+
+def in_small_buckets(buckets: list[Bucket], seconds: list[float], group: Group, latency: float) -> list[float]:
+    """The seconds of the buckets that a codec takes in place of these."""
+    size = bucket_bytes(4 * sum(bucket.count for bucket in buckets), least_bytes(_speed_of(group)))
+    small = []
+    for bucket, taken in zip(buckets, seconds, strict=True):
+        most = 1 if bucket.is_given or not bucket.compressed else len(bucket.shapes)
+        parts = min(math.ceil(4 * bucket.count / size), most)
+        small += [min(latency, taken) + max(taken - latency, 0) / parts] * parts
+    return small

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from ...codec import Codec, TopK, parse
 from ...gradients.candidates import EXTRA_STEPS, LOW_RANK, NONE, WORTHWHILE, best_of
 from ..table import table
-from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, is_replayed, total
+from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, in_small_buckets, is_replayed, total
 from .evidence import LOW_RANK_LOSS, TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
@@ -74,7 +74,11 @@ def rows_of(training: Training, group: Group) -> list[Row]:
     def row(name: str, cost: Callable[..., Cost]) -> Row:
         of = {bucket: cost(bucket, group=group) for bucket in dict.fromkeys(buckets)}
         sum = total(buckets, of.__getitem__)
-        late = exposed([of[bucket].seconds for bucket in buckets], compute)
+        seconds = [of[bucket].seconds for bucket in buckets]
+        latency = 0.0 if group.memory else dense(1, group, add).seconds
+        if name in codecs and not group.memory:
+            seconds = in_small_buckets(buckets, seconds, group, latency)
+        late = min(exposed(seconds, compute, latency), sum.seconds)
         sent = total(buckets, partial(cost, group=over_a_link)).bytes if group.memory else sum.bytes
         ratio, algorithm = full / sent if sent else 1.0, of[max(of, key=lambda bucket: bucket.count)].algorithm
         return Row(name, sum.seconds, sum.wire, sum.kernels, sum.bytes, ratio, None, late, algorithm=algorithm)

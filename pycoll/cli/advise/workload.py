@@ -14,22 +14,23 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from ...gradients.bucket_size import DEFAULT_BYTES
 from ..error import CommandError
 from .cost import Bucket
 
-BUCKET_BYTES = 25 << 20  # as in DistributedOptimizer
+BUCKET_BYTES = int(DEFAULT_BYTES)
 SIDE = 1024  # of the matrices that a number of parameters is taken for
 
 
 def of_parameters(count: int) -> list[Bucket]:
     """Full buckets and what is left."""
     full, rest = divmod(count, BUCKET_BYTES // 4)
-    return of_bytes([BUCKET_BYTES] * full + [4 * rest] * (rest > 0))
+    return of_bytes([BUCKET_BYTES] * full + [4 * rest] * (rest > 0), is_given=False)
 
 
-def of_bytes(sizes: Sequence[float]) -> list[Bucket]:
+def of_bytes(sizes: Sequence[float], *, is_given: bool = True) -> list[Bucket]:
     """Buckets of these many bytes."""
-    return [Bucket(tuple(_matrices(max(1, int(size) // 4)))) for size in sizes]
+    return [Bucket(tuple(_matrices(max(1, int(size) // 4))), is_given=is_given) for size in sizes]
 
 
 def _matrices(count: int) -> Iterator[tuple[int, ...]]:
@@ -99,6 +100,6 @@ def of_parameters_of(model: Any) -> list[Bucket]:
     takes = Compression(Cast()).takes
     trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     return [
-        Bucket(tuple(tuple(p.shape) for _, p in members), takes(members[0][1]))
+        Bucket(tuple(tuple(p.shape) for _, p in members), takes(members[0][1]), is_given=False)
         for members in plan(trained, BUCKET_BYTES, lambda p: (p.dtype, takes(p)))
     ]

@@ -9,10 +9,8 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ...gradients.bucket_size import small_buckets_pay, small_wrapper_bytes
 from ...gradients.compression import Compression, clip_
 from ...gradients.compressor import Compressor
-from ...gradients.link_probe import latency_of
 from ...gradients.loss_scaling import all_finite
 from ...gradients.overlap import BucketOverlap
 from ...gradients.rotated_mean import RotatedMean
@@ -24,15 +22,22 @@ from ..parameters.parameter_set import ParameterSet
 from . import Named, is_frozen, plan
 from .compressed import CompressedBucket, UsedParameters
 from .dense import Bucket, dense_bucket
+from .sizes import BucketSizes
 
 
 class CodecBuckets:
-    """The wrapper's side of a Compressor. continues: rounds may have to be repeated."""
+    """The wrapper's side of a Compressor. Construction is collective. continues: rounds may have to be repeated."""
 
-    def __init__(self, how: Compression, parameters: ParameterSet, *, continues: bool) -> None:
+    def __init__(
+        self, how: Compression, parameters: ParameterSet, comm: Communicator, bucket_bytes: int, *, continues: bool
+    ) -> None:
         self.how, self._parameters, self._continues = how, parameters, continues
         self.compressor = Compressor(how)
         self.store = self.compressor.store
+        is_cpu = all(parameter.is_cpu for _, parameter in parameters.named())
+        is_auto = bool(self.compressor.auto)
+        self._sizes = BucketSizes(comm, bucket_bytes, is_auto=is_auto, is_cpu=is_cpu, continues=continues)
+        self._added: list[tuple[list[Named], int]] = []  # Parameters are added in groups, each with its bucket size.
         # A residual that holds gradients is still due to a parameter that gets no new one.
         self._is_absent = is_frozen if self.compressor.holds_gradients else _lacks_gradient
         self.compressed: list[CompressedBucket] = []
@@ -41,15 +46,36 @@ class CodecBuckets:
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._overlap = BucketOverlap(how, continues=continues)
 
-    def make_buckets(self, comm: Communicator, trained: list[Named], size: int) -> list[Bucket | CompressedBucket]:
-        """Buckets of at most `size` bytes for new parameters. Collective."""
-        how = self.how
-        if self.compressor.auto:
-            total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
-            small = small_wrapper_bytes(total)
-            # A rank that joins later must arrive at the same buckets without measuring.
-            if small < min(size, total) and (self._continues or small_buckets_pay(small, latency_of(comm))):
-                size = small
+    def add(self, comm: Communicator, trained: list[Named]) -> list[Bucket | CompressedBucket]:
+        """Makes the buckets of new parameters. Collective."""
+        buckets = self._make(comm, trained)
+        self._watch_use(comm)
+        # Recovery from a failure follows one communicator only.
+        if self._used and not self._used.all_watched and comm.size > 1 and not self._continues:
+            self._used.duplicate = self._duplicate = self._duplicate or comm.dup()
+        if len(self.compressed) > 1:
+            self._overlap.open(comm, self.compressed[0].entries[0].view)
+        return buckets
+
+    def has_other_sizes(self) -> bool:
+        """Whether a checkpoint has come from a run with other buckets, on which a codec's results depend."""
+        return self._sizes.take_news() and any(self._sizes.of(trained) != size for trained, size in self._added)
+
+    def remake(self, comm: Communicator) -> list[Bucket | CompressedBucket]:
+        """Replaces all buckets, and keeps their state. It does not communicate."""
+        steps = {parameter: view.step for view in self.store.views for parameter in view.layout.keys}
+        for view in list(self.store.views):
+            self.store.retire(view)
+        added, self._added, self.compressed, self._dense = self._added, [], [], []
+        buckets = [bucket for trained, _ in added for bucket in self._make(comm, trained)]
+        for view in self.store.views:
+            view.step = max(steps[parameter] for parameter in view.layout.keys)
+        self._watch_use(comm)
+        return buckets
+
+    def _make(self, comm: Communicator, trained: list[Named]) -> list[Bucket | CompressedBucket]:
+        how, size = self.how, self._sizes.of(trained)
+        self._added.append((trained, size))
         buckets: list[Bucket | CompressedBucket] = []
         unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
         planned = plan(trained, size, lambda p: (p.dtype, how.takes(p)))
@@ -69,9 +95,6 @@ class CodecBuckets:
             buckets.append(self._dense[-1])
             if self._dense[-1].watched:
                 unwatched = []
-        self._watch_use(comm)
-        if len(self.compressed) > 1:
-            self._overlap.open(comm, self.compressed[0].entries[0].view)
         return buckets
 
     def _watch_use(self, comm: Communicator) -> None:
@@ -83,9 +106,7 @@ class CodecBuckets:
             comm, entries, [bucket for bucket in self._dense if bucket.watched], self._is_absent
         )
         self._used.note(seen)
-        # Recovery from a failure follows one communicator only.
-        if not self._used.all_watched and comm.size > 1 and not self._continues:
-            self._used.duplicate = self._duplicate = self._duplicate or comm.dup()
+        self._used.duplicate = self._duplicate
 
     # A round.
 
@@ -145,15 +166,20 @@ class CodecBuckets:
         """is_common: only what is the same on all ranks."""
         names = self._names()
         state = common_feedback(comm, self.store, names) if is_common else save_feedback(comm, self.compressor, names)
-        return {**state, "seen": self._seen(), "feedback": self.compressor.state_dict()}
+        return {**state, "seen": self._seen(), "feedback": self.compressor.state_dict(), **self._sizes.state_dict()}
 
     def read(self, comm: Communicator, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Checks an optimizer's states, and returns what load() takes. Changes nothing."""
-        return read_feedback(comm, self.store, self._names(), states)
+        saved = read_feedback(comm, self.store, self._names(), states)
+        for state in saved:
+            self._sizes.check(comm.rank, state)
+        return saved
 
     def load(self, comm: Communicator, saved: list[dict[str, Any]]) -> None:
         """Takes this rank's share of the residuals."""
         load_feedback(comm, self.compressor, self._names(), saved)
+        if saved:
+            self._sizes.load(saved[0])
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
 
@@ -166,7 +192,8 @@ class CodecBuckets:
             if view.step == 0 < int(step) and view.residual is not None:  # Only the root has loaded a checkpoint.
                 warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
             view.step = int(step)
-        self.compressor.feed = comm.broadcast_object(self.compressor.feed, root)
+        self.compressor.feed, sizes = comm.broadcast_object((self.compressor.feed, self._sizes.state_dict()), root)
+        self._sizes.load(sizes)
         for bucket in self.compressed:
             if isinstance(bucket.mean, RotatedMean):
                 bucket.mean.broadcast(comm, root)
@@ -181,7 +208,7 @@ class CodecBuckets:
 
     def close(self) -> None:
         """Frees the buckets and the residuals."""
-        self.compressed, self._dense, self._used = [], [], None
+        self.compressed, self._dense, self._added, self._used = [], [], [], None
         self.store.clear()
         self._overlap.close()
         if self._duplicate:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import time
 import weakref
 from collections.abc import MutableMapping, Sequence
@@ -12,8 +13,9 @@ import numpy as np
 import torch
 
 from ...comm import Communicator
+from ...environment.link_speed import LinkSpeed
 from ...environment.settings import CODEC
-from ...gradients.bucket_size import MIB, SMALL_DDP_BYTES, small_buckets_pay
+from ...gradients.bucket_size import MIB, bucket_bytes, least_bytes
 from ...gradients.link_probe import latency_of
 from ...rank_states.equal_tensors import EqualTensors, Send
 from ...torch_internals.codec_option import Option, stepped_optimizers
@@ -26,7 +28,8 @@ from .carriers import Carrier
 from .compression_hook import HookState
 from .plain_mean import PlainMean
 
-_LARGE_MIB = 25  # That is DDP's own size, but without its small first bucket.
+_SMALL_MODEL_BYTES = 4 * MIB  # On a near link, "auto" leaves such a model the bits that it has without the option.
+_NEAR_SECONDS = 0.008  # An empty all-reduce on such a link takes less.
 # A link is fast if it averages the sample within the first time. After the second, no further try is needed.
 _SAMPLE_ELEMENTS, _FAST_SECONDS, _SURELY_SLOW_SECONDS = 1 << 16, 7e-4, 0.01
 _COUNTED_PASSES = (5, 9)  # The bytes between these compressed passes are compared with those that the script sends.
@@ -148,7 +151,7 @@ def known_obstacle(group: Any, option: Option) -> str:
     return _ONE_HOST * is_known
 
 
-def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, may_measure: bool) -> int | None:
+def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, may_measure: bool) -> float | None:
     """None leaves DDP's own buckets, with which a model that gets no codec has its usual bits.
 
     It is collective if may_measure.
@@ -160,21 +163,26 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
     is_certain, cpu = option.variable != CODEC and option.codec != "auto", torch.device("cpu")
     if not (is_certain or (may_measure and spans_hosts(group, cpu))):
         return None
+    model_bytes = sum(parameter.nbytes for parameter in trained)
     if option.codec != "auto":
-        return SMALL_DDP_BYTES // MIB
+        return bucket_bytes(model_bytes) / MIB
+    # Until a codec is chosen, the script's own backend carries the buckets, so its latency and its rate count.
     link = GroupLink(group, (), cpu)
-    if not small_buckets_pay(SMALL_DDP_BYTES, latency := latency_of(cast("Communicator", link))):
-        return _LARGE_MIB
-    if sum(parameter.nbytes for parameter in trained) <= SMALL_DDP_BYTES:
+    latency = latency_of(cast("Communicator", link))
+    if latency < _NEAR_SECONDS and model_bytes <= _SMALL_MODEL_BYTES:
         return None
     sample = torch.from_numpy(np.random.default_rng(link.rank).standard_normal(_SAMPLE_ELEMENTS, np.float32))
-    for _ in range(8):  # Noise only ever adds time.
+    seconds = math.inf
+    for turn in range(8):  # Noise only ever adds time, and so does TCP's slow start on a distant link.
         begin = time.perf_counter()
         link.allreduce(sample, "avg")
-        seconds = link.allreduce(np.array([time.perf_counter() - begin]), "avg")[0] - latency
-        if not _FAST_SECONDS < seconds < _SURELY_SLOW_SECONDS:
+        seconds = min(seconds, link.allreduce(np.array([time.perf_counter() - begin]), "avg")[0] - latency)
+        if seconds <= _FAST_SECONDS or (seconds >= _SURELY_SLOW_SECONDS and (turn or latency < _NEAR_SECONDS)):
             break
-    return None if seconds <= _FAST_SECONDS else SMALL_DDP_BYTES // MIB
+    if seconds <= _FAST_SECONDS and latency < _NEAR_SECONDS:
+        return None
+    speed = LinkSpeed.rounded(sample.nbytes / max(seconds, _FAST_SECONDS), latency)
+    return bucket_bytes(model_bytes, least_bytes(speed)) / MIB
 
 
 def broadcast_state(group: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:

@@ -1,0 +1,63 @@
+"""The bucket size of a DistributedOptimizer with a codec. Checkpoints keep it, since a codec's results depend on it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from ...comm import Communicator
+from ...comm.internal import link_speed
+from ...gradients.auto_codec import is_networked
+from ...gradients.bucket_size import bucket_bytes, former_auto_bytes, is_default, least_bytes
+from ...rank_states.checkpoint import entries_of
+from . import Named
+
+KEY, VERSION = "bucket_size", 1  # These belong to the entry in a state dict.
+
+
+class BucketSizes:
+    """Construction is collective. given: the argument bucket_bytes. continues: ranks may be lost or join."""
+
+    def __init__(self, comm: Communicator, given: int, *, is_auto: bool, is_cpu: bool, continues: bool) -> None:
+        self._given, self._is_auto, self._is_cpu = int(given), is_auto, is_cpu
+        link = link_speed(comm) if is_networked(comm) else None
+        # A rank that joins later must arrive at the same buckets, and may have begun on another link.
+        self._latency = link.round_trip / 2 if link and not continues else 0.0
+        # Earlier releases let one rank name the default size, and another leave it out.
+        self._is_open = is_default(given)
+        if link:
+            self._is_open = bool(comm.allreduce(np.array([self._is_open], np.uint8), "min")[0])
+        # Without it, the buckets are those of releases up to 0.6.0.
+        self._least = least_bytes(link, overlaps=is_cpu) if link and self._is_open else None
+        self._has_news = False
+
+    def of(self, trained: Sequence[Named]) -> int:
+        """For parameters that are added together."""
+        total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
+        if self._least is not None:
+            return min(bucket_bytes(total, self._least, is_cpu=self._is_cpu), total)
+        small = former_auto_bytes(total, self._latency) if self._is_auto else None
+        return min(small or self._given, self._given, total)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The entry, if one is needed."""
+        return {} if self._least is None else {KEY: {"version": VERSION, "least": self._least}}
+
+    @staticmethod
+    def check(rank: int, state: Mapping[str, Any]) -> None:
+        """Raises InvalidArgument if the entry is damaged, or if a later release has written it."""
+        if KEY in state:
+            entries_of({"pycoll": state}, rank).part("pycoll").part(KEY).versioned(VERSION).whole("least", 1)
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """A size that the script gives wins."""
+        least = int(state[KEY]["least"]) if KEY in state and self._is_open else None
+        self._has_news |= least != self._least
+        self._least = least
+
+    def take_news(self) -> bool:
+        """Whether load() has changed something since the last call."""
+        has_news, self._has_news = self._has_news, False
+        return has_news
