@@ -38,7 +38,7 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
                                                        node_ && node_ != world_ ? node_->wakeup() : nullptr, trace_,
                                                        [this] { return is_stalled(); }})) {
   // One wait has to end for the messages of both transports.
-  if (tags_ > 1 && (hybrid_ || node_size() == 1))
+  if (tags_ > 1 && (hybrid_ || node_size() == 1 || node_size() == size()))
     overlap_ = std::make_unique<Overlap>(Routes{messages(), hybrid_ ? node_.get() : nullptr}, on_host_.planning(),
                                          node_of(options, size()));
   // A peer may need a message sent or received before it reaches the collective that this rank waits in.

@@ -46,9 +46,11 @@ bool Overlap::needs_turn(const Call& call) const {
   if (const codec::Feedback* feedback = call.compression.feedback; feedback && !feedback->residual.device.is_host())
     return true;
   const bool may_share = routes_.node && algo::shares_host_buffer(planning_.order.link);
-  if (!planning_.has_mpi && !may_share) return false;
+  const bool is_one_node = planning_.nodes == 1;  // It has been told to use the network.
+  if (!planning_.has_mpi && !may_share && !is_one_node) return false;
   const algo::SelectionInput input = selection_input_of(call, planning_);
   const Algo algo = algo::choose(input, planning_.table).algo;
+  if (is_one_node && (algo == Algo::hierarchical || algo == Algo::multilevel)) return true;
   return algo == Algo::mpi || (may_share && algo == Algo::multilevel && !algo::goes_through_leaders(input));
 }
 

@@ -1,4 +1,4 @@
-// Lets queued collectives begin while earlier ones wait for the network. See docs/design.md.
+// Lets queued collectives begin while earlier ones wait for the network. See docs/collectives.md.
 //
 // Each has a tag of its own, so its messages meet only those of the same call on other ranks, whether those overlap it
 // or not. So each rank decides for itself which calls overlap.
@@ -18,7 +18,7 @@ class Overlap {
   static constexpr size_t kMostArrayBytes = 64 << 20;
 
   // `planning` is that of the calls that run in turn, and stays valid. `routes` has a node only if that has several
-  // ranks.
+  // ranks, and there are other nodes.
   Overlap(Routes routes, const Planning& planning, std::vector<int> node_of)
       : routes_(routes), planning_(planning), node_of_(std::move(node_of)) {}
 
