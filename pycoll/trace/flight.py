@@ -21,7 +21,7 @@ from .. import files
 from ..errors import InvalidArgument
 from ..files import replacing
 from ..formats import check_version, damaged
-from .events import DTYPES, SEND, as_dicts, elements
+from .events import DTYPES, FAILED, SEND, as_dicts, elements
 from .record_check import check_report
 from .report import GroupReport, Report
 
@@ -125,7 +125,8 @@ def _dump(report: Report, prefix: str) -> dict[str, Any]:
 
 
 def _status(group: GroupReport) -> dict[str, int]:
-    unfinished = group.failure.fatal or bool((group.under_way["kind"] < SEND).any())
+    events = np.concatenate([group.events[group.events["outcome"] == FAILED], group.under_way])
+    unfinished = max(int(np.count_nonzero(events["kind"] < SEND)), group.failure.fatal)
     return {
         "last_enqueued_collective": group.begun + group.queued,
         "last_started_collective": group.begun,

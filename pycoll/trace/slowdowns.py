@@ -85,7 +85,9 @@ def _busy(report: Report, row: np.ndarray) -> int:
     total = 0
     for group in report.groups:
         events = group.events[group.events["kind"] < SEND]
-        spans = np.minimum(events["ended"], row["ended"][-1]) - np.maximum(events["started"], row["started"][0])
+        # A collective that overlaps earlier ones counts from their end.
+        begins = np.maximum(events["started"], np.append(0, events["ended"])[:-1])
+        spans = np.minimum(events["ended"], row["ended"][-1]) - np.maximum(begins, row["started"][0])
         total += int(spans.clip(0).sum())
     return total
 

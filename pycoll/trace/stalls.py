@@ -32,13 +32,16 @@ def waits_of(reports: Sequence[Report], least: int = 0) -> dict[int, Wait]:
     waits: dict[int, Wait] = {}
     for views in by_group(reports).values():
         absent: dict[int, list[int]] = {}  # by sequence
+        in_collective: set[int] = set()
         for rank, (report, group) in views.items():
             for event, spent in _unfinished(report, group, least):
                 sequence, peer = int(event["sequence"]), int(event["awaited"])
                 if event["kind"] < SEND:
                     if sequence not in absent:
                         absent[sequence] = _absent(views, group.members, sequence)
-                    if rank not in absent[sequence]:
+                    # Of collectives that overlap, the oldest holds up the others.
+                    if rank not in absent[sequence] and rank not in in_collective:
+                        in_collective.add(rank)
                         waits[rank] = Wait(event, spent, absent[sequence])
                 elif not _goes_on(report, event):
                     waits.setdefault(rank, Wait(event, spent, [peer]))

@@ -1,7 +1,7 @@
 """The events of all ranks as one trace in Chrome's format, with the names that Kineto gives to arguments.
 
 A rank is a process. Its rows: steps, compute, torch's threads, Python's work for codecs by thread, and for each
-communicator communication and codec.
+communicator communication and codec. Operations that overlap take further rows.
 """
 
 from __future__ import annotations
@@ -203,19 +203,23 @@ class _Rank:
     def _operations(self, group: GroupReport) -> Iterator[Slice]:
         events = self._events_of(group)
         times = zip(self._times(events["started"]), self._times(events["ended"]), strict=True)
-        free: list[float] = []  # from when each row of messages is
+        free: dict[str, list[float]] = {"communication": [], "messages": []}  # from when each of their rows is
+        rows: dict[int, str] = {}  # by a collective's sequence
         for event, (begin, end) in zip(as_dicts(events, group.codecs, group.transport), times, strict=True):
-            name, row = event["operation"], f"communication {group.id}"
-            if name in ("send", "recv"):
-                place = next((i for i, since in enumerate(free) if since <= begin), len(free))
-                free[place : place + 1] = [end]
-                row = f"messages {group.id}" + (f" ({place + 1})" if place else "")
+            name = event["operation"]
+            kind = "messages" if name in ("send", "recv") else "communication"
+            place = next((i for i, since in enumerate(free[kind]) if since <= begin), len(free[kind]))
+            free[kind][place : place + 1] = [end]
+            which = group.id + (f" ({place + 1})" if place else "")
+            row = f"{kind} {which}"
+            if kind == "communication":
+                rows[event["sequence"]] = row
             yield self._slice(row, "communication", name, begin, end, _arguments(event, group))
-            yield from self._phases(event, row, f"codec {group.id}", begin, end)
+            yield from self._phases(event, row, f"codec {which}", begin, end)
             self._note_arrows(event, group, self._row(row), begin, end)
         transfers = group.transfers
         for (sequence, *_, peer, incoming), at in zip(transfers.tolist(), self._times(transfers["ended"]), strict=True):
-            here = self._report.rank, self._row(f"communication {group.id}"), at - 1 / 8
+            here = self._report.rank, self._row(rows.get(sequence, f"communication {group.id}")), at - 1 / 8
             if incoming:
                 self._arrows.heads.append((("data", group.id, sequence, peer, group.rank), here))
             else:
