@@ -15,7 +15,7 @@ import torch
 from ...comm import Communicator
 from ...environment.link_speed import LinkSpeed
 from ...environment.settings import CODEC
-from ...gradients.bucket_size import MIB, bucket_bytes, least_bytes
+from ...gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, least_bytes
 from ...gradients.link_probe import latency_of
 from ...rank_states.equal_tensors import EqualTensors, Send
 from ...torch_internals.codec_option import Option, stepped_optimizers
@@ -29,6 +29,7 @@ from .compression_hook import HookState
 from .plain_mean import PlainMean
 
 _SMALL_MODEL_BYTES = 4 * MIB  # On a near link, "auto" leaves such a model the bits that it has without the option.
+_LOW_RANK_FACTOR = 8  # Each of its two factors takes an eighth of two bits, so its payloads are then as long.
 _NEAR_SECONDS = 0.008  # An empty all-reduce on such a link takes less.
 # A link is fast if it averages the sample within the first time. After the second, no further try is needed.
 _SAMPLE_ELEMENTS, _FAST_SECONDS, _SURELY_SLOW_SECONDS = 1 << 16, 7e-4, 0.01
@@ -158,14 +159,15 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
     """
     if not all(parameter.is_cpu for parameter in trained):
         return None  # A GPU's backward pass is too quick for the Python of many buckets.
-    if copies.may_have_copies(group.size()) or option.codec.startswith("lowrank"):  # Its payloads are short already.
+    if copies.may_have_copies(group.size()):
         return None
     is_certain, cpu = option.variable != CODEC and option.codec != "auto", torch.device("cpu")
     if not (is_certain or (may_measure and spans_hosts(group, cpu))):
         return None
     model_bytes = sum(parameter.nbytes for parameter in trained)
     if option.codec != "auto":
-        return bucket_bytes(model_bytes) / MIB
+        factor = _LOW_RANK_FACTOR if option.codec.startswith("lowrank") else 1
+        return min(factor * bucket_bytes(model_bytes), DEFAULT_BYTES) / MIB
     # Until a codec is chosen, the script's own backend carries the buckets, so its latency and its rate count.
     link = GroupLink(group, (), cpu)
     latency = latency_of(cast("Communicator", link))
