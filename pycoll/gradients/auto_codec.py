@@ -119,6 +119,7 @@ class AutoCodec(Codec):
 
     def _forget_link(self) -> None:
         self._usual: tuple[float, float] | None = None  # The present choice's collectives have taken this range.
+        self._had_false_alarm = False
         self._before: _Change | None = None
         self._retry_at: dict[str, int] = {}
         self._hysteresis, self._tried = _HYSTERESIS, set[Choice]()
@@ -221,7 +222,12 @@ class AutoCodec(Codec):
     def _remember(self, measured: Measured) -> None:
         if measured.is_new:
             self._forget_link()
-        if measured.is_probed or self._usual is None:  # After a false alarm, such steps cause no further probe.
+        # After a false alarm, such steps cause no further probe. But a busy machine can make one short probe of a fast
+        # link look like the slow one before it, so the first alarm that a codec's steps raise may come again.
+        is_false = measured.is_probed and not measured.is_new
+        if is_false and self.choice != CHOICES[0] and not self._had_false_alarm:
+            self._had_false_alarm = True
+        elif measured.is_probed or self._usual is None:
             times = (*(self._usual or ()), measured.step.sending)
             self._usual = (min(times), max(times)) if self._steps > 2 else None
         if measured.is_probed:

@@ -220,3 +220,11 @@ def test_muon_is_known_by_its_name_or_its_groups():
     derived = type("Mine", (type("SingleDeviceMuon", (), {}),), {})
     assert is_muon(derived()) and is_muon(SimpleNamespace(param_groups=[{"use_muon": False}, {"use_muon": True}]))
     assert not is_muon(SimpleNamespace(param_groups=[{"lr": 1.0}]))
+
+
+def test_one_probe_that_misses_a_faster_link_is_not_the_last(simulation, monkeypatch):
+    assert simulation.train(4, 1e7, 0.2) == "elias:2"
+    misleading = [simulation.link]
+    monkeypatch.setattr(auto_codec, "probe", lambda *_: misleading.pop() if misleading else simulation.probe())
+    monkeypatch.setattr(auto_codec, "_PROBE_TIME_FRACTION", 1e-9)  # No routine probe comes to its aid.
+    assert simulation.train(12, 25e9, 0.2) == "none" and not misleading
