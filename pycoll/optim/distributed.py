@@ -85,8 +85,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             does not have (frozen ones) are broadcast as well. Without it, names are ``group0.0``, ``group0.1``, ...
         comm: the ranks to average over, by default ``pycoll.init()``. Gradients are sent on a duplicate of it, so that
             your own collectives cannot interleave with them.
-        bucket_bytes: the maximum size of a bucket (a larger parameter gets its own). Unless it is given, a codec takes
-            smaller buckets between hosts, which start earlier in the backward pass.
+        bucket_bytes: the maximum size of a bucket (a larger parameter gets its own). Unless it is given, a codec that
+            is not sparse takes smaller buckets between hosts, which start earlier in the backward pass.
         codec: how gradients are compressed, ``"int8"`` for example; the same on all ranks. Error feedback is enabled;
             its residuals are kept per parameter and saved by ``state_dict()``. Small parameters, biases and
             normalisation stay dense. A :class:`pycoll.Compression` can change these defaults, and add clipping and

@@ -13,6 +13,8 @@ import pycoll  # noqa: E402
 from pycoll.environment.link_speed import LinkSpeed  # noqa: E402
 from pycoll.gradients.bucket_size import MIB, bucket_bytes, least_bytes  # noqa: E402
 from pycoll.optim.buckets import sizes  # noqa: E402
+from pycoll.torch.ddp.default_hook import bucket_mib  # noqa: E402
+from pycoll.torch_internals.codec_option import Option  # noqa: E402
 
 SAMPLE = HERE / "bucket-size-1" / "optimizer.pt"
 SLOW, FAST_AND_FAR = LinkSpeed.rounded(2e6, 0.032), LinkSpeed.rounded(128e6, 0.032)
@@ -32,7 +34,7 @@ def link(monkeypatch):
 class Training:
     """Four matrices of 1 MiB, unless they are narrower."""
 
-    def __init__(self, comm, codec="topk:0.01", width=512, **options):
+    def __init__(self, comm, codec="elias:2", width=512, **options):
         self.comm, self.weights = comm, [torch.nn.Parameter(torch.zeros(width, width)) for _ in range(4)]
         how = pycoll.Compression(codec, intra_node=True) if codec not in (None, "auto") else codec
         named = [(f"weights{i}", each) for i, each in enumerate(self.weights)]
@@ -85,7 +87,9 @@ def test_the_rule(model_mib, speed, is_cpu, wanted_mib):
 @pytest.mark.filterwarnings("ignore:.*of raw gradients")
 def test_only_a_codec_without_a_given_size_takes_small_buckets():
     def body(comm):
-        assert Training(comm).step(0) == Training(comm, "elias:2").step(0) == [1, 1, 1, 1]
+        assert Training(comm).step(0) == Training(comm, "int8").step(0) == [1, 1, 1, 1]
+        sparse = Training(comm, pycoll.TopK(k=10))  # It counts the entries of a bucket.
+        assert sparse.step(0) == [4] and sum(each.grad.count_nonzero() for each in sparse.weights) <= 10 * comm.size
         assert Training(comm, bucket_bytes=2 * MIB).step(0) == [2, 2]
         assert Training(comm, bucket_bytes=25 * MIB).step(0) == Training(comm, None).step(0) == [4]
         assert Training(comm, **({"bucket_bytes": 25 * MIB} if comm.rank else {})).step(0) == [4]
@@ -95,14 +99,22 @@ def test_only_a_codec_without_a_given_size_takes_small_buckets():
     run_group(3, body, transport="tcp")
 
 
+@pytest.mark.parametrize(("codec", "wanted_mib"), [("elias:2", 2), ("lowrank:0.5", 16), ("topk:0.01", 4)])
+def test_ddps_buckets_for_a_named_codec(codec, wanted_mib):
+    def body(comm):
+        option, trained = Option("PYCOLL_DDP_CODEC", codec), [torch.empty(32 * MIB, dtype=torch.uint8)]
+        assert bucket_mib(torch.distributed.group.WORLD, option, trained, may_measure=False) == wanted_mib
+
+    run_group(2, body, backend="gloo")
+
+
 def without_entry(state):
     """As 0.6.0 wrote it."""
     state["pycoll"].pop("bucket_size", None)
     return state
 
 
-@pytest.mark.filterwarnings("ignore:.*of raw gradients")
-@pytest.mark.parametrize("codec", ["topk:0.01", "elias:2", "lowrank:0.5"])
+@pytest.mark.parametrize("codec", ["sign", "elias:2", "lowrank:0.5"])
 @pytest.mark.parametrize("case", ["an earlier release", "a faster link", "a slower link"])
 def test_a_run_resumes_with_the_buckets_of_its_checkpoint(link, case, codec):
     def body(comm):

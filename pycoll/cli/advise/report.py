@@ -76,7 +76,7 @@ def rows_of(training: Training, group: Group) -> list[Row]:
         sum = total(buckets, of.__getitem__)
         seconds = [of[bucket].seconds for bucket in buckets]
         latency = 0.0 if group.memory else dense(1, group, add).seconds
-        if name in codecs and not group.memory:
+        if name in codecs and not group.memory and not codecs[name].is_sparse:
             seconds = in_small_buckets(buckets, seconds, group, latency)
         late = min(exposed(seconds, compute, latency), sum.seconds)
         sent = total(buckets, partial(cost, group=over_a_link)).bytes if group.memory else sum.bytes

@@ -35,8 +35,7 @@ class CodecBuckets:
         self.compressor = Compressor(how)
         self.store = self.compressor.store
         is_cpu = all(parameter.is_cpu for _, parameter in parameters.named())
-        is_auto = bool(self.compressor.auto)
-        self._sizes = BucketSizes(comm, bucket_bytes, is_auto=is_auto, is_cpu=is_cpu, continues=continues)
+        self._sizes = BucketSizes(comm, bucket_bytes, how.codec, is_cpu=is_cpu, continues=continues)
         self._added: list[tuple[list[Named], int]] = []  # Parameters are added in groups, each with its bucket size.
         # A residual that holds gradients is still due to a parameter that gets no new one.
         self._is_absent = is_frozen if self.compressor.holds_gradients else _lacks_gradient

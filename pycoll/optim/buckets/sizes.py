@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 
+from ...codec import Codec
 from ...comm import Communicator
 from ...comm.internal import link_speed
-from ...gradients.auto_codec import is_networked
+from ...gradients.auto_codec import AutoCodec, is_networked
 from ...gradients.bucket_size import bucket_bytes, former_auto_bytes, is_default, least_bytes
 from ...rank_states.checkpoint import entries_of
 from . import Named
@@ -20,14 +21,14 @@ KEY, VERSION = "bucket_size", 1  # These belong to the entry in a state dict.
 class BucketSizes:
     """Construction is collective. given: the argument bucket_bytes. continues: ranks may be lost or join."""
 
-    def __init__(self, comm: Communicator, given: int, *, is_auto: bool, is_cpu: bool, continues: bool) -> None:
-        self._given, self._is_auto, self._is_cpu = int(given), is_auto, is_cpu
+    def __init__(self, comm: Communicator, given: int, codec: Codec, *, is_cpu: bool, continues: bool) -> None:
+        self._given, self._is_auto, self._is_cpu = int(given), isinstance(codec, AutoCodec), is_cpu
         link = link_speed(comm) if is_networked(comm) else None
         # A rank that joins later must arrive at the same buckets, and may have begun on another link.
         self._latency = link.round_trip / 2 if link and not continues else 0.0
-        # Earlier releases let one rank name the default size, and another leave it out.
-        self._is_open = is_default(given)
-        if link:
+        # A sparse codec selects within a bucket, so other buckets would change what a script means.
+        self._is_open = is_default(given) and (self._is_auto or not codec.is_sparse)
+        if link:  # One rank may name the default size, and another leave it out.
             self._is_open = bool(comm.allreduce(np.array([self._is_open], np.uint8), "min")[0])
         # Without it, the buckets are those of releases up to 0.6.0.
         self._least = least_bytes(link, overlaps=is_cpu) if link and self._is_open else None

@@ -7,14 +7,17 @@ import math
 import time
 import weakref
 from collections.abc import MutableMapping, Sequence
+from contextlib import suppress
 from typing import Any, cast
 
 import numpy as np
 import torch
 
+from ...codec import parse
 from ...comm import Communicator
 from ...environment.link_speed import LinkSpeed
 from ...environment.settings import CODEC
+from ...errors import InvalidArgument
 from ...gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, least_bytes
 from ...gradients.link_probe import latency_of
 from ...rank_states.equal_tensors import EqualTensors, Send
@@ -29,6 +32,7 @@ from .compression_hook import HookState
 from .plain_mean import PlainMean
 
 _SMALL_MODEL_BYTES = 4 * MIB  # On a near link, "auto" leaves such a model the bits that it has without the option.
+_SPARSE_BYTES = 4 * MIB  # A sparse codec selects within a bucket, so the size is part of what a script means.
 _LOW_RANK_FACTOR = 8  # Each of its two factors takes an eighth of two bits, so its payloads are then as long.
 _NEAR_SECONDS = 0.008  # An empty all-reduce on such a link takes less.
 # A link is fast if it averages the sample within the first time. After the second, no further try is needed.
@@ -166,8 +170,7 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
         return None
     model_bytes = sum(parameter.nbytes for parameter in trained)
     if option.codec != "auto":
-        factor = _LOW_RANK_FACTOR if option.codec.startswith("lowrank") else 1
-        return min(factor * bucket_bytes(model_bytes), DEFAULT_BYTES) / MIB
+        return _bytes_for(option.codec, model_bytes) / MIB
     # Until a codec is chosen, the script's own backend carries the buckets, so its latency and its rate count.
     link = GroupLink(group, (), cpu)
     latency = latency_of(cast("Communicator", link))
@@ -185,6 +188,17 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
         return None
     speed = LinkSpeed.rounded(sample.nbytes / max(seconds, _FAST_SECONDS), latency)
     return bucket_bytes(model_bytes, least_bytes(speed)) / MIB
+
+
+def _bytes_for(name: str, model_bytes: int) -> int:
+    codec = None
+    with suppress(InvalidArgument):  # The first bucket reports it.
+        codec = parse(name)
+    if codec and codec.is_sparse:
+        return _SPARSE_BYTES
+    return min(
+        bucket_bytes(model_bytes) * (_LOW_RANK_FACTOR if codec and codec._quantizes_factors else 1), DEFAULT_BYTES
+    )
 
 
 def broadcast_state(group: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:
