@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import NamedTuple
@@ -273,7 +273,7 @@ def exposed(seconds: list[float], compute: float, latency: float = 0.0) -> float
     return max(0.0, end - compute)
 
 
-def in_small_buckets(buckets: list[Bucket], seconds: list[float], group: Group, latency: float) -> list[float]:
+def in_small_buckets(buckets: Sequence[Bucket], seconds: list[float], group: Group, latency: float) -> list[float]:
     """The seconds of the buckets that a codec takes in place of these."""
     size = bucket_bytes(4 * sum(bucket.count for bucket in buckets), least_bytes(_speed_of(group)))
     small = []
