@@ -169,12 +169,11 @@ class FeedbackStore:
             self.retire(view)
 
     def add_dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
-        """Allocates the velocity of a parameter whose gradient is not compressed, unless it has one."""
+        """Allocates the velocity of a parameter whose gradient is not compressed."""
         from .layout import FlatLayout
 
-        if parameter not in self.dense_velocities:
-            layout = FlatLayout.without_gaps([parameter])
-            self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
+        layout = FlatLayout.without_gaps([parameter])
+        self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
         return self.dense_velocities[parameter]
 
     def tensors(self) -> list[torch.Tensor]:

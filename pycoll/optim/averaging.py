@@ -54,7 +54,7 @@ class GradientAveraging(Strategy):
             make = partial(dense_bucket, self._group.comm, continues=bool(self._group.recovery))
             self._buckets.extend(map(make, plan(trained, self._bucket_bytes)))
 
-    def _choose_buckets(self) -> None:
+    def choose_buckets(self) -> None:
         """Precedes a round, since a checkpoint may change their size or the choice of "auto" in the midst of one."""
         if self._buckets.is_started:
             return
@@ -69,7 +69,7 @@ class GradientAveraging(Strategy):
     # The hook.
 
     def on_gradient(self, parameter: torch.Tensor) -> None:
-        self._choose_buckets()
+        self.choose_buckets()
         is_final = not (self._codec and self._codec.clips("before"))  # That needs the norm of all gradients.
         if self._buckets.receive(parameter, is_final=is_final) and is_final:
             while self._buckets.is_next_full:
@@ -85,7 +85,7 @@ class GradientAveraging(Strategy):
         group.check_open()
         if self._buckets.is_averaged:
             return
-        self._choose_buckets()
+        self.choose_buckets()
         self._parameters.check_frozen(group.who)
         if self._buckets:
             self._parameters.check_added(group.who, group.comm.rank)
@@ -179,6 +179,7 @@ class GradientAveraging(Strategy):
         return clip()
 
     def residuals(self) -> list[torch.Tensor]:
+        self.choose_buckets()  # A newcomer's must match those of the others as soon as it has loaded their state.
         codec = self._unused[0] if self._unused else self._codec
         return codec.store.tensors() if codec else []
 

@@ -230,7 +230,11 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._strategy.before_unscaling()
 
     def _average(self) -> None:
-        (self._switch.averaging if self._switch else self._strategy).synchronize()
+        self._averaging.synchronize()
+
+    @property
+    def _averaging(self) -> Strategy:
+        return self._switch.averaging if self._switch else self._strategy
 
     # Checkpoints.
 
@@ -285,7 +289,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             self._strategy = self._switch.broadcast(root)
         self._strategy.broadcast(root)
         if self._codec:
-            self._codec.broadcast(self._comm, root)
+            self._codec.broadcast(self._comm, root, self._averaging.choose_buckets)
         if self._switch:  # The broadcast is no part of the next step.
             self._switch.auto.restart()
         self._raise_pending_loss()

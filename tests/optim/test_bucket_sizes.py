@@ -5,6 +5,7 @@ import copy
 
 import pytest
 from released import HERE
+from support.growing_training import Program, run
 from support.launch import run_group
 
 torch = pytest.importorskip("torch")
@@ -142,11 +143,23 @@ def test_all_ranks_take_the_buckets_of_a_root_that_alone_has_loaded(link):
         second = Training(comm, "elias:2")
         if comm.rank == 0:
             second.optimizer.load_state_dict(first.optimizer.state_dict())
+            assert len(second.optimizer.residuals()) == 1
         with pytest.warns(match="residuals") if comm.rank else contextlib.nullcontext():
             second.optimizer.broadcast_state()
         assert second.step(1) == [4]
 
     run_group(3, body, transport="tcp")
+
+
+@pytest.mark.parametrize("codec", ["elias:2", "lowrank:0.5"])
+def test_a_newcomer_takes_the_buckets_of_the_others(codec):
+    def body(comm, me, everybody):
+        program = Program(comm, pycoll.DistributedOptimizer, 70_000, codec=pycoll.Compression(codec, intra_node=True))
+        program.train(3, 2)
+        assert len(program.optimizer.stats()["buckets"]) == 2
+        print(program.state())
+
+    assert len(set(run(2, 1, body, "tcp"))) == 1
 
 
 def test_the_stored_sample_loads_and_a_damaged_one_changes_nothing():

@@ -20,7 +20,9 @@ def drop_non_finite_(memory: torch.Tensor) -> None:
 
 
 def plan(
-    named: Sequence[Named], bucket_bytes: int, kind_of: Callable[[torch.Tensor], Hashable] = lambda p: p.dtype
+    named: Sequence[Named],
+    bucket_bytes: int | Callable[[torch.Tensor], int],
+    kind_of: Callable[[torch.Tensor], Hashable] = lambda p: p.dtype,
 ) -> list[list[Named]]:
     """Divides parameters into buckets, in reverse order: a backward pass reaches the last ones first.
 
@@ -33,7 +35,7 @@ def plan(
     for i, (name, parameter) in enumerate(reversed(named)):
         kind, size = kind_of(parameter), parameter.numel() * parameter.dtype.itemsize
         held, bucket = filling.get(kind, (0, []))
-        if bucket and held + size > bucket_bytes:
+        if bucket and held + size > (bucket_bytes(parameter) if callable(bucket_bytes) else bucket_bytes):
             closed.append((last[kind], bucket))
             held, bucket = 0, []
         bucket.append((name, parameter))

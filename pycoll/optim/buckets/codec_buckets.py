@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -47,7 +47,7 @@ class CodecBuckets:
 
     def add(self, comm: Communicator, trained: list[Named]) -> list[Bucket | CompressedBucket]:
         """Makes the buckets of new parameters. Collective."""
-        buckets = self._make(comm, trained)
+        buckets = self._make(comm, trained, [])
         self._watch_use(comm)
         # Recovery from a failure follows one communicator only.
         if self._used and not self._used.all_watched and comm.size > 1 and not self._continues:
@@ -61,23 +61,26 @@ class CodecBuckets:
         return self._sizes.take_news() and any(self._sizes.of(trained) != size for trained, size in self._added)
 
     def remake(self, comm: Communicator) -> list[Bucket | CompressedBucket]:
-        """Replaces all buckets, and keeps their state. It does not communicate."""
+        """Returns all buckets, with new compressed ones that keep their state. It does not communicate."""
         steps = {parameter: view.step for view in self.store.views for parameter in view.layout.keys}
         for view in list(self.store.views):
             self.store.retire(view)
-        added, self._added, self.compressed, self._dense = self._added, [], [], []
-        buckets = [bucket for trained, _ in added for bucket in self._make(comm, trained)]
+        added, dense = self._added, self._dense
+        self._added, self.compressed, self._dense = [], [], []
+        buckets = [bucket for trained, _ in added for bucket in self._make(comm, trained, dense)]
         for view in self.store.views:
             view.step = max(steps[parameter] for parameter in view.layout.keys)
         self._watch_use(comm)
         return buckets
 
-    def _make(self, comm: Communicator, trained: list[Named]) -> list[Bucket | CompressedBucket]:
+    def _make(self, comm: Communicator, trained: list[Named], kept: list[Bucket]) -> list[Bucket | CompressedBucket]:
+        """kept: dense buckets that it takes in turn instead of making them, which is collective."""
         how, size = self.how, self._sizes.of(trained)
         self._added.append((trained, size))
         buckets: list[Bucket | CompressedBucket] = []
         unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
-        planned = plan(trained, size, lambda p: (p.dtype, how.takes(p)))
+        dense_size = self._sizes.dense(trained)
+        planned = plan(trained, lambda p: size if how.takes(p) else dense_size, lambda p: (p.dtype, how.takes(p)))
         waits = bool(unwatched) and self._is_absent is _lacks_gradient
         if waits:  # The dense bucket that reports on the others can know their gradients only if it starts after them.
             dense = [i for i, members in enumerate(planned) if not how.takes(members[0][1])]
@@ -87,14 +90,17 @@ class CodecBuckets:
                 self.compressed.append(CompressedBucket(comm, members, self.compressor, self._overlap))
                 buckets.append(self.compressed[-1])
                 continue
-            velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if how.momentum]
             watched = [] if waits and members is not planned[-1] else unwatched
-            arguments = how.momentum, velocities, watched, self._is_absent
-            self._dense.append(dense_bucket(comm, members, *arguments, continues=self._continues))
+            self._dense.append(kept.pop(0) if kept else self._make_dense(comm, members, watched))
             buckets.append(self._dense[-1])
             if self._dense[-1].watched:
                 unwatched = []
         return buckets
+
+    def _make_dense(self, comm: Communicator, members: list[Named], watched: list[torch.Tensor]) -> Bucket:
+        momentum = self.how.momentum
+        velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if momentum]
+        return dense_bucket(comm, members, momentum, velocities, watched, self._is_absent, continues=self._continues)
 
     def _watch_use(self, comm: Communicator) -> None:
         entries = [entry for bucket in self.compressed for entry in bucket.entries]
@@ -182,8 +188,11 @@ class CodecBuckets:
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
 
-    def broadcast(self, comm: Communicator, root: int) -> None:
+    def broadcast(self, comm: Communicator, root: int, choose_buckets: Callable[[], None]) -> None:
         """Takes from rank `root` what all ranks must have in common. Collective."""
+        self.compressor.feed, sizes = comm.broadcast_object((self.compressor.feed, self._sizes.state_dict()), root)
+        self._sizes.load(sizes)
+        choose_buckets()
         broadcast_tensors(comm, self.store.dense_velocities.values(), root)
         for view in self.store.views:
             step = torch.tensor([view.step])
@@ -191,8 +200,6 @@ class CodecBuckets:
             if view.step == 0 < int(step) and view.residual is not None:  # Only the root has loaded a checkpoint.
                 warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
             view.step = int(step)
-        self.compressor.feed, sizes = comm.broadcast_object((self.compressor.feed, self._sizes.state_dict()), root)
-        self._sizes.load(sizes)
         for bucket in self.compressed:
             if isinstance(bucket.mean, RotatedMean):
                 bucket.mean.broadcast(comm, root)

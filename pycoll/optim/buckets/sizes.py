@@ -35,12 +35,15 @@ class BucketSizes:
         self._has_news = False
 
     def of(self, trained: Sequence[Named]) -> int:
-        """For parameters that are added together."""
-        total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
-        if self._least is not None:
-            return min(bucket_bytes(total, self._least, is_cpu=self._is_cpu), total)
-        small = former_auto_bytes(total, self._latency) if self._is_auto else None
-        return min(small or self._given, self._given, total)
+        """For the compressed ones among parameters that are added together."""
+        if self._least is None:
+            return self.dense(trained)
+        return min(bucket_bytes(_bytes_of(trained), self._least, is_cpu=self._is_cpu), _bytes_of(trained))
+
+    def dense(self, trained: Sequence[Named]) -> int:
+        """For the others. No checkpoint changes it, since ranks make those buckets together."""
+        small = former_auto_bytes(_bytes_of(trained), self._latency) if self._is_auto else None
+        return min(small or self._given, self._given, _bytes_of(trained))
 
     def state_dict(self) -> dict[str, Any]:
         """The entry, if one is needed."""
@@ -62,3 +65,7 @@ class BucketSizes:
         """Whether load() has changed something since the last call."""
         has_news, self._has_news = self._has_news, False
         return has_news
+
+
+def _bytes_of(trained: Sequence[Named]) -> int:
+    return sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
