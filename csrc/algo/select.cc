@@ -82,6 +82,7 @@ bool is_usable(const Algorithm* row, const SelectionInput& q) {
 bool prefers_one_shot(const SelectionInput& q) {
   if (!is_one_shot(q) || (suits_multilevel(q) && !q.codec)) return false;
   if (q.codec) return one_shot_pays(*q.codec, q.count(), q.ranks, q.link, true);
+  if (q.is_hidden && q.ranks > 2 && q.link.round_trip >= kLongWay) return false;
   if (needs_16_bit_sums(q) && q.link.round_trip < kLongWay) return false;
   return q.ranks == 1 || cheapest(q, true) == Algo::direct;
 }

@@ -45,6 +45,7 @@ struct SelectionInput {
   int largest_node = 1;     // in ranks
   bool has_counts = false;  // The ranks' chunks may differ in length.
   bool is_crowded = false;  // Some host has more ranks than cores.
+  bool is_hidden = false;   // Call::is_hidden
   LinkSpeed link = {};      // Transport::speed()
 
   size_t count() const { return bytes / size_of(dtype); }

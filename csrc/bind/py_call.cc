@@ -46,6 +46,7 @@ void PyCall::set(std::string_view option, Object value) {
       {"source", [](PyCall& to, Object x) { to.call_.source = whole<int>(x, to.name_, "source"); }},
       {"tag", [](PyCall& to, Object x) { to.call_.tag = whole<uint64_t>(x, to.name_, "tag"); }},
       {"lenient", [](PyCall& to, Object x) { to.call_.lenient = x.cast<bool>(); }},
+      {"is_hidden", [](PyCall& to, Object x) { to.call_.is_hidden = x.cast<bool>(); }},
       {"runs_alone", [](PyCall& to, Object x) { to.call_.runs_alone = x.cast<bool>(); }},
       {"runs_next", [](PyCall& to, Object x) { to.call_.runs_next = x.cast<bool>(); }},
       {"counts", [](PyCall& to, Object x) { to.counts_ = x.cast<std::vector<size_t>>(); }},

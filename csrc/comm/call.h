@@ -102,6 +102,8 @@ struct Call {
   bool lenient = false;
   // The second call goes to the front of the queue. It is made by the callback of the first, which overlaps no other.
   bool runs_alone = false, runs_next = false;
+  // Later work hides its latency, but not its bytes. Only for a list of arrays, and the same on all ranks.
+  bool is_hidden = false;
   // It runs again after a Suspension, and skips what it did before it began to wait for its peers.
   bool is_resumed = false;
   size_t largest = 0;  // alltoall: elements of the largest chunk of all ranks, once they have agreed

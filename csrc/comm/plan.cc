@@ -123,6 +123,7 @@ algo::SelectionInput selection_input_of(const Call& call, const Planning& planni
           .largest_node = planning.largest_node,
           .has_counts = call.uneven,
           .is_crowded = planning.order.is_crowded,
+          .is_hidden = call.is_hidden && !call.pieces_in.empty(),
           .link = planning.order.link};
 }
 
@@ -178,6 +179,7 @@ Plan plan_of(const Call& call, const Planning& planning) {
             call.device,
             call.layout,
             bool(call.compression.codec),
+            !call.compression.codec && !call.is_hidden,
             signature_of(call)};
   const algo::SelectionInput input = selection_input_of(call, planning);
   plan.algorithm = call.kind == Kind::none ? &kNoAlgorithm : &algo::choose(input, planning.table);

@@ -55,7 +55,8 @@ struct Plan {
   size_t in_count = 0, out_count = 0;
   Device device;
   Layout layout;
-  bool encoded = false;  // The call has a codec. Such a plan is not reused.
+  bool encoded = false;     // The call has a codec.
+  bool is_reusable = true;  // The arguments above are all that it depends on.
 
   Signature signature{};
   const algo::Algorithm* algorithm = nullptr;
@@ -70,7 +71,7 @@ struct Plan {
   bool widens_first() const { return widen && !(encoded && device.is_host() && path == Path::algorithm && !premul()); }
   bool premul() const { return op == ReduceOp::premul_sum && reduces(kind); }
   bool fits(const Call& call) const {
-    return !encoded && !call.compression.codec && kind == call.kind && asked == call.algo && op == call.op &&
+    return is_reusable && !call.compression.codec && kind == call.kind && asked == call.algo && op == call.op &&
            in_dtype == call.in.dtype && out_dtype == call.out.dtype && uneven == call.uneven && root == call.root &&
            in_count == call.in.count && out_count == call.out.count && device == call.device &&
            call.pieces_in.empty() && layout == call.layout && captured == call.is_captured();

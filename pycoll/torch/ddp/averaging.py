@@ -127,7 +127,7 @@ class HookAveraging:
     def _start_part(self, number: int, parameters: list[torch.Tensor]) -> list[Any]:
         gradients = {parameter: self._unsent.pop(parameter) for parameter in parameters}
         mean = self._mean(number, parameters) if any(map(self._compressor.takes, parameters)) else None
-        return self._carrier.start(mean, gradients, self._compressor.store.step)
+        return self._carrier.start(mean, gradients, self._compressor.store.step, is_last=self._is_last)
 
     def _mean(self, number: int, parameters: list[torch.Tensor]) -> Any:
         """What averages these parameters' gradients. It is replaced after a load, or when DDP rebuilds its buckets."""

@@ -13,6 +13,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from ...bootstrap import group as bootstrap
 from ...comm import Communicator, ContinuingCommunicator
+from ...comm.internal import call
 from ...errors import InvalidArgument, MismatchError
 from ...gradients.compression import Compression
 from ...gradients.compressor import Compressor
@@ -88,11 +89,11 @@ class CommunicatorCarrier:
         """For the parameters of a bucket, of which the compressor takes some."""
         return mean_for(compressor, _view_without_gaps(compressor, parameters), self._overlap, number)
 
-    def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
+    def start(self, mean: Any, gradients: Gradients, step: int, *, is_last: bool) -> list[Any]:
         """Starts to average in place, and returns what is still under way. mean: None without lossy gradients."""
         lossy = {parameter: gradients[parameter] for parameter in (mean.view.layout.keys if mean else ())}
         dense = [gradient for parameter, gradient in gradients.items() if parameter not in lossy]
-        works = [self.communicator.allreduce(dense, op="avg", wait=False)] if dense else []
+        works = [self._start_vectors(dense, is_last=is_last)] if dense else []
         if not lossy:
             return works
         matrices = [gradient.view(parameter.shape) for parameter, gradient in lossy.items()]
@@ -101,6 +102,13 @@ class CommunicatorCarrier:
             work.wait()  # It multiplies between two operations, which all ranks must start in one order.
             return works
         return [*works, work]
+
+    def _start_vectors(self, dense: list[torch.Tensor], *, is_last: bool) -> Any:
+        """Sending them straight to every rank would save a latency, which later buckets hide, and multiply the bytes."""
+        comm = self.communicator
+        if is_last or not (dense[0].is_cpu and isinstance(comm, Communicator)):
+            return comm.allreduce(dense, op="avg", wait=False)
+        return call(comm, "allreduce", dense, dense, dense, False, op="avg", is_hidden=True)
 
     def start_dense(self, buffer: torch.Tensor) -> Any:
         return BucketWork([self.communicator.allreduce(buffer, op="avg", wait=False)], buffer)
@@ -180,7 +188,7 @@ class GroupCarrier:
         view = compressor.store.view(RowMajorLayout.among(parameters, compressor.takes))
         return GroupMean(compressor, view, self._group, self._hosts, self._pool)
 
-    def start(self, mean: Any, gradients: Gradients, step: int) -> list[Any]:
+    def start(self, mean: Any, gradients: Gradients, step: int, *, is_last: bool) -> list[Any]:
         parts = list(gradients.values())
         with self._side.behind_current(parts[0].device):
             if isinstance(mean, LowRankMean):
