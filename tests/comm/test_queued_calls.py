@@ -13,6 +13,7 @@ from support.starts import Start, over_ranks
 from support.waiting import Flags, until
 
 import pycoll
+from pycoll.comm.internal import call
 from pycoll.trace.stalls import waits_of
 
 SLOW_LINK = {"PYCOLL_LINK": "16Mbit/s,32ms"}  # MPI in one machine's memory has no round trips to hide.
@@ -53,6 +54,18 @@ def test_a_killed_rank_fails_the_calls_that_it_has_not_made(codec):
             assert raised.value.rank == 1
 
     run_group(3, body, transport="tcp", killed=[1])
+
+
+def test_a_call_whose_latency_is_hidden_sends_the_fewest_bytes():
+    def body(comm):
+        comm._set_order([0] * comm.size, False, rate=2e6, round_trip=0.032, is_lower_bound=False)
+        x = [np.ones(512, np.float32)]
+        call(comm, "allreduce", x, x, x, True, is_hidden=True)
+        comm.allreduce(x[0])  # It must not take the plan of the call before.
+        assert [event["algorithm"] for event in comm.events()[-2:]] == ["pairwise", "direct"]
+        assert (x[0] == comm.size**2).all()
+
+    run_group(8, body, transport="tcp")
 
 
 def test_monitors_show_the_oldest_call_and_a_timeline_has_a_row_for_each(tmp_path):

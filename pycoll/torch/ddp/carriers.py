@@ -104,7 +104,7 @@ class CommunicatorCarrier:
         return [*works, work]
 
     def _start_vectors(self, dense: list[torch.Tensor], *, is_last: bool) -> Any:
-        """Sending them straight to every rank would save a latency, which later buckets hide, and multiply the bytes."""
+        """Sending them to every rank would multiply their bytes, to save a latency that later buckets hide."""
         comm = self.communicator
         if is_last or not (dense[0].is_cpu and isinstance(comm, Communicator)):
             return comm.allreduce(dense, op="avg", wait=False)
