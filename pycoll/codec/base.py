@@ -37,7 +37,10 @@ class Codec(Versioned):
     forgets_skipped_steps: bool = False
     #: So few bits are sent that optimizers rotate each matrix first, which makes most of its elements small.
     wants_rotation: bool = False
-    _quantizes_factors: bool = False  # It is PowerSGD with a budget of bits, which optimizers treat as a quantizer.
+    #: A codec that needs matrices bounds its residual as a quantizer does, so a skipped step needs no rollback.
+    bounds_residual: bool = False
+    #: Matrices travel as two quantized factors, in two allreduces of which the second needs the first one's result.
+    has_encoded_factors: bool = False
 
     def at(self, step: int) -> Codec:
         """Returns the codec to use at `step`; this is self unless a parameter follows a schedule."""

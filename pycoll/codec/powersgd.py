@@ -68,7 +68,13 @@ class PowerSGD(Codec):
         return {name: value for name, value in super().__getstate__().items() if (name, value) != ("bits", None)}
 
     @property
-    def _quantizes_factors(self) -> bool:  # type: ignore[override]
+    def bounds_residual(self) -> bool:  # type: ignore[override]
+        """True with `bits`."""
+        return self.bits is not None
+
+    @property
+    def has_encoded_factors(self) -> bool:  # type: ignore[override]
+        """True with `bits`."""
         return self.bits is not None
 
     @property

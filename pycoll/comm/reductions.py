@@ -103,7 +103,7 @@ class Reductions(_core.Communicator):
                 )
             if algo == "direct" and self.transport != "shm":
                 algo = None  # Over a network it fits only the codec's short allreduces, where it is the default.
-            more = {"step": step, "intra_node": intra_node} if getattr(codec, "_quantizes_factors", False) else {}
+            more = {"step": step, "intra_node": intra_node} if getattr(codec, "has_encoded_factors", False) else {}
             return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout, **more)  # type: ignore[union-attr]
         return self._call(
             "allreduce",

@@ -60,7 +60,7 @@ class Compressor:
     def arranged(self, parameters: Iterable[Any]) -> list[Any]:
         """Their order in a view. Those that are too narrow for a low-rank codec lie together, and so share a call."""
         codec: Any = self.compression.codec if self.compression else None
-        if not (codec and codec._quantizes_factors):
+        if not (codec and codec.has_encoded_factors):
             return list(parameters)
         from .layout import stored_shape
 

@@ -29,12 +29,12 @@ class FeedbackRule(NamedTuple):
 
 def holds_back(codec: Codec) -> bool:
     """True if its residual is rightly much longer than a gradient."""
-    return codec.is_sparse or (codec.needs_matrices and not codec._quantizes_factors) or codec.is_sign_only
+    return codec.is_sparse or (codec.needs_matrices and not codec.bounds_residual) or codec.is_sign_only
 
 
 def rule_for(codec: Codec, feed: float) -> FeedbackRule:
     """feed: this run's, for Elias."""
-    if codec._quantizes_factors:  # The share is that of its narrow matrices.
+    if codec.bounds_residual:  # The share is that of its narrow matrices.
         return FeedbackRule(_BOUND, feed)
     if codec.is_lossless or codec.is_sparse or codec.needs_matrices:
         return FeedbackRule()

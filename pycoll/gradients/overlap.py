@@ -24,7 +24,7 @@ class BucketOverlap:
     """Owns that duplicate. continues: ranks may be lost or join, which is followed on one communicator only."""
 
     def __init__(self, compression: Compression | None, *, continues: bool) -> None:
-        self._is_low_rank = compression is not None and compression.codec._quantizes_factors
+        self._is_low_rank = compression is not None and compression.codec.has_encoded_factors
         # PowerSGD with float32 factors encodes on the caller's stream, which no transfer holds up.
         gains = self._is_low_rank or (compression is not None and not compression.codec.needs_matrices)
         self._may_open = gains and not continues

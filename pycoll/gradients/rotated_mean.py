@@ -13,7 +13,6 @@ from ..errors import MismatchError
 from ..trace.codec_span import CodecSpan
 from .compressor import Compressor
 from .layout import stored_shape
-from .low_rank_mean import LowRankMean
 from .mean import CompressedMean
 from .overlap import BucketOverlap, on_stream
 from .rotation import DIRECTIONS, Rotation, first_sketch, is_sketch
@@ -123,14 +122,6 @@ class RotatedMean(CompressedMean):
             if new := self._rotation(i):
                 new.apply_(matrix)
             residual.copy_(matrix.view(-1))
-
-
-def mean_for(compressor: Compressor, view: View, overlap: BucketOverlap, number: int) -> CompressedMean:
-    """The kind that suits the codec."""
-    codec = compressor.compression.codec if compressor.compression else None
-    if codec and codec._quantizes_factors:
-        return LowRankMean(compressor, view, overlap)
-    return (RotatedMean if codec and codec.wants_rotation else CompressedMean)(compressor, view, overlap, number)
 
 
 class RotatedWork:

@@ -54,7 +54,7 @@ class GradientMean:
         how, self.always_resets, self._reset_codec = optimizer_codec(WHO, codec, error_reset=error_reset)
         if how and (how.momentum or how.clip_norm):
             raise InvalidArgument(f"{WHO}: got {codec!r}, wanted momentum and clipping in the Keras optimizer instead")
-        if how and how.codec._quantizes_factors:
+        if how and how.codec.has_encoded_factors:
             raise InvalidArgument(f'{WHO}: got {codec!r}, which is only for torch; wanted a codec such as "elias:2"')
         self.compressor = Compressor(how, is_numpy=True, can_roll_back=False)
         self.accumulated: Arrays = {}  # They are multiplied by the loss scale, as the residuals are.

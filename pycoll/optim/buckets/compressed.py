@@ -11,8 +11,8 @@ import torch
 from ...comm import Communicator
 from ...gradients.compressor import Compressor
 from ...gradients.layout import FlatLayout
+from ...gradients.mean_factory import mean_for
 from ...gradients.overlap import BucketOverlap
-from ...gradients.rotated_mean import mean_for
 from ...logger import log
 from ...trace.codec_span import CodecSpan
 from . import Named, drop_non_finite_

@@ -19,8 +19,8 @@ from ...gradients.compression import Compression
 from ...gradients.compressor import Compressor
 from ...gradients.layout import RowMajorLayout
 from ...gradients.low_rank_mean import LowRankMean
+from ...gradients.mean_factory import mean_for
 from ...gradients.overlap import BucketOverlap
-from ...gradients.rotated_mean import mean_for
 from ...gradients.store import View
 from ...messages.agreement import agreement
 from ..backend import RoutedGroup
@@ -183,7 +183,7 @@ class GroupCarrier:
         """All buckets are enqueued already."""
 
     def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
-        if self.compression and self.compression.codec._quantizes_factors:
+        if self.compression and self.compression.codec.has_encoded_factors:
             return LowRankMean(compressor, _view_without_gaps(compressor, parameters), None)
         view = compressor.store.view(RowMajorLayout.among(parameters, compressor.takes))
         return GroupMean(compressor, view, self._group, self._hosts, self._pool)
@@ -234,7 +234,7 @@ def _view_without_gaps(compressor: Compressor, parameters: list[torch.Tensor]) -
 def _refusal_of(compression: Compression | None, on_failure: str) -> str:
     if on_failure == "continue":
         return "state: on_failure is 'continue', but the group's own backend has GPU tensors"
-    if compression is None or not (compression.codec.encodes_alone or compression.codec._quantizes_factors):
+    if compression is None or not (compression.codec.encodes_alone or compression.codec.has_encoded_factors):
         return (
             f"state: codec is {compression and compression.codec!r}, but a process group of another backend "
             "needs a codec that encodes an array by itself"

@@ -197,7 +197,7 @@ def _bytes_for(name: str, model_bytes: int) -> int:
     if codec and codec.is_sparse:
         return _SPARSE_BYTES
     return min(
-        bucket_bytes(model_bytes) * (_LOW_RANK_FACTOR if codec and codec._quantizes_factors else 1), DEFAULT_BYTES
+        bucket_bytes(model_bytes) * (_LOW_RANK_FACTOR if codec and codec.has_encoded_factors else 1), DEFAULT_BYTES
     )
 
 
