@@ -26,7 +26,7 @@ enum class Allreduce : uint8_t { two_shot, coarse, tiles, top_k, random_k, share
 
 // What algorithms need to know of a codec. The defaults describe a quantizer, which encodes every element.
 struct Properties {
-  // It sends only some elements, so partial sums are not encoded again on their way.
+  // It sends only some elements, so the sum of two payloads is longer than either.
   bool is_sparse = false;
   // It selects among all elements that it is given, so a chunk must not be cut into segments. A payload may be shorter
   // than most_bytes(). Its header has the number of entries as `parameter`, or is that of an identity.
@@ -37,8 +37,6 @@ struct Properties {
   bool encodes_alone = true;
   // A dense allreduce sums its entries without decoding them, each of so many bytes. 0: payloads are decoded first.
   size_t summed_width = 0;
-  // A partial sum can overflow its format although every term and the result fit.
-  bool has_narrow_range = false;
   Allreduce allreduce = Allreduce::two_shot;
 };
 

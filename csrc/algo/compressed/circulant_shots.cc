@@ -1,38 +1,77 @@
-// A reduce-scatter adds on its way, so partial sums are encoded again. Every round that encodes adds about half the
-// squared error of one encoding of the result, but carries half the bytes of the round before. So only the first rounds
-// encode, and those that are short send f32: the error does not grow with P. Sums of sparse payloads would have to be
-// selected again, so these are passed on as they are, and added by their owners in rank order. An allgather passes
-// payloads on as they are, and all ranks decode the same bytes.
+// Every encoding of a partial sum would add noise and hold back a part of it, which costs training far more than one
+// call's error suggests. So the codec encodes a rank's terms once and the result once, as on few ranks.
+//
+// A reduce-scatter has two levels. Each rank sends its payloads straight to at most 64 others, each of which adds up
+// the terms of W neighbouring chunks. These partial sums then meet in log2 W rounds, as bf16 or f32. Up to 64 ranks W is
+// 1. Sums of sparse payloads would have to be selected again, so these are passed on as they are, and added by their
+// owners in rank order. An allgather passes payloads on as they are, and all ranks decode the same bytes.
 //
 // Cost of P ranks, S bytes encoded (a header of 32 bytes for each chunk that is not empty), q = ceil(log2 P):
-//   reduce_scatter  q rounds   less than 1.75 S sent by a rank if chunks are equal; of sparse payloads about S q / 2
-//   allgather       q rounds   S(P-1)/P
+//   reduce_scatter  1 + log2 W rounds   less than 1.5 S sent by a rank if chunks are equal and the codec has at least
+//                                       one bit; sparse payloads take q rounds and about S q / 2
+//   allgather       q rounds            S(P-1)/P
 #include "algo/compressed/circulant_shots.h"
+
+#include <bit>
 
 #include "algo/local.h"
 #include "algo/window.h"
+#include "codec/cast.h"
 #include "codec/floats.h"
-#include "pattern/circulant.h"
 
 namespace pycoll::algo {
 namespace {
 
 constexpr size_t kWireAlignment = 4;
+constexpr size_t kMostHolders = 64;  // A rank exchanges payloads with so many ranks at most, itself included.
+constexpr size_t kMostInFlight = 32;
 
-// Whether so many of all chunks, in f32, are more than a quarter of the whole array's payloads.
-bool is_worth_encoding(const codec::Codec& codec, int chunks, int ranks) {
+double bytes_of_element(const codec::Codec& codec) {
   constexpr size_t kSample = 1 << 16;
-  return 4 * size_t(chunks) * kSample * sizeof(float) > size_t(ranks) * codec.most_bytes(kSample);
+  return double(codec.most_bytes(kSample)) / kSample;
 }
 
-// Partial sums of a round have up to 2^round terms, which f16 may not hold although it holds each term and the result.
-// They travel divided by this, which is exact.
-double headroom(const codec::Codec& codec, int round) {
-  return codec.properties().has_narrow_range ? double(1 << round) : 1;
+// Partial sums travel in a format whose rounding is negligible beside the codec's.
+const codec::Codec& codec_of_partial_sums(const codec::Codec& codec) {
+  static const codec::Codec *const bf16 = codec::make_cast(kernels::ValueFormat::bf16).release(),
+                                  *const f32 = codec::make_cast(kernels::ValueFormat::f32).release();
+  return bytes_of_element(codec) < 1.5 ? *bf16 : *f32;
 }
 
-void rescale(Buffer x, double factor) {
-  if (x.count && factor != 1) kernels::scale_into(x, x, factor);
+// W: the largest power of two whose partial sums take at most half as many bytes as the whole array's payloads.
+size_t chunks_of_holder(const codec::Codec& codec, size_t ranks) {
+  if (ranks <= kMostHolders) return 1;
+  const double share = bytes_of_element(codec) / bytes_of_element(codec_of_partial_sums(codec)) / 2;
+  const size_t affordable = std::bit_floor(size_t(double(ranks) * std::min(1.001 * share, 0.5)));
+  return std::max(affordable, std::bit_ceil((ranks + kMostHolders - 1) / kMostHolders));
+}
+
+// The blocks that go to each holder, which is as far above this rank as its first block. The distances are multiples of
+// `width` in both directions, so that a rank sends to the ranks from which it receives, and needs half the connections.
+std::vector<Range> groups_of_blocks(size_t ranks, size_t width) {
+  const size_t groups = (ranks + width - 1) / width;
+  const auto begin = [&](size_t group) { return group <= groups / 2 ? group * width : ranks - (groups - group) * width; };
+  std::vector<Range> all;
+  for (size_t group = 0; group < groups; ++group) all.push_back({begin(group), begin(group + 1) - begin(group)});
+  return all;
+}
+
+Layout wires_of(const Layout& layout, const codec::Codec& codec, codec::Payloads& payloads) {
+  std::vector<size_t> bytes;
+  for (const Range& chunk : layout) bytes.push_back(kernels::round_up(payloads.bytes(codec, chunk.count), kWireAlignment));
+  return layout_of(bytes);
+}
+
+// Where some neighbouring ranges of a layout lie together.
+Range span_of(const Layout& layout, Range places) {
+  return {layout[places.begin].begin, layout[places.end() - 1].end() - layout[places.begin].begin};
+}
+
+// The payloads of the first `count` blocks, which lie side by side in `landed`.
+std::vector<codec::Part> parts_in(Buffer landed, const Layout& blocks, const Layout& wires, size_t count, int source) {
+  std::vector<codec::Part> parts;
+  for (size_t block = 0; block < count; ++block) parts.push_back({blocks[block], landed[wires[block]].span(), source});
+  return parts;
 }
 
 void move_residual(Buffer sum, Buffer residual) {
@@ -65,20 +104,13 @@ Layout spread_layout(size_t count, size_t unit, size_t ranks) {
 }
 
 CirculantShots::CirculantShots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch)
-    : net_(net), layout_(layout), how_(how), scratch_(scratch) {
-  std::vector<size_t> bytes;
-  for (const Range& chunk : layout) {
-    const size_t most = how.payloads.bytes(how.codec, chunk.count);
-    bytes.push_back((most + kWireAlignment - 1) / kWireAlignment * kWireAlignment);
-  }
-  wires_ = layout_of(bytes);
-}
+    : net_(net), layout_(layout), how_(how), scratch_(scratch), wires_(wires_of(layout, how.codec, how.payloads)) {}
 
 void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums) {
   if (how_.codec.properties().is_sparse)
     add_at_owners(in, sums);
   else
-    add_on_the_way(in, sums);
+    add_on_two_levels(in, sums);
   report().decode += clock_.lap(trace::Phase::decode);
 }
 
@@ -89,68 +121,75 @@ void CirculantShots::allreduce(ConstBuffer in, Buffer out) {
   allgather(sums, out, residual_in(how_.residual, own));
 }
 
-// Block i of a rank is chunk (rank + i) mod P. A rank sends every block but its own once, and keeps what that loses.
-void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums) {
-  const pattern::Circulant graph{net_.rank(), net_.size()};
-  const size_t rank = size_t(graph.rank);
-  const Layout blocks = turned(layout_, rank), wires = turned(wires_, rank);
-  const auto chunk = [&](size_t block) { return layout_[(rank + block) % layout_.size()]; };
-  const auto encodes = [&](int round) { return is_worth_encoding(how_.codec, graph.blocks(round), graph.size); };
-  const auto sent = [&](const Layout& of, int round) {
-    return arc_of(of, graph.skip(round + 1), graph.blocks(round))[0];
-  };
-  const auto received = [&](const Layout& of, int round) { return arc_of(of, 0, graph.blocks(round))[0]; };
-  size_t most_landed = 0;
-  for (int round = 0; round < graph.rounds(); ++round)
-    most_landed = std::max(
-        most_landed, encodes(round) ? received(wires, round).count : received(blocks, round).count * sizeof(float));
-  const size_t sum_bytes = kernels::round_up(total_of(blocks) * sizeof(float), 16);
-  const Buffer memory = borrow(scratch_, sum_bytes + total_of(wires) + most_landed, DType::u8);
-  const Buffer partial{memory.data, total_of(blocks), DType::f32, memory.device};
-  const Buffer outgoing = memory[{sum_bytes, total_of(wires)}],
-               landed = memory[{sum_bytes + outgoing.count, most_landed}];
-  for (size_t block = 0; block < blocks.size(); ++block)
-    kernels::convert_into(partial[blocks[block]], in[chunk(block)]);
-
-  // Before round k a rank holds blocks [0, skip(k)), as in circulant_reduce_scatter.
-  Window window(net_, 1);
-  for (int round = 0; round < graph.rounds(); ++round) {
-    const bool encoded = encodes(round);
-    const double unit = headroom(how_.codec, round);
-    for (size_t block = size_t(graph.skip(round + 1)); block < size_t(graph.skip(round)); ++block) {
-      const Buffer sum = partial[blocks[block]], lost = residual_in(how_.residual, chunk(block));
-      report().sent += sum.count;
-      if (encoded) {
-        for (const Buffer x : {sum, lost}) rescale(x, 1 / unit);
-        const codec::Part part{{0, sum.count}, outgoing[wires[block]].span()};
-        how_.payloads.encode(how_.codec, sum, lost, moment_of(how_, uint32_t(rank), chunk(block).begin), {&part, 1});
-        rescale(lost, unit);
-      } else {
-        move_residual(sum, residual_to_add(how_, chunk(block)));
-      }
-    }
-    report().encode += clock_.lap(trace::Phase::encode);
-    const Buffer kept = partial[received(blocks, round)];
-    const Buffer out = encoded ? outgoing[sent(wires, round)] : partial[sent(blocks, round)];
-    const Buffer coming = landed[{0, encoded ? received(wires, round).count : kept.bytes()}];
-    window.exchange(graph.above(round), out.span(), graph.below(round), coming.span());
-    window.finish();
-    report().wire += clock_.lap();
-    if (encoded) {
-      rescale(kept, 1 / unit);
-      std::vector<codec::Part> parts;
-      for (size_t block = 0; block < size_t(graph.blocks(round)); ++block)
-        parts.push_back({blocks[block], coming[wires[block]].span(), graph.below(round)});
-      how_.payloads.add(how_.codec, kept, parts);
-      rescale(kept, unit);
-    } else if (kept.count) {
-      kernels::add_into(kept, {coming.data, kept.count, DType::f32, coming.device}, ReduceOp::sum);
-    }
-    report().decode += clock_.lap(trace::Phase::decode);
-  }
+void CirculantShots::add_on_two_levels(ConstBuffer in, Buffer sums) {
+  const size_t width = chunks_of_holder(how_.codec, layout_.size());
+  Layout blocks = turned(layout_, size_t(net_.rank()));
+  blocks.resize(width);
+  Scratch held = scratch_.another();
+  const Buffer partial = borrow(held, total_of(blocks), DType::f32);
+  for (size_t block = 0; block < width; ++block) kernels::convert_into(partial[blocks[block]], in[chunk(block)]);
+  add_terms(in, partial, blocks);
+  if (width > 1) add_partial_sums(partial, blocks);
   move_residual(partial[blocks[0]], residual_to_add(how_, chunk(0)));
   if (sums.count) complete(partial[blocks[0]], how_.divisor);
   kernels::convert_sparing_zeros(sums, partial[blocks[0]]);
+}
+
+void CirculantShots::add_terms(ConstBuffer in, Buffer partial, const Layout& blocks) {
+  const size_t rank = size_t(net_.rank()), ranks = layout_.size();
+  const Layout wires = turned(wires_, rank);
+  const std::vector<Range> groups = groups_of_blocks(ranks, blocks.size());
+  const size_t each = span_of(wires, groups[0]).count;
+  const Buffer memory = borrow(scratch_, total_of(wires) + each * groups.size(), DType::u8);
+  const auto landing = [&](size_t group) {
+    return memory[{total_of(wires) + each * group, span_of(wires, {0, groups[group].count}).count}];
+  };
+  const auto source = [&](size_t group) { return int((rank + ranks - groups[group].begin) % ranks); };
+
+  std::vector<codec::Part> parts;
+  for (size_t block = blocks.size(); block < ranks; ++block) parts.push_back({chunk(block), memory[wires[block]].span()});
+  how_.payloads.encode(how_.codec, in, how_.residual, moment_of(how_, uint32_t(rank)), parts);
+  report().sent += carried(how_, parts);
+  report().encode += clock_.lap(trace::Phase::encode);
+
+  Window window(net_, kMostInFlight);
+  for (size_t group = 1; group < groups.size(); ++group) {
+    window.make_room();
+    window.exchange(int((rank + groups[group].begin) % ranks), memory[span_of(wires, groups[group])].span(),
+                    source(group), landing(group).span());
+  }
+  window.finish_all();
+  report().wire += clock_.lap();
+  for (size_t group = 1; group < groups.size(); ++group)
+    if (const size_t count = groups[group].count; landing(group).count)
+      how_.payloads.add(how_.codec, partial[span_of(blocks, {0, count})],
+                        parts_in(landing(group), blocks, wires, count, source(group)));
+  report().decode += clock_.lap(trace::Phase::decode);
+}
+
+// In each round a rank sends the upper half of its blocks, and keeps what that loses.
+void CirculantShots::add_partial_sums(Buffer partial, const Layout& blocks) {
+  const codec::Codec& codec = codec_of_partial_sums(how_.codec);
+  const Layout wires = wires_of(blocks, codec, how_.payloads);
+  const Buffer memory = borrow(scratch_, total_of(wires), DType::u8);
+  Window window(net_, 1);
+  for (size_t half = blocks.size() / 2; half > 0; half /= 2) {
+    for (size_t block = half; block < 2 * half; ++block) {
+      const codec::Part part{{0, blocks[block].count}, memory[wires[block]].span()};
+      how_.payloads.encode(codec, partial[blocks[block]], residual_in(how_.residual, chunk(block)),
+                           moment_of(how_, uint32_t(net_.rank()), chunk(block).begin), {&part, 1});
+      report().sent += part.range.count;
+    }
+    report().encode += clock_.lap(trace::Phase::encode);
+    const int above = (net_.rank() + int(half)) % net_.size(), below = (net_.rank() + net_.size() - int(half)) % net_.size();
+    const Buffer landed = memory[span_of(wires, {0, half})];
+    window.exchange(above, memory[span_of(wires, {half, half})].span(), below, landed.span());
+    window.finish();
+    report().wire += clock_.lap();
+    if (landed.count)
+      how_.payloads.add(codec, partial[span_of(blocks, {0, half})], parts_in(landed, blocks, wires, half, below));
+    report().decode += clock_.lap(trace::Phase::decode);
+  }
 }
 
 void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums) {

@@ -1,4 +1,4 @@
-// The two shots of two_shot.cc for many ranks: each takes ceil(log2 P) messages, on the circulant graph.
+// The two shots of two_shot.cc for many ranks: they take O(log P) rounds, and a bounded number of connections.
 #pragma once
 #include <functional>
 
@@ -28,8 +28,13 @@ class CirculantShots {
   void allreduce(ConstBuffer in, Buffer out);
 
  private:
-  void add_on_the_way(ConstBuffer in, Buffer sums);
+  void add_on_two_levels(ConstBuffer in, Buffer sums);
+  // `partial` has the sums of the blocks that this rank holds, and `blocks` says where each lies in it.
+  void add_terms(ConstBuffer in, Buffer partial, const Layout& blocks);
+  void add_partial_sums(Buffer partial, const Layout& blocks);
   void add_at_owners(ConstBuffer in, Buffer sums);
+  // Block i of a rank is chunk (rank + i) mod P.
+  Range chunk(size_t block) const { return layout_[(size_t(net_.rank()) + block) % layout_.size()]; }
   codec::Report& report() { return how_.feedback.report; }
 
   Net& net_;
