@@ -2,7 +2,7 @@
 
     sudo .venv/bin/python bench/training_suite.py --json out/training-suite.json
 
-Three further tasks have wide matrices, and compare "lowrank:0.5" with torch's PowerSGD.
+Four further tasks have wide matrices, and compare "lowrank:0.5" with torch's PowerSGD. Two run on 2, 8 and 32 ranks.
 
 It needs root, Debian's wordnet-base, dataset-fashion-mnist and python3-doc, and downloads MiniLM and distilgpt2.
 docs/performance/training.md has the method. The exit code is 1 if a target is missed.
@@ -26,9 +26,9 @@ from harness.document import load, resume, save
 from harness.hosts import require_hosts
 from harness.targets import Targets
 
-from .suite.report import LOW_RANK_METHODS, METHODS, STRESS_METHODS, Report
-from .suite.runs import measure
-from .suite.tasks import STRESS_TASKS, TASKS, WIDE_TASKS
+from .suite.report import LOW_RANK_METHODS, METHODS, SCALING_METHODS, STRESS_METHODS, Report
+from .suite.runs import AUTO_CODECS, DENSE, SHORTER, measure
+from .suite.tasks import SCALING_TASKS, STRESS_TASKS, TASKS, WIDE_TASKS, reference_of
 
 SCHEMA = "pycoll-training-suite/1"
 
@@ -69,6 +69,11 @@ def run_all(args: argparse.Namespace) -> list[dict[str, Any]]:
 
 
 def default_methods(task: str) -> tuple[str, ...]:
+    if task in SCALING_TASKS:
+        methods = SCALING_METHODS[-2:] if task.startswith("transformer") else SCALING_METHODS  # Its runs are long.
+        return (DENSE, SHORTER) * (task == reference_of(task)) + methods
+    if task == "recommender":
+        return (*LOW_RANK_METHODS, AUTO_CODECS[-1])
     if task == "minilm":
         return METHODS + LOW_RANK_METHODS
     return STRESS_METHODS if task in STRESS_TASKS else LOW_RANK_METHODS if task in WIDE_TASKS else METHODS

@@ -17,7 +17,7 @@ import torch
 from gpt.text import read
 
 SHARE = Path("/usr/share")
-WORDS = 8192
+WORDS, RATED = 8192, 4000
 MINILM, DISTILGPT2 = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilgpt2"
 
 
@@ -108,6 +108,16 @@ def sines() -> Data:
 def moves() -> Data:
     """Random points in eight dimensions, and random actions."""
     return _hold_out(Examples(*torch.rand(2, 60_000, 8, generator=torch.Generator().manual_seed(0)) - 0.5), 4096)
+
+
+@cache
+def ratings() -> Data:
+    """Synthetic ratings of 4,000 users and items, whose popularity follows Zipf's law. x: the user and the item."""
+    generator = torch.Generator().manual_seed(0)
+    tastes, traits = torch.randn(2, RATED, 4, generator=generator) / 4**0.25
+    x = torch.multinomial(1 / torch.arange(10.0, RATED + 10), 800_000, True, generator=generator).view(-1, 2)
+    y = (tastes[x[:, 0]] * traits[x[:, 1]]).sum(1) + 0.3 * torch.randn(len(x), generator=generator)
+    return _hold_out(Examples(x, y), 20_000)
 
 
 def _shrunk(images: torch.Tensor) -> torch.Tensor:

@@ -10,7 +10,7 @@ import torch
 from gpt.model import GPT
 from torch import nn
 
-from .data import DISTILGPT2, MINILM, WORDS
+from .data import DISTILGPT2, MINILM, RATED, WORDS
 
 
 class WordModel(nn.Module):
@@ -107,6 +107,17 @@ class Denoiser(nn.Module):
         for block in self.blocks:
             x = x + block(x)
         return angle.sin() * noisy + angle.cos() * self.last(x)
+
+
+class Recommender(nn.Module):
+    """Matrix factorization. A step uses few rows of its two tables."""
+
+    def __init__(self, width: int = 64) -> None:
+        super().__init__()
+        self.users, self.items = (nn.Embedding.from_pretrained(torch.randn(RATED, width) / 10, False) for _ in "ui")
+
+    def forward(self, pairs: torch.Tensor) -> torch.Tensor:
+        return (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(1)
 
 
 def cnn(norm: Callable[[int], nn.Module]) -> nn.Module:

@@ -23,10 +23,11 @@ from .runs import (
     TORCH_POWERSGD,
     TWO_BITS,
 )
-from .tasks import ORDINARY_TASKS, TASKS
+from .tasks import ORDINARY_TASKS, RANKS, TASKS, reference_of
 
 DEFAULT, SHORT_ROUNDS = "sparseloco", "sparseloco sync_every=5"
 LOW_RANK_METHODS = (DENSE, SHORTER, LOW_RANK, TORCH_POWERSGD)
+SCALING_METHODS = (*AUTO_CODECS[1:], LOW_RANK)
 STRESS_METHODS = (DENSE, SHORTER, *AUTO_CODECS)
 METHODS = (*STRESS_METHODS, ALONE, TWO_BITS, ROTATED, ONE_BIT, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
 
@@ -38,7 +39,7 @@ class Report:
         dense = {(run["task"], run["seed"]): run for run in runs if run["method"] == DENSE}
         self._pairs: dict[str, dict[str, list[tuple[Any, Any]]]] = {}
         for run in runs:
-            if reference := dense.get((run["task"], run["seed"])):
+            if reference := dense.get((reference_of(run["task"]), run["seed"])):
                 self._pairs.setdefault(run["task"], {}).setdefault(run["method"], []).append((run, reference))
 
     def loss(self, task: str, method: str) -> float:
@@ -59,9 +60,14 @@ class Report:
         The dense loss is taken for a power of the number of steps, through the full and the shorter run. The result
         is None if the shorter run is missing, or did not end higher.
         """
-        if not {method, SHORTER} <= self._pairs[task].keys() or self.loss(task, SHORTER) <= 0:
+        reference = reference_of(task)
+        if (
+            method not in self._pairs[task]
+            or SHORTER not in self._pairs[reference]
+            or self.loss(reference, SHORTER) <= 0
+        ):
             return None
-        exponent = math.log1p(self.loss(task, method) / 100) / math.log1p(self.loss(task, SHORTER) / 100)
+        exponent = math.log1p(self.loss(task, method) / 100) / math.log1p(self.loss(reference, SHORTER) / 100)
         return 100 * (SHORTER_SHARE**-exponent - 1)
 
     def table(self) -> str:
@@ -91,6 +97,7 @@ class Report:
     def check(self, targets: Targets) -> None:
         self._check_codecs_of_auto(targets)
         self._check_low_rank(targets)
+        self._check_ranks(targets)
         self._check_averaging(targets, ROTATED, ratio=15, average=1.5, worst=3, points=1)
         self._check_averaging(targets, ONE_BIT, ratio=28, average=2, worst=4, points=1.5)
         for task in ORDINARY_TASKS:
@@ -139,6 +146,13 @@ class Report:
             if TORCH_POWERSGD in self._pairs[task]:
                 lead = self.loss(task, TORCH_POWERSGD) - loss
                 targets.check(f"{what}: lead over torch's PowerSGD, in % of the dense loss", lead, least=0)
+
+    def _check_ranks(self, targets: Targets) -> None:
+        few, many = (f"transformer/{ranks}" for ranks in (RANKS[0], RANKS[-1]))
+        for method in SCALING_METHODS:
+            if all(method in self._pairs.get(task, ()) for task in (few, many)):
+                added = self.loss(many, method) - self.loss(few, method)
+                targets.check(f"{method}: points that {RANKS[-1]} ranks add to the transformer's loss", added, most=1.5)
 
     def _check_averaging(
         self, targets: Targets, method: str, *, ratio: float, average: float, worst: float, points: float

@@ -83,6 +83,15 @@ class Task:
         return {"loss": loss / test.y.numel(), "accuracy": 100 * correct / test.y.numel()}
 
 
+class SplitTask(Task):
+    """`batch` is that of all ranks together. A step has the same examples on any number of ranks."""
+
+    def batches(self, rank: int, seed: int) -> tuple[torch.Tensor, ...]:
+        generator = torch.Generator().manual_seed(seed)
+        rows = torch.randint(len(self.data().train.x), (self.steps, self.batch), generator=generator)
+        return tuple(rows[:, rank :: self.ranks])
+
+
 class ControlTask(Task):
     """DDPG. The actor's loss also fills the critic's gradients, which the loop discards. x: states. y: actions."""
 
@@ -151,5 +160,21 @@ WIDE_TASKS = {
     "distilgpt2-all": Task(data.verbs, partial(models.PretrainedGPT2, trains_all=True), _ADAMW, 1e-4, 2, 30, 8),
     "width-256": _WIDE,
     "width-256-muon": replace(_WIDE, muon=Float32Muon, lr=2e-3),
+    "recommender": Task(data.ratings, models.Recommender, _ADAMW, 2e-2, ranks=2, steps=600, batch=256, clips=False),
 }
-TASKS = ORDINARY_TASKS | STRESS_TASKS | WIDE_TASKS
+
+RANKS = 2, 8, 32
+SCALED = {
+    "transformer": SplitTask(
+        partial(data.words, 1024), partial(models.WordModel, 1024, 256), _PRETRAINING, 1e-3, 2, 300, 32
+    ),
+    "diffusion": SplitTask(data.noisy_clothes, models.Denoiser, _PRETRAINING, 1.6e-2, ranks=2, steps=300, batch=1024),
+}
+# These show the loss against the ranks. Their dense runs would all be alike, so only the first of each has one.
+SCALING_TASKS = {f"{name}/{ranks}": replace(task, ranks=ranks) for name, task in SCALED.items() for ranks in RANKS}
+TASKS = ORDINARY_TASKS | STRESS_TASKS | WIDE_TASKS | SCALING_TASKS
+
+
+def reference_of(task: str) -> str:
+    """The task whose dense runs it is compared with."""
+    return f"{task.partition('/')[0]}/{RANKS[0]}" if task in SCALING_TASKS else task
