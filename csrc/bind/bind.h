@@ -16,6 +16,7 @@ void bind_work(pybind11::module_& m);
 void bind_device(pybind11::module_& m);
 void bind_backup(pybind11::module_& m);
 void bind_stream_mark(pybind11::module_& m);
+void bind_low_rank(pybind11::module_& m);
 void bind_payloads(pybind11::module_& m);
 void bind_codec(pybind11::module_& m);
 void bind_predict(pybind11::module_& m);

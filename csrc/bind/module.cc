@@ -79,6 +79,7 @@ PYBIND11_MODULE(_core, m) {
   pycoll::bind::bind_stream_mark(m);
   pycoll::bind::bind_codec(m);
   pycoll::bind::bind_payloads(m);
+  pycoll::bind::bind_low_rank(m);
   pycoll::bind::bind_membership(m);
   pycoll::bind::bind_trace(m);
   pycoll::bind::bind_communicator(m);

@@ -1,10 +1,12 @@
 // Finds the kernels of kernels/chunk_codec.h for a codec. The module _cuda sets the implementation when it is imported.
 #pragma once
 #include <memory>
+#include <span>
 
 #include "codec/topk.h"
 #include "core/scratch.h"
 #include "kernels/chunk_codec.h"
+#include "kernels/low_rank.h"
 
 namespace pycoll::codec {
 
@@ -20,6 +22,9 @@ class ChunkCodecs {
   virtual void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) = 0;
   // Multiplies f32 or halves by a factor in the device's memory. It costs nothing if that is 1, and 0 clears NaN too.
   virtual void rescale(Buffer x, const float* factor) = 0;
+  // This alone takes its stream as an argument.
+  virtual void run_low_rank(kernels::low_rank::Step step, const kernels::low_rank::Bucket& bucket,
+                            std::span<const kernels::low_rank::Matrix> matrices, DeviceRuntime::Stream stream) = 0;
 };
 
 // Raises DeviceError where none was set.

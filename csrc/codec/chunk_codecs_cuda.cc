@@ -4,6 +4,7 @@
 #include "codec/randomk.h"
 #include "codec/tiles.h"
 #include "kernels/device/chunks_cuda.h"
+#include "kernels/device/low_rank_cuda.h"
 
 namespace pycoll::codec {
 namespace {
@@ -36,6 +37,11 @@ class CudaChunkCodecs final : public ChunkCodecs {
   }
 
   void rescale(Buffer x, const float* factor) override { kernels::cuda::rescale(x, factor, current_stream()); }
+
+  void run_low_rank(kernels::low_rank::Step step, const kernels::low_rank::Bucket& bucket,
+                    std::span<const kernels::low_rank::Matrix> matrices, DeviceRuntime::Stream stream) override {
+    kernels::cuda::run_low_rank(step, bucket, matrices, stream);
+  }
 };
 
 }  // namespace

@@ -10,6 +10,7 @@ from .. import _core
 from ..arguments import check_name
 from ..device_arrays import cupy_of
 from ..errors import InvalidArgument
+from .factored_bucket import FIRST_RULE
 from .zero_pages import numpy_zeros, torch_zeros
 
 
@@ -38,6 +39,7 @@ class Feedback(_core.Feedback):
         self.factors: dict[str, Any] = {}  # of PowerSGD, or of the rotations before Elias
         self._noted: dict[str, Any] | None = None
         self._rule = 0.0, 1.0
+        self._low_rank_rule = FIRST_RULE  # It loses nothing, as direct calls promise. Optimizers choose their own.
         super().__init__(self.residual)
 
     def _set_rule(self, bound: float, feed: float) -> None:

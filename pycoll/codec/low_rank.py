@@ -14,15 +14,13 @@ from ..device_arrays import check_storage
 from ..errors import InvalidArgument
 from ..trace.codec_span import CodecSpan, Phase
 from .codecs import Elias
-from .exact_products import orthonormal_rows
-from .factored_matrix import FactoredMatrix
+from .factored_bucket import FactoredBucket, Matrix
 from .feedback import Feedback
-from .matrices import cast, library_of, plain_arithmetic, zeros
+from .matrices import library_of, plain_arithmetic
 
 FACTOR_CODEC, NARROW_CODEC = Elias(3), Elias(2)
 _LEAST_SIDE = 64
 _BOUND_FACTOR = 2  # Factors leave more behind than a quantizer, so their residual may be so many times as long.
-_MOST_SHIFT = 40  # A long factor is multiplied by at most this power of two.
 _TYPES = ("float32", "float16", "bfloat16")
 
 
@@ -51,14 +49,16 @@ class LowRankRun:
         self._is_long_sent = self._is_done = False
         self._ends = [0, *itertools.accumulate(math.prod(array.shape) for array in inputs)]
         ranks = [rank_within(how.bits, tuple(array.shape)) for array in inputs]
-        self._matrices: dict[int, FactoredMatrix] = {}
-        for i in (i for i, rank in enumerate(ranks) if rank):
-            kept = None if residual is None else residual[self._ends[i] : self._ends[i + 1]]
-            arrays = (a if a is None else a.reshape(len(inputs[i]), -1) for a in (inputs[i], outputs[i], kept))
-            self._matrices[i] = FactoredMatrix(next(arrays), next(arrays), next(arrays), ranks[i], how.seed)
-        if self._matrices:
+        self._factored = [i for i, rank in enumerate(ranks) if rank]
+        self._bucket: FactoredBucket | None = None
+        if self._factored:
             self._like = inputs[0]
-            self._send_short()
+            matrices = [self._matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored]
+            rule, bound = feedback._low_rank_rule, _BOUND_FACTOR * feedback._rule[0]
+            with self._computing("encode"):
+                self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, how.seed)
+                short = self._bucket.make_short()
+            self._start(comm, short, Feedback())
         for rank, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):
             if not rank:  # Neighbours share a call, since their residual is in one piece.
                 begin, *_, end = [*(places := list(group)), places[-1] + 1]
@@ -70,48 +70,31 @@ class LowRankRun:
     def __repr__(self) -> str:
         return f"<pycoll.Work of {self._how!r}: {'done' if self._is_done else 'to be waited for'}>"
 
-    def _send_short(self) -> None:
-        with self._computing("encode"):
-            library, matrices = library_of(self._like), self._matrices.values()
-            shapes = [*(matrix.short_shape for matrix in matrices), (len(matrices),)]
-            short, (*self._shorts, self._shifts) = self._joined(shapes)
-            bound = _BOUND_FACTOR * self._feedback._rule[0]
-            sizes = library.stack([matrix.add_residual(bound) for matrix in matrices])
-            for (i, matrix), part in zip(self._matrices.items(), self._shorts, strict=True):
-                matrix.make_short(part, self._guess(i))
-            # Long factors share the codec's blocks too, and need scales that all ranks know. These travel along.
-            self._shifts[:] = library.nan_to_num(library.log2(sizes.max() / sizes), posinf=0).clip(0, _MOST_SHIFT)
-        self._start(self._comm, short, Feedback())
-
-    def _guess(self, i: int) -> Any:
-        """The matrix's last long factor. Ranks may have different ones, or none, and still get the same result."""
+    def _matrix(self, i: int, x: Any, out: Any, rank: int) -> Matrix:
+        x, out = (each if each.ndim == 2 else each.reshape(len(each), -1) for each in (x, out))
         guesses = self._feedback.factors.get("q", ())
         guess = guesses[i] if i < len(guesses) else None
-        if guess is None or tuple(guess.shape) != self._matrices[i].long_shape:
-            return None
-        if isinstance(self._like, np.ndarray):
-            return np.asarray(guess)
-        return library_of(self._like).as_tensor(guess, device=self._like.device)  # A checkpoint's is NumPy's.
+        if guess is None or tuple(guess.shape) != (rank, max(x.shape)):
+            guess = None
+        elif isinstance(x, np.ndarray):
+            guess = np.asarray(guess)
+        else:
+            guess = library_of(x).as_tensor(guess, device=x.device)  # A checkpoint's is NumPy's.
+        return Matrix(x, out, rank, self._ends[i], guess)
 
     def has_short(self) -> bool:
         """True if send_long() would not wait."""
-        return not self._matrices or bool(self._calls[0][0].done())
+        return not self._bucket or bool(self._calls[0][0].done())
 
     def send_long(self, comm: Any, timeout: float | None = None) -> None:
         """Starts the second all-reduce, unless it has been. comm: the first one's, or a duplicate of it."""
-        if self._is_long_sent or not self._matrices:
+        if self._is_long_sent or not self._bucket:
             return
         self._calls[0][0].wait(timeout)
         with self._computing("encode"):
-            shapes = [matrix.long_shape for matrix in self._matrices.values()]
-            (self._long, self._longs), (mean, self._means) = self._joined(shapes), self._joined(shapes)
-            self._error = zeros(mean, len(mean))
-            shifts = cast(library_of(mean).nan_to_num(self._shifts).round().clip(0, _MOST_SHIFT), "int64")
-            parts = self._longs, orthonormal_rows(self._shorts), cast(2**shifts, "float32")
-            for matrix, long, basis, scale in zip(self._matrices.values(), *parts, strict=True):
-                matrix.make_long(long, basis, scale)
+            long, errors, means = self._bucket.make_long()
         self._is_long_sent = True
-        self._start(comm, self._long, Feedback(residual=self._error), out=mean)
+        self._start(comm, long, Feedback(residual=errors), out=means)
 
     def wait(self, timeout: float | None = None) -> None:
         """Waits for all all-reduces, and writes the result and the residual."""
@@ -121,16 +104,14 @@ class LowRankRun:
         for work, _ in self._calls:
             work.wait(timeout)
         guesses: list[Any] = [None] * (len(self._ends) - 1)
-        if self._matrices:
+        if self._bucket:
             with self._computing("decode"):
-                self._long -= self._error
-                for (i, matrix), sent, mean in zip(self._matrices.items(), self._longs, self._means, strict=True):
-                    matrix.finish(sent, mean, self._comm.size if self._options["op"] == "sum" else 1)
-                    guesses[i] = mean
-            del self._long, self._longs, self._error
+                found = self._bucket.finish(self._comm.size if self._options["op"] == "sum" else 1)
+            for i, guess in zip(self._factored, found, strict=True):
+                guesses[i] = guess
         self._feedback.factors = {"q": guesses}
         self._note()
-        self._is_done, self._matrices, self._calls = True, {}, []
+        self._is_done, self._bucket, self._calls = True, None, []
 
     def done(self) -> bool:
         """True after wait()."""
@@ -144,12 +125,6 @@ class LowRankRun:
     def _start(self, comm: Any, x: Any, feedback: Feedback, **given: Any) -> None:
         options = self._options | {"op": "avg", "codec": FACTOR_CODEC} | given
         self._calls.append((comm.allreduce(x, feedback=feedback, wait=False, **options), feedback))
-
-    def _joined(self, shapes: list[Any]) -> tuple[Any, list[Any]]:
-        """A flat array of zeros, and views of it in these shapes."""
-        ends = list(itertools.accumulate(map(math.prod, shapes), initial=0))
-        flat = zeros(self._like, ends[-1])
-        return flat, [flat[a:b].reshape(shape) for (a, b), shape in zip(itertools.pairwise(ends), shapes, strict=True)]
 
     @contextmanager
     def _computing(self, phase: Phase) -> Iterator[None]:
@@ -180,7 +155,9 @@ def _checked(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], lis
                 f"{got} PowerSGD and {kind}, wanted C-contiguous float32, float16 or bfloat16, NumPy's or torch's"
             )
         if tensor is not None:
-            arrays[i] = library_of(tensor).from_numpy(array) if is_numpy else array.detach()
+            arrays[i] = (
+                library_of(tensor).from_numpy(array) if is_numpy else array.detach() if array.requires_grad else array
+            )
             if arrays[i].device != tensor.device:
                 raise InvalidArgument(f"{got} PowerSGD with arrays or a residual on several devices, wanted one")
     residual = None if residual is None else arrays.pop().reshape(-1)

@@ -41,44 +41,45 @@ def zeros(like: Any, *shape: int, dtype: str = "float32") -> Any:
     return like.new_zeros(shape, dtype=getattr(library_of(like), dtype))
 
 
-def arange(like: Any, count: int) -> Any:
-    return np.arange(count) if isinstance(like, np.ndarray) else library_of(like).arange(count, device=like.device)
+def empty(like: Any, *shape: int, dtype: str = "float32") -> Any:
+    if isinstance(like, np.ndarray):
+        return np.empty(shape, dtype)
+    return like.new_empty(shape, dtype=getattr(library_of(like), dtype))
+
+
+def matrix_in(flat: Any, first: int, rows: int, columns: int, *, is_transposed: bool = False) -> Any:
+    """A view of a flat array from element `first` on. It takes torch one operation."""
+    if isinstance(flat, np.ndarray):
+        matrix = flat[first : first + rows * columns].reshape(rows, columns)
+        return matrix.T if is_transposed else matrix
+    order = -1 if is_transposed else 1
+    return flat.as_strided((rows, columns)[::order], (columns, 1)[::order], flat.storage_offset() + first)
 
 
 def pieces(x: Any, rows: Any = None) -> Iterator[Any]:
-    """Indices that together select all rows of `x`, or those of which `rows` has the numbers."""
+    """Indices that together select all rows of `x`, or those of which `rows` has the numbers.
+
+    torch multiplies float32 without a temporary, so that takes one piece, which is None.
+    """
+    if rows is None and not isinstance(x, np.ndarray) and x.itemsize == 4:
+        yield None
+        return
     step = max((_HOST_PIECE if is_on_host(x) else _DEVICE_PIECE) // x.shape[1], _LEAST_ROWS)
     for begin in range(0, len(x if rows is None else rows), step):
         yield slice(begin, begin + step) if rows is None else rows[begin : begin + step]
 
 
-def row_norms(x: Any) -> Any:
-    if isinstance(x, np.ndarray):
-        return np.sqrt(np.einsum("ij,ij->i", x, x, dtype=np.float32))
-    torch = library_of(x)
-    if not x.is_contiguous():  # torch's norm is slow across strides.
-        return torch.cat([x[rows].square().sum(1) for rows in pieces(x)]).sqrt()
-    return torch.cat([torch.linalg.vector_norm(x[rows].float(), dim=1) for rows in pieces(x)])
-
-
-def clear_rows(x: Any, flags: Any) -> None:
-    """flags: one for each row, or one for all. A host writes to no other row, and it does not wait for a GPU."""
-    if not is_on_host(x):
-        x.masked_fill_(flags.reshape(-1, 1), 0)
-    elif flags.any():
-        x[library_of(x).where(flags)[0] if flags.ndim else ...] = 0
-
-
 def put_product(x: Any, rows: Any, a: Any, b: Any, *, adds: bool) -> None:
-    """x[rows] = a @ b, or +=. x may be transposed, and have 16 bits."""
+    """x[rows] = a @ b, or +=. rows: None for all. x may be transposed, and have 16 bits."""
     if isinstance(x, np.ndarray):
         product = a @ b if x.flags.c_contiguous else (b.T @ a.T).T
-    elif isinstance(rows, slice) and x.dtype == a.dtype:
-        x[rows].addmm_(a, b, beta=int(adds))
+    elif (rows is None or isinstance(rows, slice)) and x.dtype == a.dtype:
+        (x if rows is None else x[rows]).addmm_(a, b, beta=int(adds))
         return
     else:
         product = a @ b if x.is_contiguous() else (b.T @ a.T).T
-        product = product if adds else product.to(x.dtype)
+        product = product if adds or isinstance(rows, slice) else product.to(x.dtype)
+    rows = ... if rows is None else rows
     if adds:
         x[rows] += product
     else:

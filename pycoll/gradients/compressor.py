@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ..codec.factored_bucket import FIRST_RULE, LATEST_RULE
 from ..codec.feedback import Feedback
 from ..codec.parse import named
 from ..comm import Communicator
@@ -21,7 +22,7 @@ from .store import FeedbackStore, Tensors, View
 if TYPE_CHECKING:
     import torch
 
-VERSION = 1  # It is that of the entry "feedback" in a state dict.
+VERSION = 2  # It is that of the entry "feedback" in a state dict.
 
 
 class Compressor:
@@ -38,6 +39,7 @@ class Compressor:
 
     def __init__(self, compression: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
         self.compression, self.store, self.feed = compression, FeedbackStore(compression, is_numpy=is_numpy), FEED
+        self._low_rank_rule = LATEST_RULE
         self.auto = compression.codec if compression and isinstance(compression.codec, AutoCodec) else None
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
         self.holds_gradients = compression is not None and (bool(compression.momentum) or holds_back(compression.codec))
@@ -131,6 +133,7 @@ class Compressor:
             return {}
         if feedback is not None:
             feedback._set_rule(*rule_for(codec, self.feed))
+            feedback._low_rank_rule = self._low_rank_rule
         return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.compression.intra_node}
 
     @property
@@ -253,7 +256,8 @@ class Compressor:
         has_scale: False for a front end that saves its residuals with their scale.
         """
         scale = self.store.scale if has_scale and not self._rolls_back else None
-        return {"version": VERSION, "feed": self.feed, **({"scale": scale} if scale else {})}
+        rules = {"feed": self.feed, "low_rank": self._low_rank_rule}
+        return {"version": VERSION, **rules, **({"scale": scale} if scale else {})}
 
     def auto_entry(self) -> dict[str, Any]:
         """A state dict's entry "auto", or nothing."""
@@ -262,6 +266,8 @@ class Compressor:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes what read_entry() returned, after residuals without a loss scale have been loaded."""
         self.feed, self._undo = state["feed"], None
+        has_factors = self.compression is not None and self.compression.codec.has_encoded_factors
+        self._low_rank_rule = state["low_rank"] if has_factors else LATEST_RULE
         if not self._rolls_back:
             self.store.rescale(state.get("scale"))
 
@@ -275,6 +281,11 @@ def _combined(parts: list[Workload]) -> Workload:
 def read_entry(saved: Entries | None) -> dict[str, Any]:
     """The checked entry "feedback" of a rank's state. None stands for a new run. Raises InvalidArgument."""
     if saved is None or "feedback" not in saved.state:
-        return {"feed": 1.0 if saved else FEED}  # Releases without the entry added all of the residual.
+        # Releases without the entry added all of the residual, and had no low-rank codec.
+        return {"feed": 1.0 if saved else FEED, "low_rank": LATEST_RULE}
     entry = saved.part("feedback").versioned(VERSION)
-    return {key: entry.positive(key) for key in ("feed", *({"scale"} & entry.state.keys()))}
+    if entry.state.get("version", 1) == 1:  # A run without factors has used another codec, and so has no rule to keep.
+        rule = FIRST_RULE if saved.state.get("factors") else LATEST_RULE
+    elif (rule := entry.whole("low_rank")) not in (FIRST_RULE, LATEST_RULE):
+        raise entry.wrong("low_rank", f"{FIRST_RULE} or {LATEST_RULE}")
+    return {key: entry.positive(key) for key in ("feed", *({"scale"} & entry.state.keys()))} | {"low_rank": rule}

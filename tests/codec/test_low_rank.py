@@ -12,7 +12,6 @@ from support.sum_order import regrouped
 import pycoll
 from pycoll import loopback
 from pycoll.codec import parse
-from pycoll.codec.exact_products import exact_factor, orthonormal_rows
 
 HALF = pycoll.PowerSGD(bits=0.5)
 SHAPES = [(300, 70), (10, 500), (50,), (96, 8, 5, 5), (128, 128), (400, 3)]

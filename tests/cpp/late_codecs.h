@@ -79,6 +79,10 @@ class LateCodecs final : public codec::DeviceCodecs, public codec::ChunkCodecs {
   }
   std::unique_ptr<kernels::TopkChunkCodec> top_k(const codec::TopK&, Scratch&) override { return nullptr; }
   void rescale(Buffer, const float*) override { throw DeviceError("no collective rescales"); }
+  void run_low_rank(kernels::low_rank::Step, const kernels::low_rank::Bucket&,
+                    std::span<const kernels::low_rank::Matrix>, DeviceRuntime::Stream) override {
+    throw DeviceError("no collective makes factors");
+  }
   void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) override {
     device_.enqueue(current_stream(), [=] {
       const auto term = [&](size_t rank) { return host(terms[{rank * out.count, out.count}]); };

@@ -2,7 +2,8 @@
 // call's error suggests. So the codec encodes a rank's terms once and the result once, as on few ranks.
 //
 // A reduce-scatter has two levels. Each rank sends its payloads straight to at most 64 others, each of which adds up
-// the terms of W neighbouring chunks. These partial sums then meet in log2 W rounds, as bf16 or f32. Up to 64 ranks W is
+// the terms of W neighbouring chunks. These partial sums then meet in log2 W rounds, as bf16 or f32. Up to 64 ranks W
+// is
 // 1. Sums of sparse payloads would have to be selected again, so these are passed on as they are, and added by their
 // owners in rank order. An allgather passes payloads on as they are, and all ranks decode the same bytes.
 //
@@ -34,7 +35,7 @@ double bytes_of_element(const codec::Codec& codec) {
 // Partial sums travel in a format whose rounding is negligible beside the codec's.
 const codec::Codec& codec_of_partial_sums(const codec::Codec& codec) {
   static const codec::Codec *const bf16 = codec::make_cast(kernels::ValueFormat::bf16).release(),
-                                  *const f32 = codec::make_cast(kernels::ValueFormat::f32).release();
+                                   *const f32 = codec::make_cast(kernels::ValueFormat::f32).release();
   return bytes_of_element(codec) < 1.5 ? *bf16 : *f32;
 }
 
@@ -50,7 +51,9 @@ size_t chunks_of_holder(const codec::Codec& codec, size_t ranks) {
 // `width` in both directions, so that a rank sends to the ranks from which it receives, and needs half the connections.
 std::vector<Range> groups_of_blocks(size_t ranks, size_t width) {
   const size_t groups = (ranks + width - 1) / width;
-  const auto begin = [&](size_t group) { return group <= groups / 2 ? group * width : ranks - (groups - group) * width; };
+  const auto begin = [&](size_t group) {
+    return group <= groups / 2 ? group * width : ranks - (groups - group) * width;
+  };
   std::vector<Range> all;
   for (size_t group = 0; group < groups; ++group) all.push_back({begin(group), begin(group + 1) - begin(group)});
   return all;
@@ -58,7 +61,8 @@ std::vector<Range> groups_of_blocks(size_t ranks, size_t width) {
 
 Layout wires_of(const Layout& layout, const codec::Codec& codec, codec::Payloads& payloads) {
   std::vector<size_t> bytes;
-  for (const Range& chunk : layout) bytes.push_back(kernels::round_up(payloads.bytes(codec, chunk.count), kWireAlignment));
+  for (const Range& chunk : layout)
+    bytes.push_back(kernels::round_up(payloads.bytes(codec, chunk.count), kWireAlignment));
   return layout_of(bytes);
 }
 
@@ -147,7 +151,8 @@ void CirculantShots::add_terms(ConstBuffer in, Buffer partial, const Layout& blo
   const auto source = [&](size_t group) { return int((rank + ranks - groups[group].begin) % ranks); };
 
   std::vector<codec::Part> parts;
-  for (size_t block = blocks.size(); block < ranks; ++block) parts.push_back({chunk(block), memory[wires[block]].span()});
+  for (size_t block = blocks.size(); block < ranks; ++block)
+    parts.push_back({chunk(block), memory[wires[block]].span()});
   how_.payloads.encode(how_.codec, in, how_.residual, moment_of(how_, uint32_t(rank)), parts);
   report().sent += carried(how_, parts);
   report().encode += clock_.lap(trace::Phase::encode);
@@ -181,7 +186,8 @@ void CirculantShots::add_partial_sums(Buffer partial, const Layout& blocks) {
       report().sent += part.range.count;
     }
     report().encode += clock_.lap(trace::Phase::encode);
-    const int above = (net_.rank() + int(half)) % net_.size(), below = (net_.rank() + net_.size() - int(half)) % net_.size();
+    const int above = (net_.rank() + int(half)) % net_.size(),
+              below = (net_.rank() + net_.size() - int(half)) % net_.size();
     const Buffer landed = memory[span_of(wires, {0, half})];
     window.exchange(above, memory[span_of(wires, {half, half})].span(), below, landed.span());
     window.finish();

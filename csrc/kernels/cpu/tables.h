@@ -6,6 +6,7 @@
 #include "kernels/cpu/reduce_table.h"
 #include "kernels/cpu/tiles_table.h"
 #include "kernels/cpu/topk_table.h"
+#include "kernels/low_rank.h"
 #include "kernels/rotation.h"
 #include "kernels/simd.h"
 
@@ -15,6 +16,10 @@ struct ProductTable {
   void (*add)(const MatrixProduct&);
 };
 
+struct LowRankTable {
+  decltype(&low_rank::run_task) run;
+};
+
 // An entry is null where the instruction set has no such body, or is not compiled in.
 struct Tables {
   const Table* reduce;
@@ -22,6 +27,7 @@ struct Tables {
   const TopkTable* topk;
   const EliasTable* elias;
   const ProductTable* product;
+  const LowRankTable* low_rank;
   const TilesEncoder* dense_tiles;  // It takes only the tiles that send every element.
   const TilesTable* tiles;
   const DeltaTable* delta;

@@ -212,7 +212,8 @@ def compressed(codec: Codec, bucket: Bucket, group: Group, speed: Speed, add: fl
     if codec.bits is None:
         p, q = sum(rank * rows for rank, rows, _ in thin), sum(rank * columns for rank, _, columns in thin)
         return dense(p + whole, group, add) + dense(q, group, add) + products
-    calls = [Call(sum(rank * side(sides) for rank, *sides in thin), codec=FACTOR_CODEC) for side in (min, max)]
+    short = sum((rank + 1) * min(sides) for rank, *sides in thin)  # One more row has the weights.
+    calls = [Call(count, codec=FACTOR_CODEC) for count in (short, sum(rank * max(sides) for rank, *sides in thin))]
     calls.append(Call(whole, codec=NARROW_CODEC))
     return sum((_timed(call, group, Speed(0.0), add) for call in calls if call.elements), products)
 

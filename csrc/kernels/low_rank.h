@@ -1,0 +1,66 @@
+// All arithmetic of the codec "lowrank" except its four large matrix products, which are left to a BLAS.
+// pycoll/codec/low_rank.py has the order of the work, and docs/codec-internals.md the method.
+//
+// A matrix has a long and a short side, whichever of them its rows are. It is approximated by two factors of `rank`
+// rows each. Steps that read only what all ranks share give the same bits on every instruction set and on CUDA.
+#pragma once
+#include <cstddef>
+#include <cstdint>
+
+#include "kernels/values.h"
+
+namespace pycoll::kernels::low_rank {
+
+// In their order. A step consists of independent tasks, and sees all that earlier steps wrote.
+enum class Step : uint8_t {
+  measure,       // norms of the gradient and of the residual
+  decide,        // the residual's bound, and the weights of the short side
+  add_gradient,  // residual += gradient
+  scale_short,   // before the first allreduce
+  round_short,   // These five make the mean of the short factors orthonormal.
+  multiply_rows,
+  eliminate,
+  combine_rows,
+  round_basis,
+  round_long,  // after the second allreduce
+  weigh_long,
+  make_guess,
+};
+
+// An array that a step does not use may be null.
+struct Matrix {
+  const void* x;
+  void* residual;       // It is null without error feedback.
+  float* short_factor;  // [rank, short side], and under the second rule one more row for the weights
+  float* basis;         // [rank, short side]: the result is the long factor times this.
+  float* projector;     // [rank, short side]: the long factor is the matrix times this.
+  double* system;       // [rank, 2 * rank]
+  float* long_factor;   // [rank, long side]; round_long leaves what is to be added to the residual.
+  float* error;         // what encoding lost of that; round_long leaves the rounded mean.
+  float* mean;          // of the long factors; make_guess leaves the next guess, and add_gradient a first one.
+  // These work_count() elements last for the whole operation. The first are flags: after `decide` for the rows that
+  // have anything to send, and after round_long for the indices of the long side at which a product is not zero.
+  float* work;
+  uint32_t rows, columns, rank;
+  uint32_t number;  // in its bucket
+  ValueFormat x_format, residual_format;
+};
+
+// What a bucket's matrices have in common.
+struct Bucket {
+  float* sizes;   // for each matrix, the rough size of its long factor's elements
+  float* shifts;  // for each matrix, log2 of what its long factor is multiplied by; they travel with the short factors.
+  uint32_t matrices, seed;
+  float bound;  // A residual that is more than so many times as long as the gradient is cleared. 0 means never.
+  bool is_first_rule;
+};
+
+inline constexpr size_t kMatricesOfLaunch = 32;  // So many fit the parameters of a CUDA kernel.
+
+size_t work_count(const Matrix& matrix);
+uint32_t tasks_of(Step step, const Matrix& matrix);
+
+// On the calling thread.
+void run_task(Step step, const Bucket& bucket, const Matrix& matrix, uint32_t task);
+
+}  // namespace pycoll::kernels::low_rank

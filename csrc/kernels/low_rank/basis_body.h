@@ -1,0 +1,104 @@
+// What Gram-Schmidt makes of the mean of the short factors, by a Cholesky decomposition. Columns of zeros stay zero.
+// Every sum is exact or has a fixed order, so all ranks get the same bits.
+#pragma once
+#include "kernels/low_rank/common.h"
+
+namespace pycoll::kernels::low_rank {
+namespace {
+
+inline constexpr uint32_t kGramBits = 14;  // With these, f64 adds up the products of 2^25 columns exactly.
+// This is added to the Gram matrix's diagonal, which has at least 2^26. It shrinks a row that depends on earlier ones.
+inline constexpr double kDamping = 0x1p10;
+
+// Makes row k whole numbers. `projector` gets them transposed, so that multiply_rows() reads neighbours.
+template <class Team>
+PYCOLL_DEVICE void round_short(Team& team, const Matrix& m, uint32_t k) {
+  const size_t width = short_side(m), rank = m.rank;
+  float *const row = m.short_factor + k * width, *const column = m.projector + k;
+  const float unit =
+      unit_for(team.reduce(width, Largest{}, [=](size_t i) { return magnitude_bits(row[i]); }), kGramBits);
+  team.each(width, [=](size_t i) { column[i * rank] = row[i] = whole(row[i] / unit); });
+}
+
+// Row k of [G, I], where G is the Gram matrix. Only its upper triangle is needed.
+template <class Team>
+PYCOLL_DEVICE void multiply_rows(Team& team, const Matrix& m, uint32_t k) {
+  const size_t width = short_side(m), rank = m.rank;
+  const float *const own = m.short_factor + k * width, *const others = m.projector;
+  double* const row = m.system + k * 2 * rank;
+  const size_t count = (rank - k + 15) / 16 * 16, first = count < rank ? rank - count : 0;  // It fills whole vectors.
+  team.fold(
+      rank - first, width, [](size_t) { return 0.0; },
+      [=](double sum, size_t i, size_t j) { return sum + double(own[i]) * double(others[i * rank + first + j]); },
+      [=](size_t j, double sum) { row[first + j] = first + j == k ? sum + kDamping : sum; });
+  team.each(rank, [=](size_t j) { row[rank + j] = j == k ? 1.0 : 0.0; });
+}
+
+// With G = L L', the right half of [G, I] becomes the inverse of L, rounded so that combine_rows() is exact.
+template <class Team>
+PYCOLL_DEVICE void eliminate(Team& team, const Matrix& m) {
+  const size_t rank = m.rank, stride = 2 * rank;
+  double* const system = m.system;
+  for (size_t k = 1; k < rank; ++k) {
+    double* const row = system + k * stride;  // Its part of the lower triangle has room for the multiples.
+    team.each(k, [=](size_t i) { row[i] = system[i * stride + k] / system[i * stride + i]; });
+    team.sync();
+    team.fold(
+        rank, k, [=](size_t j) { return row[k + j]; },
+        [=](double rest, size_t i, size_t j) { return rest - row[i] * system[i * stride + k + j]; },
+        [=](size_t j, double rest) { row[k + j] = rest; });
+    team.sync();
+  }
+  const uint32_t bits = 53 - kGramBits - ceil_log2(m.rank);
+  for (size_t k = 0; k < rank; ++k) {
+    double* const row = system + k * stride + rank;
+    const double root = sqrt(system[k * stride + k]);
+    const auto upper_bits = [=](size_t j) { return uint32_t(as<uint64_t>(row[j] / root) >> 32) & 0x7fffffffu; };
+    const uint32_t exponent = team.reduce(k + 1, Largest{}, upper_bits) >> 20, least = 1023 - 60 + bits;
+    const double unit = as<double>(uint64_t((exponent > least ? exponent : least) - bits + 1) << 52);
+    team.each(k + 1, [=](size_t j) { row[j] = whole(row[j] / root / unit) * unit; });
+  }
+}
+
+template <class Team>
+PYCOLL_DEVICE void combine_rows(Team& team, const Matrix& m, uint32_t k) {
+  const size_t width = short_side(m);
+  const double* const inverse = m.system + size_t(k) * 2 * m.rank + m.rank;
+  const float* const rows = m.short_factor;
+  float* const out = m.basis + k * width;
+  team.fold(
+      width, k + 1, [](size_t) { return 0.0; },
+      [=](double sum, size_t i, size_t j) { return sum + inverse[i] * double(rows[i * width + j]); },
+      [=](size_t j, double sum) { out[j] = float(sum); });
+}
+
+// Rounds kPiece columns of the basis. The projector gets the weights and the scale, and the basis undoes the weights.
+template <class Team>
+PYCOLL_DEVICE void round_basis(Team& team, const Bucket& bucket, const Matrix& m, uint32_t task) {
+  const Work work(m);
+  const size_t width = work.width, first = task * kPiece;
+  const size_t count = width - first < kPiece ? width - first : kPiece;
+  const float scale = two_to_the(bucket.shifts[m.number]), factor = scale * work.is_sending();
+  const float* const shifts = bucket.is_first_rule ? nullptr : m.short_factor + m.rank * width + first;
+  float *const basis = m.basis + first, *const projector = m.projector + first;
+  float *const units = work.spare() + first, *const growths = work.weights() + first;
+  const uint32_t bits = factor_bits(m);
+  team.fold(
+      count, m.rank, [](size_t) { return 0u; },
+      [=](uint32_t most, size_t k, size_t j) { return Largest::combine(most, magnitude_bits(basis[k * width + j])); },
+      [=](size_t j, uint32_t most) {
+        units[j] = unit_for(most, bits);
+        growths[j] = shifts ? two_to_the(2 * shifts[j]) : 1.0f;
+      });
+  team.sync();
+  for (size_t k = 0; k < m.rank; ++k)
+    team.each(count, [=](size_t j) {
+      const float rounded = whole(basis[k * width + j] / units[j]) * units[j];
+      basis[k * width + j] = rounded * growths[j];
+      projector[k * width + j] = rounded / growths[j] * factor;
+    });
+  if (task == 0) team.each(1, [&](size_t) { work.scale() = scale; });
+}
+
+}  // namespace
+}  // namespace pycoll::kernels::low_rank
