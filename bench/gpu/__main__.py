@@ -27,6 +27,7 @@ import cuda_stand_in
 from gpu.report import KEPT
 from gpu.run import Run
 from gpu.steps import seconds_for_all
+from gpu.supported import why_unsupported
 
 
 def parse(words: list[str] | None = None) -> argparse.Namespace:
@@ -48,6 +49,8 @@ def main() -> int:
             if arguments.stand_in
             else "there is no NVIDIA GPU here, so nothing can be measured; --stand-in tries the steps without one"
         )
+    if not arguments.stand_in and (why := why_unsupported()):
+        sys.exit(why)
     exit_on_sigterm()
     begin = time.monotonic()
     run = Run(arguments)

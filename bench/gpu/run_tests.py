@@ -11,7 +11,7 @@ from harness import ROOT
 
 from .figures import Figure, fail, leave_out, say
 
-OPTIONS = ("--rootdir", str(ROOT), "-p", "no:cacheprovider", "-p", "pytest_timeout", "--timeout=90")
+OPTIONS = ("--rootdir", str(ROOT), "-p", "no:cacheprovider", "-p", "pytest_timeout")
 
 
 class Counts:

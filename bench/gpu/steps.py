@@ -11,6 +11,7 @@ from harness.machine import cores
 
 ENVIRONMENT = ROOT / ".venv-gpu"
 MOST_SLOWNESS = 4
+TEST_SECONDS = 90  # This is the timeout of one test on eight cores or more.
 
 
 def seconds_for_all() -> float:
@@ -49,7 +50,7 @@ class Step:
 
 def tests(*arguments: str) -> Callable[[Place], list[str]]:
     return lambda place: [
-        *(place.python, "-m", "gpu.run_tests", *arguments),
+        *(place.python, "-m", "gpu.run_tests", f"--timeout={TEST_SECONDS * place.slowness:g}", *arguments),
         *(["tests/device/test_cuda_reduce.py"] if place.tiny else []),
     ]
 
@@ -69,6 +70,7 @@ BUILD = Step("build", lambda place: [place.python, "-m", "gpu.build", str(ENVIRO
 MEET = Step("device", lambda place: place.ranks(2, "device"), 40)
 STEPS = [
     Step("quick tests", tests("-m", "gpu and quick"), 60),
+    Step("training step", lambda place: place.ranks(1, "training_step"), 120, shares=False),
     Step("kernels", lambda place: place.module("kernels"), 60),
     Step("2 ranks", lambda place: place.ranks(2, "collectives"), 45),
     Step("4 ranks", lambda place: place.ranks(4, "collectives"), 45),
@@ -77,5 +79,5 @@ STEPS = [
     Step("staging", lambda place: place.ranks(2, "staging"), 30),
     Step("memcheck", lambda place: place.module("sanitizer", "memcheck"), 60, shares=False),
     Step("racecheck", lambda place: place.module("sanitizer", "racecheck"), 60, shares=False),
-    Step("tests", tests("-m", "gpu"), 240),
+    Step("tests", tests("-m", "gpu"), math.inf),  # They are last, so they may take the time that is left.
 ]

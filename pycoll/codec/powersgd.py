@@ -80,7 +80,10 @@ class PowerSGD(Codec):
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
         """Raises InvalidArgument, because the compiled core does not implement this codec."""
-        raise InvalidArgument("PowerSGD: does not encode one rank's array by itself: its factors are made by all ranks")
+        raise InvalidArgument(
+            "PowerSGD: does not encode one rank's array by itself: its factors are made by all ranks; "
+            'use a codec such as "int8"'
+        )
 
     def allreduce(self, comm: Any, x: Any, out: Any, feedback: Feedback | None, wait: bool, **options: Any) -> Any:
         """Implements Communicator.allreduce for this codec. options: op, algo and timeout, for each of its allreduces.

@@ -36,6 +36,6 @@ def chunk_encoding(operation: str, codec: Any, feedback: Any, step: int | None, 
     if getattr(codec, "needs_matrices", False):
         raise InvalidArgument(
             f"{operation}: got {type(codec).__name__}, which supports only allreduce, wanted a codec that encodes an "
-            "array by itself"
+            'array by itself, such as "int8"'
         )
     return {"codec": codecs().encoder_of(codec), "feedback": feedback, "step": step, "intra_node": intra_node}

@@ -44,7 +44,8 @@ def check(topology: Any, codec: Any, gamma: Any, push_sum: Any, rank: int) -> No
         return
     if not isinstance(codec, Codec) or not codec.encodes_alone:
         raise InvalidArgument(
-            f"Gossip: on rank {rank} codec is {codec!r}, wanted one of pycoll.codec that needs no other ranks"
+            f"Gossip: on rank {rank} codec is {codec!r}, wanted one of pycoll.codec that needs no other ranks, "
+            'such as "int8"'
         )
     if not topology.static:
         raise InvalidArgument(

@@ -41,7 +41,9 @@ def optimizer_codec(who: str, codec: Any, *, error_reset: bool) -> OptimizerCode
     if not error_reset:
         return OptimizerCodec(compression)
     if isinstance(codec, Compression) or (compression and compression.codec.needs_matrices):
-        raise InvalidArgument(f"{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD")
+        raise InvalidArgument(
+            f'{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD, such as "tiles:0.06"'
+        )
     return OptimizerCodec(None, True, compression.codec if compression else None)
 
 
@@ -77,7 +79,7 @@ def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compres
         raise InvalidArgument(f"{who}: rank {rank} got an invalid {argument}: {error}") from None
     if compression and not compression.codec.encodes_alone:
         raise InvalidArgument(
-            f"{got}, wanted a codec that encodes an array by itself: any but PowerSGD and SharedScale"
+            f'{got}, wanted a codec that encodes an array by itself: any but PowerSGD and SharedScale, such as "int8"'
         )
     if compression and (compression.momentum or compression.clip_norm):
         raise InvalidArgument(f"{got}, wanted a Compression without momentum and clip_norm, which need whole gradients")

@@ -14,7 +14,8 @@ from ..comm.internal import link_speed
 from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
-from .candidates import AVERAGING, CHOICES, EXACT_WORTH, LOW_RANK, NONE, Choice, cost_of
+from .candidates import AVERAGING, CHOICES, EXACT_WORTH, LOW_RANK, LOW_RANK_LOSS, NONE, Choice, cost_of
+from .device_costs import LOW_RANK_HOST_SECONDS, operations_per_second
 from .link_probe import LinkEstimate, Workload, probe
 from .step_model import Step, choose, shared_step, unseen_step
 from .step_timer import StepTimer
@@ -37,6 +38,7 @@ _HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
 _PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])))
 _BACKOFF_FACTOR = 8  # A choice that did not pay is not tried until the run is so many times as long.
 _TRIAL_STEPS, _CLEAR_LOSS_FACTOR = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
+_LOW_RANK_GAIN = 0.15  # Low rank is suggested if it saves this share of a step, which pays for its extra steps.
 
 
 class _Change(NamedTuple):
@@ -87,6 +89,7 @@ class AutoCodec(Codec):
         self.passes: dict[object, list[Workload]] = {}
         self._announced: Choice | None = None
         self._has_suggested = False
+        self._product_rate = 0.0  # It is measured when a suggestion first depends on it.
         self.restart()
 
     def __repr__(self) -> str:
@@ -290,12 +293,18 @@ class AutoCodec(Codec):
         """Says it once, if the step mostly waits for the bytes of wide matrices, and not for latency or a straggler."""
         codec = self.choice.codec
         waiting = min(step.seconds - step.compute, work.factorable * (link.seconds[codec] - link.processor[codec]))
-        if waiting > step.seconds / 2 and not self._has_suggested:
+        if self._has_suggested or waiting <= step.seconds / 2:
+            return
+        if work.products and not self._product_rate:
+            self._product_rate = operations_per_second(work.like)
+        cost = work.products / (self._product_rate or 1) + LOW_RANK_HOST_SECONDS * len(work.sizes) * work.is_cuda
+        if 0.75 * waiting - cost > _LOW_RANK_GAIN * step.seconds:
             self._has_suggested = True
             log.warning(
                 '%s: under codec="auto", a step of %s still waits %s for the network with %s; consider codec="%s", '
-                "which sends about a quarter as many bytes but needs more computation",
+                "which sends about a quarter as many bytes, but computes for about %s more in a step and has ended %s",
                 *(self.who, _duration(step.seconds), _duration(waiting), self.choice, LOW_RANK),
+                *(_duration(cost), LOW_RANK_LOSS),
             )
 
     def announce(self, rank: int, choice: Choice, cause: str) -> None:

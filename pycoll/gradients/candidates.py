@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
+
+import numpy as np
 
 NONE = "none"
 #: The further steps that each needs to reach the dense loss: the mean of the training suite's twelve tasks
@@ -11,7 +14,12 @@ NONE = "none"
 EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.03, "elias:3": 0.01, "elias:2": 0.08}
 #: The same for the suite's task with Muon, which suffers far more from a codec's noise than the others.
 MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elias:2": 0.29}
+#: Those tasks have two or four ranks. By the hosts that encode, the extra steps are so many times as many.
+HOST_FACTORS = {4: 1.0, 8: 1.5, 32: 1.8}
 LOW_RANK = "lowrank:0.5"  # It costs far more computation, so it is only suggested.
+LOW_RANK_LOSS = (
+    "up to 1 % above the dense loss on transformers of width 256 and more, and up to 9 % on small models and on tables"
+)
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
 #: the link. On unlimited links between crowded hosts, codecs gain up to 1.9 and 1.3 by sparing the network stack.
@@ -39,6 +47,12 @@ def is_muon(optimizer: Any) -> bool:
     names = [kind.__name__.lower() for kind in type(optimizer).__mro__]
     groups = getattr(optimizer, "param_groups", ())
     return any("muon" in name for name in names) or any(group.get("use_muon") for group in groups)
+
+
+def extra_steps_on(hosts: int, *, has_muon: bool = False) -> Mapping[str, float]:
+    """A host's ranks add their gradients before they encode, so only hosts count. Beyond the last, nothing is known."""
+    factor = float(np.interp(math.log2(hosts), np.log2(list(HOST_FACTORS)), list(HOST_FACTORS.values())))
+    return {codec: factor * extra for codec, extra in (MUON_EXTRA_STEPS if has_muon else EXTRA_STEPS).items()}
 
 
 def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_STEPS) -> float:

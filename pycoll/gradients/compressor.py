@@ -39,7 +39,7 @@ class Compressor:
 
     def __init__(self, compression: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
         self.compression, self.store, self.feed = compression, FeedbackStore(compression, is_numpy=is_numpy), FEED
-        self._low_rank_rule = LATEST_RULE
+        self.low_rank_rule = LATEST_RULE
         self.auto = compression.codec if compression and isinstance(compression.codec, AutoCodec) else None
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
         self.holds_gradients = compression is not None and (bool(compression.momentum) or holds_back(compression.codec))
@@ -72,10 +72,11 @@ class Compressor:
         """How many of theirs are compressed."""
         return sum(math.prod(parameter.shape) for parameter in parameters if self.takes(parameter))
 
-    def factorable_of(self, parameters: Iterable[Any]) -> int:
-        """How many of those are in matrices that are wide enough for the low-rank codec which "auto" may suggest."""
+    def factorable_of(self, parameters: Iterable[Any]) -> dict[str, Any]:
+        """The fields of a Workload about the low-rank codec which "auto" may suggest."""
         rank_for = named(LOW_RANK)._rank_for
-        return self.elements_of(parameter for parameter in parameters if rank_for(parameter.shape))
+        sizes = [(math.prod(p.shape), rank) for p in parameters if self.takes(p) and (rank := rank_for(p.shape))]
+        return {"factorable": sum(n for n, _ in sizes), "products": sum(8 * rank * n for n, rank in sizes)}
 
     @property
     def is_idle(self) -> bool:
@@ -133,7 +134,7 @@ class Compressor:
             return {}
         if feedback is not None:
             feedback._set_rule(*rule_for(codec, self.feed))
-            feedback._low_rank_rule = self._low_rank_rule
+            feedback._low_rank_rule = self.low_rank_rule
         return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.compression.intra_node}
 
     @property
@@ -256,7 +257,7 @@ class Compressor:
         has_scale: False for a front end that saves its residuals with their scale.
         """
         scale = self.store.scale if has_scale and not self._rolls_back else None
-        rules = {"feed": self.feed, "low_rank": self._low_rank_rule}
+        rules = {"feed": self.feed, "low_rank": self.low_rank_rule}
         return {"version": VERSION, **rules, **({"scale": scale} if scale else {})}
 
     def auto_entry(self) -> dict[str, Any]:
@@ -267,7 +268,7 @@ class Compressor:
         """Takes what read_entry() returned, after residuals without a loss scale have been loaded."""
         self.feed, self._undo = state["feed"], None
         has_factors = self.compression is not None and self.compression.codec.has_encoded_factors
-        self._low_rank_rule = state["low_rank"] if has_factors else LATEST_RULE
+        self.low_rank_rule = state["low_rank"] if has_factors else LATEST_RULE
         if not self._rolls_back:
             self.store.rescale(state.get("scale"))
 
@@ -275,7 +276,8 @@ class Compressor:
 def _combined(parts: list[Workload]) -> Workload:
     """The buckets of all parts, with the type and device of the largest."""
     sizes, factorable = [size for part in parts for size in part.sizes], sum(part.factorable for part in parts)
-    return max(parts, key=lambda part: sum(part.sizes))._replace(sizes=sizes, factorable=factorable)
+    largest, products = max(parts, key=lambda part: sum(part.sizes)), sum(part.products for part in parts)
+    return largest._replace(sizes=sizes, factorable=factorable, products=products)
 
 
 def read_entry(saved: Entries | None) -> dict[str, Any]:

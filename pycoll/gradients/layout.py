@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -69,6 +69,43 @@ class RowMajorLayout(FlatLayout):
 
     def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
         return array.narrow(0, self._offsets[key], key.numel()).view(key.shape)
+
+
+class PartialLayout:
+    """Some spans of a RowMajorLayout, side by side. A parameter's other elements are read as zeros, and not written."""
+
+    def __init__(self, whole: FlatLayout, spans: Sequence[slice]) -> None:
+        self.whole, self._spans = whole, spans
+
+    @property
+    def keys(self) -> Collection[torch.Tensor]:
+        return self.whole.keys
+
+    def gaps(self) -> list[slice]:
+        return [place for gap in self.whole.gaps() for _, place in self._overlaps(gap.start, gap.stop - gap.start)]
+
+    def zeros(self, dtype: torch.dtype) -> torch.Tensor:
+        return torch_zeros((sum(span.stop - span.start for span in self._spans),), dtype, next(iter(self.keys)).device)
+
+    def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
+        """Returns a copy in host memory, since a GPU is to hold no more than the spans."""
+        values = torch_zeros((key.numel(),), array.dtype, "cpu")
+        for part, place in self._overlaps(self.whole._offsets[key], key.numel()):
+            values[part] = array[place]
+        return values.view(key.shape)
+
+    def write(self, array: torch.Tensor, key: torch.Tensor, values: torch.Tensor) -> None:
+        for part, place in self._overlaps(self.whole._offsets[key], key.numel()):
+            array[place] = values.reshape(-1)[part]
+
+    def _overlaps(self, begin: int, count: int) -> Iterator[tuple[slice, slice]]:
+        """For each span that has some of these elements: which they are, counted from `begin`, and where they lie."""
+        packed = 0
+        for span in self._spans:
+            first, end = max(begin, span.start), min(begin + count, span.stop)
+            if first < end:
+                yield slice(first - begin, end - begin), slice(packed + first - span.start, packed + end - span.start)
+            packed += span.stop - span.start
 
 
 def is_dense(tensor: torch.Tensor) -> bool:

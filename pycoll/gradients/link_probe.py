@@ -16,6 +16,7 @@ from ..codec.feedback import Feedback
 from ..comm import Communicator
 from ..comm.internal import await_devices
 from .candidates import NONE, WORTHWHILE
+from .device_costs import kernel_seconds
 
 _FIRST_ELEMENTS, _MOST_ELEMENTS = 1 << 14, 1 << 21
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
@@ -35,6 +36,7 @@ class Workload(NamedTuple):
     across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
     is_networked: one of those groups is. has_muon: this rank has seen that Muon takes the gradients.
     factorable: how many of the elements this front end could send as low-rank factors.
+    products: the arithmetic operations that these would take in a step.
     """
 
     sizes: Sequence[int]
@@ -48,6 +50,7 @@ class Workload(NamedTuple):
     is_networked: bool = False
     has_muon: bool = False
     factorable: int = 0
+    products: int = 0
 
     @property
     def is_cuda(self) -> bool:
@@ -60,7 +63,8 @@ class Workload(NamedTuple):
 
 
 class LinkEstimate(NamedTuple):
-    """seconds: by codec, what each element adds to a collective. processor: what of that a rank's processor works.
+    """seconds: by codec, what each element adds to a collective. processor: what of that a rank's processor works,
+    or a GPU and its host together.
 
     latency: of an empty collective. cost: the seconds that the probe took. itemsize: of a dense element.
     """
@@ -135,11 +139,15 @@ def probe(
     trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
     repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
     runs = [[trial.run() for trial in trials] for _ in range(repeats)]
-    shared = reduced(comm, work.across, np.append(runs, time.perf_counter() - begin), "avg")
-    whole, coding = shared[:-1].reshape(repeats, -1, 2).min(0).T
+    kernels = [kernel_seconds(codec, work.like, max(work.sizes)) if codec and work.is_cuda else 0 for codec in codecs.values()]
+    shared = reduced(comm, work.across, np.append(runs, [*kernels, time.perf_counter() - begin]), "avg")
+    whole, coding = shared[: -len(kernels) - 1].reshape(repeats, -1, 2).min(0).T
     seconds = without_noise(np.maximum(whole - latency, 0) / counts, widths, list(map(type, codecs.values())))
-    processor = np.minimum(coding / counts + widths * _NETWORK_SECONDS_PER_BYTE, seconds) * (not work.is_cuda)
-    by_codec = [dict(zip(codecs, each.tolist(), strict=True)) for each in (seconds, processor)]
+    if work.is_cuda:  # Its host takes as long for a bucket of any size.
+        processor = shared[-len(kernels) - 1 : -1] + coding * len(work.sizes) / sum(work.sizes)
+    else:
+        processor = coding / counts + widths * _NETWORK_SECONDS_PER_BYTE
+    by_codec = [dict(zip(codecs, each.tolist(), strict=True)) for each in (seconds, np.minimum(processor, seconds))]
     return LinkEstimate(by_codec[0], by_codec[1], latency, float(shared[-1]), 2 if work.like.itemsize == 2 else 4)
 
 

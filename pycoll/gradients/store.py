@@ -15,7 +15,7 @@ import numpy as np
 
 from .. import _core
 from ..codec.feedback import Feedback
-from ..codec.zero_pages import clear, used_parts
+from ..codec.zero_pages import clear, torch_zeros, used_parts
 from ..membership.backup import Kept
 from .compression import Compression
 
@@ -30,16 +30,29 @@ _Progress = tuple[int, dict[str, Any]]  # a view's step and factors
 
 
 class View:
-    """The state of the parameters of one collective, which updates it in place."""
+    """The state of the parameters of one collective, which updates it in place.
 
-    def __init__(self, layout: Layout, dtypes: Mapping[Kind, torch.dtype]) -> None:
+    on_host: the arrays of a FlatLayout begin in host memory, where zeros take none, wherever the parameters are.
+    """
+
+    def __init__(self, layout: Layout, dtypes: Mapping[Kind, torch.dtype], *, on_host: bool = False) -> None:
         self.layout = layout
-        self.arrays = {kind: layout.zeros(dtype) for kind, dtype in dtypes.items()}
-        self.residual, self.velocity = self.arrays.get("residuals"), self.arrays.get("velocities")
-        self.feedback = Feedback(residual=self.residual)
+        self._take({kind: _host_zeros(layout, dtype) if on_host else layout.zeros(dtype) for kind, dtype in dtypes.items()})
         self.step = 0  # of the next collective, for buckets that count their own
         self._backup = Kept()
         self._backup_progress = self.progress
+
+    def _take(self, arrays: dict[Kind, torch.Tensor]) -> None:
+        self.arrays = arrays
+        self.residual, self.velocity = arrays.get("residuals"), arrays.get("velocities")
+        self.feedback = Feedback(residual=self.residual)
+
+    def move(self, device: torch.device | None) -> None:
+        """Moves the arrays of a FlatLayout to a device. None replaces them with zeros in host memory."""
+        factors, old = self.feedback.factors, self.arrays.items()
+        self._take({kind: array.to(device) if device else _host_zeros(self.layout, array.dtype) for kind, array in old})
+        self.feedback.factors = factors
+        self.free_backup()
 
     @property
     def progress(self) -> _Progress:
@@ -135,12 +148,12 @@ class FeedbackStore:
 
     # Arrangement.
 
-    def view(self, layout: Layout) -> View:
+    def view(self, layout: Layout, *, on_host: bool = False) -> View:
         """Moves the state of the layout's parameters into new arrays. Views that had one of them are retired."""
         for key in layout.keys:
             if key in self._view_of:
                 self.retire(self._view_of[key])
-        view = View(layout, self.dtypes)
+        view = View(layout, self.dtypes, on_host=on_host)
         for kind, array in view.arrays.items():
             for key in layout.keys:
                 if key in self._unplaced[kind]:
@@ -167,6 +180,11 @@ class FeedbackStore:
         for view in {id(view): view for key in keys if (view := self._view_of.get(key))}.values():
             view.arrays = {kind: array.cpu() for kind, array in view.arrays.items()}
             self.retire(view)
+
+    def take_residuals(self, keys: Iterable[Any]) -> Tensors:
+        """Removes and returns the residuals of those parameters that have one, and are in no view."""
+        unplaced = self._unplaced.get("residuals", {})
+        return {key: unplaced.pop(key) for key in keys if key in unplaced}
 
     def add_dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
         """Allocates the velocity of a parameter whose gradient is not compressed."""
@@ -300,6 +318,10 @@ class FeedbackStore:
 
     def _scaled(self) -> list[torch.Tensor]:
         return [*self.tensors(), *self.dense_velocities.values()]
+
+
+def _host_zeros(layout: Any, dtype: torch.dtype) -> torch.Tensor:
+    return torch_zeros((layout.count,), dtype, "cpu")
 
 
 def _parts(layout: Layout, array: torch.Tensor) -> Tensors:

@@ -65,6 +65,8 @@ class GradientAveraging(Strategy):
         if self._unused and not self._unused[0].compressor.is_idle:
             (self._codec, buckets), self._unused = self._unused, None
             self._buckets.replace(buckets)
+        if self._codec:
+            self._codec.place_residuals()
 
     # The hook.
 

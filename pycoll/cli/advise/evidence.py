@@ -58,11 +58,6 @@ _SUITE = (
     "step; for a model that converges within a few steps, prefer LocalSGD."
 )
 
-LOW_RANK_LOSS = (
-    "It ended up to 1 % above the dense loss on transformers of width 256 and more, and up to 9 % on small models "
-    "(docs/performance/training.md)."
-)
-
 LANGUAGE_MODEL = Benchmark(
     "AdamW",
     "a small GPT",

@@ -9,10 +9,10 @@ from functools import partial
 from typing import NamedTuple
 
 from ...codec import Codec, TopK, parse
-from ...gradients.candidates import EXTRA_STEPS, LOW_RANK, NONE, WORTHWHILE, best_of
+from ...gradients.candidates import EXTRA_STEPS, LOW_RANK, LOW_RANK_LOSS, NONE, WORTHWHILE, best_of, extra_steps_on
 from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, in_small_buckets, is_replayed, total
-from .evidence import LOW_RANK_LOSS, TOLERANCE, Benchmark, Result, keeps_quality
+from .evidence import TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
 SLOWEST, FASTEST = 1e2, 1e13  # bytes a second between which a break-even is looked for
@@ -159,7 +159,7 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
     if best is plain:
         lines = [_why_no_codec(rows, codecs)]
     elif best is in_step:
-        extra = EXTRA_STEPS[CANDIDATES[codecs[best.name]]]
+        extra = _extra_steps(group)[CANDIDATES[codecs[best.name]]]
         more = f"{100 * extra:.0f} % more" if extra else "no more"
         lines = [_why(best, plain, group), f"On average, it needs {more} steps to reach the dense loss."]
     else:
@@ -181,7 +181,7 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
         others.remove(row)
         lines.append(
             f'codec="{LOW_RANK}" takes {duration(row.exposed)} per step, and computes for {duration(row.kernels)}. '
-            f"{LOW_RANK_LOSS}"
+            f"It has ended {LOW_RANK_LOSS} (docs/performance/training.md)."
         )
     if faster := [row for row in others if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
@@ -201,11 +201,16 @@ class Choice(NamedTuple):
 def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group: Group) -> Choice:
     plain, compute, candidates = rows[0], training.compute, _candidates(rows, training.codecs)
     is_slow = not group.memory and plain.seconds > WORTHWHILE[4] * min(row.seconds for row in candidates.values())
-    in_step = candidates[best_of({name: training.step(row) for name, row in candidates.items()})] if is_slow else plain
+    steps = {name: training.step(row) for name, row in candidates.items()}
+    in_step = candidates[best_of(steps, _extra_steps(group))] if is_slow else plain
     # A local method changes the course of training, which only a link, and a clearly shorter step, is a reason for.
     paying = [row for row in local if (compute + row.exposed) * NEAR < compute + in_step.exposed and not group.memory]
     best = min((row for row in paying if keeps_quality(row.price)), key=lambda row: row.exposed, default=in_step)
     return Choice(plain, in_step, paying, best if training.allows_local else in_step)
+
+
+def _extra_steps(group: Group) -> Mapping[str, float]:
+    return extra_steps_on(group.nodes if group.nodes > 1 else group.ranks)
 
 
 def _candidates(rows: Sequence[Row], codecs: Mapping[str, Codec]) -> dict[str, Row]:

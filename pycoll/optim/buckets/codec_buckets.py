@@ -44,6 +44,7 @@ class CodecBuckets:
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._overlap = BucketOverlap(how, continues=continues)
+        self._were_idle: bool | None = None  # The residuals were placed for this state of "auto".
 
     def add(self, comm: Communicator, trained: list[Named]) -> list[Bucket | CompressedBucket]:
         """Makes the buckets of new parameters. Collective."""
@@ -77,6 +78,7 @@ class CodecBuckets:
         """kept: dense buckets that it takes in turn instead of making them, which is collective."""
         how, size = self.how, self._sizes.of(trained)
         self._added.append((trained, size))
+        self._were_idle = None
         buckets: list[Bucket | CompressedBucket] = []
         unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
         dense_size = self._sizes.dense(trained)
@@ -114,6 +116,13 @@ class CodecBuckets:
         self._used.duplicate = self._duplicate
 
     # A round.
+
+    def place_residuals(self) -> None:
+        """Precedes a round, since "auto" may have begun or ceased to compress."""
+        if self.compressor.auto and self._were_idle != self.compressor.is_idle:
+            self._were_idle = self.compressor.is_idle
+            for bucket in self.compressed:
+                bucket.place_residual()
 
     def clips(self, when: str) -> bool:
         """Whether gradients are clipped "before" or "after" they are averaged."""
@@ -190,7 +199,9 @@ class CodecBuckets:
 
     def broadcast(self, comm: Communicator, root: int, choose_buckets: Callable[[], None]) -> None:
         """Takes from rank `root` what all ranks must have in common. Collective."""
-        self.compressor.feed, sizes = comm.broadcast_object((self.compressor.feed, self._sizes.state_dict()), root)
+        compressor = self.compressor
+        own = compressor.feed, compressor.low_rank_rule, self._sizes.state_dict()
+        compressor.feed, compressor.low_rank_rule, sizes = comm.broadcast_object(own, root)
         self._sizes.load(sizes)
         choose_buckets()
         broadcast_tensors(comm, self.store.dense_velocities.values(), root)

@@ -37,11 +37,17 @@ class CompressedBucket(BucketBase):
         parts = self._memory.split([parameter.numel() for _, parameter in named])
         self._matrices = [part.view(p.shape) for part, (_, p) in zip(parts, named, strict=True)]
         number = len(store.views)  # Each compressed bucket has one.
-        self._state = store.view(layout)
+        self._state = store.view(layout, on_host=compressor.is_idle)
         self.mean = mean_for(compressor, self._state, overlap, number)
         self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
         self.waiting = len(named)
         self._dense = False  # some sparse payload of the last operation travelled dense
+
+    def place_residual(self) -> None:
+        """A GPU has it only while "auto" compresses."""
+        residual, is_idle = self._state.residual, self._compressor.is_idle
+        if residual is not None and not self._memory.is_cpu and residual.is_cpu != is_idle:
+            self._state.move(None if is_idle else self._memory.device)
 
     def launch(self) -> None:
         """Starts averaging. Gradients that have not come are taken as they are now: zeros where there is none."""

@@ -32,7 +32,7 @@ class BucketTiming:
         sizes = {bucket: self._content(bucket)[0] for bucket in buckets}
         like = max(sizes, key=sizes.__getitem__).entries[0].parameter.detach() if sizes else None
         factorable = self.compressor.factorable_of(entry.parameter for bucket in sizes for entry in bucket.entries)
-        return Workload(list(sizes.values()), like, factorable=factorable)
+        return Workload(list(sizes.values()), like, **factorable)
 
     def _content(self, bucket: BucketBase) -> tuple[int, bool]:
         """The elements that a codec would take, and whether there are others among them."""

@@ -81,8 +81,8 @@ class HookAveraging:
 
     def _workload(self, parameters: list[torch.Tensor]) -> Workload:
         # Only a run at two bits asks for this count, so a fast link's buckets are spared it.
-        factorable = 0 if self._compressor.is_idle else self._compressor.factorable_of(parameters)
-        return Workload([self._compressor.elements_of(parameters)], parameters[0].detach(), factorable=factorable)
+        factorable = {} if self._compressor.is_idle else self._compressor.factorable_of(parameters)
+        return Workload([self._compressor.elements_of(parameters)], parameters[0].detach(), **factorable)
 
     def _note_bucket(self, index: int, buffer: torch.Tensor) -> Callable[[], None] | None:
         if not self._compressor.auto:

@@ -185,8 +185,7 @@ class GroupCarrier:
     def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
         if self.compression and self.compression.codec.has_encoded_factors:
             return LowRankMean(compressor, _view_without_gaps(compressor, parameters), None)
-        view = compressor.store.view(RowMajorLayout.among(parameters, compressor.takes))
-        return GroupMean(compressor, view, self._group, self._hosts, self._pool)
+        return GroupMean.of_bucket(compressor, parameters, self._group, self._hosts, self._pool)
 
     def start(self, mean: Any, gradients: Gradients, step: int, *, is_last: bool) -> list[Any]:
         parts = list(gradients.values())
@@ -237,7 +236,7 @@ def _refusal_of(compression: Compression | None, on_failure: str) -> str:
     if compression is None or not (compression.codec.encodes_alone or compression.codec.has_encoded_factors):
         return (
             f"state: codec is {compression and compression.codec!r}, but a process group of another backend "
-            "needs a codec that encodes an array by itself"
+            'needs a codec that encodes an array by itself, such as "elias:2", or "lowrank:0.5"'
         )
     return ""
 

@@ -24,8 +24,10 @@ class Buffers:
         """Memory of any content. It is valid until the next request for the same purpose."""
         nbytes = count * dtype.itemsize
         if purpose not in self._memory or len(self._memory[purpose]) < nbytes:
+            self._memory.pop(purpose, None)  # The allocator may then reuse it.
             self._memory[purpose] = torch.empty(nbytes, dtype=torch.uint8, device=self._device)
-        return self._memory[purpose][:nbytes].view(dtype)
+        memory = self._memory[purpose][:nbytes]
+        return memory if dtype == torch.uint8 else memory.view(dtype)
 
 
 class BufferPool:
@@ -33,6 +35,11 @@ class BufferPool:
 
     def __init__(self) -> None:
         self._free: dict[torch.device, list[Buffers]] = {}
+        self._shared: dict[torch.device, Buffers] = {}
+
+    def shared(self, device: torch.device) -> Buffers:
+        """The set for exchanges that the stream waits for before another slice goes on."""
+        return self._shared.setdefault(device, Buffers(device))
 
     @contextmanager
     def borrow(self, device: torch.device) -> Iterator[Buffers]:
@@ -43,4 +50,4 @@ class BufferPool:
         free.append(buffers)
 
     def clear(self) -> None:
-        self._free = {}
+        self._free, self._shared = {}, {}

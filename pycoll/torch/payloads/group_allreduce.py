@@ -18,7 +18,7 @@ class GroupAllreduce:
     def __init__(self, group: Any, hosts: Sequence[Hashable], pool: BufferPool) -> None:
         self._group, self._hosts, self._pool = group, hosts, pool
         self.rank, self.size = group.rank(), group.size()
-        self._slices: dict[tuple[int, bool], Slices] = {}
+        self._slices: dict[tuple[Any, ...], Slices] = {}
 
     def allreduce(
         self, x: Any, op: str, *, codec: Codec, feedback: Feedback, wait: bool, out: Any = None, **options: Any
@@ -29,7 +29,10 @@ class GroupAllreduce:
             return codec.allreduce(self, x, x, feedback, wait, op=op, **options)  # type: ignore[attr-defined]
         parts = x if isinstance(x, list) else [x if out is None else out.copy_(x)]
         with as_one(parts) as whole:
-            if (key := (len(whole), options["intra_node"])) not in self._slices:
-                self._slices[key] = Slices(self._group, () if key[1] else self._hosts, len(whole), self._pool)
-            self._slices[key].average(codec.core, whole, feedback.residual, options["step"], feedback._rule)
+            residual, hosts = feedback.residual, () if options["intra_node"] else self._hosts
+            widens = residual is not None and residual.itemsize == 2
+            if (key := (len(whole), whole.dtype, codec, bool(hosts), widens)) not in self._slices:
+                slices = Slices(self._group, hosts, len(whole), self._pool, codec, whole, widens_residual=widens)
+                self._slices[key] = slices
+            self._slices[key].average(codec.core, whole, residual, options["step"], feedback._rule)
         return Done(parts)

@@ -5,26 +5,26 @@ Payloads are made, and read, where the gradients are: on a GPU nothing but paylo
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 
 from ... import _core
-from ...codec import Codec, decode, encode, most_bytes
+from ...codec import Codec, Int8, decode, encode, most_bytes
 from ...gradients.compressor import Compressor
-from ...gradients.layout import FlatLayout
+from ...gradients.layout import FlatLayout, PartialLayout, RowMajorLayout
 from ...gradients.store import View
 from .buffers import BufferPool, Buffers
-from .chunks import Chunks
-from .transfers import Steps, all_gather, all_to_all, exchange, finish, run_in_pairs
+from .transfers import Steps, all_gather, finish, run_in_pairs
+from .two_shots import Encoding, TwoShots
 
-# A slice has at most so many elements. Shorter ones would take less memory, but each costs the link's latency twice.
-_SLICE_ELEMENTS = 4 << 20
-_NO_RANK = (1 << 32) - 1  # stream of random numbers for sums, which are no rank's
+# Each slice costs the host a dozen calls, and the link's latency twice. So slices are as long as these limits allow.
+_BUFFER_BYTES, _SLICE_ELEMENTS = 60_000_000, 64 << 20
 
 
 def start_as_ddp(buffer: torch.Tensor, group: Any) -> Any:
@@ -56,6 +56,7 @@ class GroupMean:
 
     group: None is the default one. hosts: of each rank. By default each has its own.
     pool: is shared with the other buckets that are averaged on the same stream.
+    slices: those for which the view's layout was made. Without them, it is a FlatLayout.
     """
 
     def __init__(
@@ -65,8 +66,9 @@ class GroupMean:
         group: Any = None,
         hosts: Sequence[Hashable] = (),
         pool: BufferPool | None = None,
+        slices: Slices | None = None,
     ) -> None:
-        compression, layout = compressor.compression, cast("FlatLayout", view.layout)
+        compression, layout = compressor.compression, cast("FlatLayout | PartialLayout", view.layout)
         assert compression
         self._compression, self._compressor, self.view, self._group = (
             compression,
@@ -74,8 +76,25 @@ class GroupMean:
             view,
             group or dist.group.WORLD,
         )
-        self._ranks, self._gaps = self._group.size(), layout.gaps()
-        self._slices = Slices(self._group, () if compression.intra_node else hosts, layout.count, pool or BufferPool())
+        whole = layout.whole if isinstance(layout, PartialLayout) else layout
+        self._ranks, self._gaps, self._gaps_of_residual = self._group.size(), whole.gaps(), layout.gaps()
+        self._slices = slices or _slices_for(compressor, whole, self._group, hosts, pool or BufferPool())
+
+    @classmethod
+    def of_bucket(
+        cls, compressor: Compressor, parameters: list[torch.Tensor], group: Any, hosts: Sequence[str], pool: BufferPool
+    ) -> GroupMean:
+        """Makes the view too, whose residual has only the elements that this rank encodes. Collective."""
+        assert compressor.compression
+        store, whole = compressor.store, RowMajorLayout.among(parameters, compressor.takes)
+        slices = _slices_for(compressor, whole, group, hosts, pool)
+        if compressor.compression.codec.is_sparse or not slices.has_levels:
+            return cls(compressor, store.view(whole), group, slices=slices)
+        earlier = store.take_residuals(whole.keys)
+        view = store.view(PartialLayout(whole, slices.spans))
+        if view.residual is not None:
+            slices.collect(view.residual, whole, earlier)
+        return cls(compressor, view, group, slices=slices)
 
     @torch.no_grad()
     def average(self, gradients: Sequence[torch.Tensor], step: int) -> None:
@@ -91,8 +110,9 @@ class GroupMean:
             self._average_encoded(whole, step)
             work.wait()
             torch._foreach_copy_(gaps, list(exact.split([len(gap) for gap in gaps])))
-            if (residual := self.view.residual) is not None:  # Some codecs have no code for zero.
-                torch._foreach_zero_([residual[gap] for gap in self._gaps])
+            residual = self.view.residual
+            if residual is not None and self._gaps_of_residual:  # Some codecs have no code for zero.
+                torch._foreach_zero_([residual[gap] for gap in self._gaps_of_residual])
 
     def _average_encoded(self, whole: torch.Tensor, step: int) -> None:
         codec = self._compression.codec.at(step)
@@ -122,134 +142,96 @@ class GroupMean:
         x.div_(self._ranks)
 
 
-class Slices:
-    """Averages arrays of so many elements with a quantizer. hosts: of each rank, unless each is to encode its own."""
+def _slices_for(
+    compressor: Compressor, layout: FlatLayout, group: Any, hosts: Sequence[Hashable], pool: BufferPool
+) -> Slices:
+    """They decide which elements a rank encodes, so they stay when "auto" changes its codec. Int8 is its widest."""
+    how = compressor.compression
+    assert how
+    codec, like = Int8() if compressor.auto else how.codec.at(0), next(iter(layout.keys)).new_empty(1).detach()
+    hosts = () if how.intra_node else hosts
+    return Slices(group, hosts, layout.count, pool, codec, like, widens_residual=how.residual == "bf16")
 
-    def __init__(self, group: Any, hosts: Sequence[Hashable], count: int, pool: BufferPool) -> None:
+
+class Slices:
+    """Averages arrays of so many elements with a quantizer. hosts: of each rank, unless each is to encode its own.
+
+    codec: the one whose payloads the slices are sized for. like: has the arrays' type and device.
+    """
+
+    def __init__(
+        self,
+        group: Any,
+        hosts: Sequence[Hashable],
+        count: int,
+        pool: BufferPool,
+        codec: Codec,
+        like: torch.Tensor,
+        *,
+        widens_residual: bool,
+    ) -> None:
         ranks, self._pool = group.size(), pool
-        hosts = hosts if 1 < len(set(hosts)) < ranks else range(ranks)
+        self.has_levels = 1 < len(set(hosts)) < ranks
+        hosts = hosts if self.has_levels else range(ranks)
+        most = min(int(_BUFFER_BYTES / _buffer_bytes(hosts, codec, like, widens_residual)), _SLICE_ELEMENTS)
         # Slices are about equally long, and all but the last consist of whole blocks of any codec.
-        length = -(-count // -(-count // _SLICE_ELEMENTS))
+        length = -(-count // -(-count // most))
         length += -length % (4096 * ranks)
-        self._slices = [slice(begin, min(begin + length, count)) for begin in range(0, count, length)]
-        counts = {each.stop - each.start for each in self._slices}
-        self._shots = {each: _TwoShots(group, hosts, each) for each in counts}
+        parts = [slice(begin, min(begin + length, count)) for begin in range(0, count, length)]
+        shots = {each: TwoShots(group, hosts, each) for each in {part.stop - part.start for part in parts}}
+        self._slices = [(part, shots[part.stop - part.start]) for part in parts]
+        #: The elements of each slice that this rank encodes.
+        self.spans = [slice(part.start + own.span.start, part.start + own.span.stop) for part, own in self._slices]
+        ends = list(accumulate((span.stop - span.start for span in self.spans), initial=0))
+        self._packed = list(map(slice, ends, ends[1:]))  # This is where they lie in a residual that has no others.
 
     def average(
         self, core: Any, whole: torch.Tensor, residual: torch.Tensor | None, step: int, rule: tuple[float, float]
     ) -> None:
-        """In place. Collective; on the current stream."""
+        """In place. Collective; on the current stream. residual: as long as `whole`, or only as `spans` together."""
+        payloads, scratch = _core.Payloads(whole), self._pool.shared(whole.device)
+        widens = whole.dtype != torch.float32 and not payloads.takes_halves(core)
 
-        def steps(part: slice) -> Steps:
-            payloads, shots = _core.Payloads(whole), self._shots[part.stop - part.start]
-            kept = None if residual is None else residual[part]
+        def steps(part: slice, shots: TwoShots, place: slice) -> Steps:
+            kept = None if residual is None else residual[place]
             with self._pool.borrow(whole.device) as buffers, _in_float32(kept) as wide:
                 x = whole[part]
-                if x.dtype != torch.float32 and not payloads.takes_halves(core):
+                if widens:
                     x = buffers.take("float32", len(x), torch.float32).copy_(x)
-                yield from shots.average(_Encoding(payloads, core, step, part.start, rule), x, wide, buffers)
-                if x.dtype != whole.dtype:
+                yield from shots.average(Encoding(payloads, core, step, part.start, rule), x, wide, buffers, scratch)
+                if widens:
                     whole[part].copy_(x)
 
-        run_in_pairs(map(steps, self._slices))
+        places = self.spans if residual is None or len(residual) == len(whole) else self._packed
+        run_in_pairs(steps(*each, place) for each, place in zip(self._slices, places, strict=True))
+
+    def collect(self, residual: torch.Tensor, layout: FlatLayout, earlier: Mapping[Any, torch.Tensor]) -> None:
+        """Fills a residual of `spans` with the sum of what this host's ranks have kept before. Collective.
+
+        earlier: by parameter. Other buckets, or another job, may have given this rank other elements to encode.
+        """
+        payloads, buffers = _core.Payloads(residual), Buffers(residual.device)  # The pool is another stream's.
+        for (part, shots), place in zip(self._slices, self._packed, strict=True):
+            own, in_slice = buffers.take("own", part.stop - part.start, torch.float32), PartialLayout(layout, [part])
+            own.zero_()
+            for parameter, values in earlier.items():
+                in_slice.write(own, parameter, values)
+            with _in_float32(residual[place]) as sums:
+                shots.sum_in_host(payloads, sums, own, 1, buffers)
 
 
-class _Encoding(NamedTuple):
-    """How a slice is encoded. begin: the index of its first element in the bucket."""
-
-    payloads: _core.Payloads
-    core: Any
-    step: int
-    begin: int
-    rule: tuple[float, float]
-
-
-class _TwoShots:
-    """Each rank owns a chunk of an array, adds up what the others send it, and sends the sum to all.
-
-    Hosts of several ranks add their gradients first, so each byte crosses a link once in each shot. All of it uses the
-    one group, since further groups would take memory, and would shift the names of the script's own.
-    """
-
-    def __init__(self, group: Any, hosts: Sequence[Hashable], count: int) -> None:
-        self._group, self._rank, self._ranks = group, group.rank(), group.size()
-        self._has_levels = len(set(hosts)) < self._ranks
-        chunks = self._chunks = Chunks(hosts, count)
-        self._owners = chunks.of_agents(chunks.neighbours[self._rank])
-        self._spans = {rank: chunks.span(owners) for rank, owners in self._owners.items()}
-        self._agents = sorted(chunks.agent(self._rank, host) for host in chunks.hosts)
-
-    def average(self, encoding: _Encoding, x: torch.Tensor, residual: torch.Tensor | None, buffers: Buffers) -> Steps:
-        payloads, core, step, index, rule = encoding
-        rank, chunks, span = self._rank, self._chunks, self._spans[self._rank]
-        lengths = {count: payloads.bytes(core, count) for count in set(chunks.counts.values())}
-        sizes = {owner: lengths[count] for owner, count in chunks.counts.items()}
-        # A host's sum is divided at once, or float16 payloads would overflow where DDP does not. Only a residual with a
-        # bound, which every lossy codec has, can then stay in units of a rank's gradient.
-        early, late = (self._ranks, 1) if self._has_levels and rule[0] else (1, self._ranks)
-        terms = x[span]
-        if self._has_levels:
-            terms = _wide_like(terms)
-            yield from self._sum_in_host(payloads, terms, x, early, buffers)
-
-        sent = {owner: sizes[owner] for owner in self._owners[rank] if owner != rank}
-        parts = self._parts(_offsets(sent), span.start)
-        outgoing, kept = buffers.take("sent", sum(sent.values())), None if residual is None else residual[span]
-        payloads.encode(core, terms, kept, parts, outgoing, step, rank, index + span.start, early, rule)
-        received = {agent: sizes[rank] for agent in self._agents if agent != rank}
-        incoming = buffers.take("received", sum(received.values()))
-        yield from self._send_to_owners(incoming, received, outgoing, sent)
-
-        begin, count, offsets = chunks.begins[rank], chunks.counts[rank], _offsets(received)
-        own, kept = terms[begin - span.start :][:count], None if residual is None else residual[begin:][:count]
-        # Under a bound, the encoder judges the residual against the sum.
-        mean, added = _wide_like(own), None if rule[0] else kept
-        payloads.sum(core, mean, own, added, [offsets.get(agent) for agent in self._agents], incoming, late)
-        del outgoing, incoming, terms, own
-
-        # The payloads of each agent lie side by side. An all-gather needs them equally long.
-        room = {
-            o: sizes[o] if self._has_levels else max(sizes.values()) for each in self._owners.values() for o in each
-        }
-        wires = buffers.take("received", sum(room.values()))
-        result = _split(wires, room)[rank] if self._has_levels else buffers.take("sent", room[rank])
-        payloads.encode(core, mean, kept, [(0, count, 0)], result, step, _NO_RANK, index + begin, self._ranks, rule)
-        del mean
-        yield from self._share(wires, room) if self._has_levels else all_gather(wires, result, self._group)
-        payloads.decode(core, x, self._parts(_offsets(room), 0), wires)
-
-    def _parts(self, offsets: dict[int, int], first: int) -> list[tuple[int, int, int]]:
-        return [(self._chunks.begins[o] - first, self._chunks.counts[o], at) for o, at in offsets.items()]
-
-    def _sum_in_host(
-        self, payloads: _core.Payloads, out: torch.Tensor, x: torch.Tensor, divisor: int, buffers: Buffers
-    ) -> Steps:
-        """Of the chunks whose agent this rank is."""
-        spans = {rank: x[span] for rank, span in self._spans.items()}
-        own = spans.pop(self._rank)
-        terms = {rank: buffers.take(rank, len(own), own.dtype) for rank in spans}
-        yield from exchange(terms, spans, self._group)
-        payloads.sum_arrays(out, [terms.get(rank, own) for rank in self._spans], divisor)
-
-    def _send_to_owners(
-        self, out: torch.Tensor, received: dict[int, int], x: torch.Tensor, sent: dict[int, int]
-    ) -> Steps:
-        if self._has_levels:
-            return exchange(_split(out, received), _split(x, sent), self._group)
-        incoming, outgoing = ([each.get(rank, 0) for rank in range(self._ranks)] for each in (received, sent))
-        return all_to_all(out, incoming, x, outgoing, self._group)
-
-    def _share(self, wires: torch.Tensor, sizes: dict[int, int]) -> Steps:
-        """Every owner's payload goes to its agents, and from these to their neighbours."""
-        of_owners = _split(wires, sizes)
-        yield from self._swap(of_owners, self._owners[self._rank], self._agents)
-        of_agents = _split(wires, {rank: sum(map(sizes.__getitem__, owners)) for rank, owners in self._owners.items()})
-        yield from self._swap(of_agents, of_agents, of_agents)
-
-    def _swap(self, parts: dict[int, torch.Tensor], sources: Iterable[int], targets: Iterable[int]) -> Steps:
-        """Receives the parts of some ranks, and sends this rank's to some."""
-        received = {rank: parts[rank] for rank in sources if rank != self._rank}
-        return exchange(received, {rank: parts[self._rank] for rank in targets if rank != self._rank}, self._group)
+def _buffer_bytes(hosts: Sequence[Hashable], codec: Codec, like: torch.Tensor, widens_residual: bool) -> float:
+    """The memory that two slices under way take for each element of one."""
+    if codec.is_sparse:  # It takes no slices.
+        return 1
+    payload, is_half = most_bytes(codec, 1 << 20) / (1 << 20), like.itemsize == 2
+    widens = is_half and not _core.Payloads(like).takes_halves(codec.core)
+    sizes = Counter(hosts).values()
+    share = 1 / min(sizes)
+    each = 4 * widens + 4 * share * widens_residual
+    if max(sizes) == 1:
+        return 2 * (each + payload * (2 - 1 / len(hosts))) + 4 * is_half / len(hosts)
+    return 2 * (each + share * (2 * payload + 4 * is_half)) + max(4 if widens else like.itemsize, 2 * payload)
 
 
 @contextmanager
@@ -260,18 +242,5 @@ def _in_float32(x: torch.Tensor | None) -> Iterator[Any]:
         x.copy_(wide)
 
 
-def _wide_like(x: torch.Tensor) -> torch.Tensor:
-    """Room for float32 sums that replace `x`, which is `x` itself if possible."""
-    return x if x.dtype == torch.float32 else torch.empty_like(x, dtype=torch.float32)
-
-
 def _bytes(count: int, like: torch.Tensor) -> torch.Tensor:
     return torch.empty(count, dtype=torch.uint8, device=like.device)
-
-
-def _offsets(sizes: dict[int, int]) -> dict[int, int]:
-    return dict(zip(sizes, accumulate(sizes.values(), initial=0), strict=False))
-
-
-def _split(x: torch.Tensor, sizes: dict[int, int]) -> dict[int, torch.Tensor]:
-    return {rank: x[at : at + sizes[rank]] for rank, at in _offsets(sizes).items()}

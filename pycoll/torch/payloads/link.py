@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import time
 import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -34,6 +35,8 @@ class GroupLink:
         self._group, self._hosts, self._device = group, hosts, device
         self.rank, self.size = group.rank(), group.size()
         self.transport = "shm" if len(set(hosts)) == 1 else "torch"
+        numbers = {host: number for number, host in enumerate(dict.fromkeys(hosts))}
+        self._node_of = [numbers[host] for host in hosts]
         self._means: dict[Any, GroupMean] = {}  # by their feedback
 
     def allreduce(self, x: Any, op: str, *, codec: Codec | None = None, feedback: Any = None) -> Any:
@@ -49,7 +52,10 @@ class GroupLink:
             compressor = Compressor(Compression(codec))
             view = compressor.store.view(FlatLayout.without_gaps([x]))
             self._means[feedback] = GroupMean(compressor, view, self._group, self._hosts)
+        begin = time.thread_time()
         self._means[feedback].average([x], 0)
+        if feedback is not None:
+            feedback.note(feedback.report | {"encode_seconds": time.thread_time() - begin})
         return x
 
     def _await_devices(self) -> None:

@@ -1,0 +1,3 @@
+from compression.gpu_step_cost import main
+
+raise SystemExit(main())

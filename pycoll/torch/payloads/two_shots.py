@@ -1,0 +1,129 @@
+"""The compressed all-reduce of one slice of a bucket, by a process group's own collectives."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+import torch
+
+from ... import _core
+from .buffers import Buffers
+from .chunks import Chunks
+from .transfers import Steps, all_gather, all_to_all, exchange, finish
+
+_NO_RANK = (1 << 32) - 1  # stream of random numbers for sums, which are no rank's
+
+
+class Encoding(NamedTuple):
+    """How a slice is encoded. begin: the index of its first element in the bucket."""
+
+    payloads: _core.Payloads
+    core: Any
+    step: int
+    begin: int
+    rule: tuple[float, float]
+
+
+class TwoShots:
+    """Each rank owns a chunk of an array, adds up what the others send it, and sends the sum to all.
+
+    Hosts of several ranks add their gradients first, so each byte crosses a link once in each shot. All of it uses the
+    one group, since further groups would take memory, and would shift the names of the script's own.
+    """
+
+    def __init__(self, group: Any, hosts: Sequence[Hashable], count: int) -> None:
+        self._group, self._rank, self._ranks = group, group.rank(), group.size()
+        self._has_levels = len(set(hosts)) < self._ranks
+        chunks = self._chunks = Chunks(hosts, count)
+        self._owners = chunks.of_agents(chunks.neighbours[self._rank])
+        self._counts = {rank: sum(map(chunks.counts.__getitem__, owners)) for rank, owners in self._owners.items()}
+        self._agents = sorted(chunks.agent(self._rank, host) for host in chunks.hosts)
+        #: The elements that this rank encodes.
+        self.span = chunks.span(self._owners[self._rank])
+
+    def average(
+        self, encoding: Encoding, x: torch.Tensor, residual: torch.Tensor | None, buffers: Buffers, scratch: Buffers
+    ) -> Steps:
+        """residual: is as long as `span`. scratch: is used only between two yields, so all slices may share it."""
+        payloads, core, step, index, rule = encoding
+        rank, chunks, span = self._rank, self._chunks, self.span
+        lengths = {count: payloads.bytes(core, count) for count in set(chunks.counts.values())}
+        sizes = {owner: lengths[count] for owner, count in chunks.counts.items()}
+        # A host's sum is divided at once, or float16 payloads would overflow where DDP does not. Only a residual with a
+        # bound, which every lossy codec has, can then stay in units of a rank's gradient.
+        early, late = (self._ranks, 1) if self._has_levels and rule[0] else (1, self._ranks)
+        terms = x
+        if self._has_levels:
+            terms = _wide_like(x[span])
+            self.sum_in_host(payloads, terms, x, early, scratch)
+
+        sent = {owner: sizes[owner] for owner in self._owners[rank] if owner != rank}
+        outgoing, parts = buffers.take("sent", sum(sent.values())), self._parts(_offsets(sent), span.start)
+        payloads.encode(core, terms, residual, parts, outgoing, step, rank, index + span.start, early, rule)
+        received = {agent: sizes[rank] for agent in self._agents if agent != rank}
+        incoming = buffers.take("received", sum(received.values()))
+        yield from (exchange if self._has_levels else all_to_all)(incoming, received, outgoing, sent, self._group)
+
+        begin, count, offsets = chunks.begins[rank], chunks.counts[rank], _offsets(received)
+        chunk = slice(begin - span.start, begin - span.start + count)
+        own, kept = terms[chunk], None if residual is None else residual[chunk]
+        # Under a bound, the encoder judges the residual against the sum.
+        mean, added = _wide_like(own), None if rule[0] else kept
+        payloads.sum(core, mean, own, added, [offsets.get(agent) for agent in self._agents], incoming, late)
+        del outgoing, incoming, terms, own
+
+        # An all-gather needs the payloads equally long. An agent's own payload lies before those that it receives.
+        longest = max(sizes.values())
+        held = buffers.take("received", sizes[rank] + sum(sent.values()) if self._has_levels else longest * self._ranks)
+        result = held[: sizes[rank]] if self._has_levels else buffers.take("sent", longest)
+        payloads.encode(core, mean, kept, [(0, count, 0)], result, step, _NO_RANK, index + begin, self._ranks, rule)
+        del mean
+        if self._has_levels:
+            copies = result if len(received) == 1 else _fill(buffers.take("sent", sum(received.values())), result)
+            yield from exchange(held[sizes[rank] :], sent, copies, received, self._group)
+            wires, room = self._share_in_host(held, sizes, scratch)
+        else:
+            yield from all_gather(held, result, self._group)
+            wires, room = held, dict.fromkeys(range(self._ranks), longest)
+        payloads.decode(core, x, self._parts(_offsets(room), 0), wires)
+
+    def _parts(self, offsets: dict[int, int], first: int) -> list[tuple[int, int, int]]:
+        return [(self._chunks.begins[o] - first, self._chunks.counts[o], at) for o, at in offsets.items()]
+
+    def sum_in_host(
+        self, payloads: _core.Payloads, out: torch.Tensor, x: torch.Tensor, divisor: int, scratch: Buffers
+    ) -> None:
+        """`out` becomes the sum of the elements `span` over this host's ranks. Collective."""
+        count, neighbours = len(out), len(self._counts)
+        terms = scratch.take("scratch", count * neighbours, x.dtype)
+        finish(exchange(terms, dict.fromkeys(self._counts, count), x, self._counts, self._group))
+        payloads.sum_arrays(out, terms.split([count] * neighbours), divisor)
+
+    def _share_in_host(
+        self, held: torch.Tensor, sizes: dict[int, int], scratch: Buffers
+    ) -> tuple[torch.Tensor, dict[int, int]]:
+        """Returns all payloads, and their owners and lengths in the order in which they lie there."""
+        room = {o: sizes[o] for agent, owners in self._owners.items() for o in sorted(owners, key=agent.__ne__)}
+        received = {agent: sum(map(sizes.__getitem__, owners)) for agent, owners in self._owners.items()}
+        lengths = [sum(sizes.values()), len(held) * len(received)]
+        wires, copies = scratch.take("scratch", sum(lengths)).split(lengths)
+        finish(exchange(wires, received, _fill(copies, held), dict.fromkeys(received, len(held)), self._group))
+        return wires, room
+
+
+def _fill(memory: torch.Tensor, payload: torch.Tensor) -> torch.Tensor:
+    """An all-to-all cannot send the same memory to several ranks, so each gets a copy."""
+    if len(memory):
+        memory.view(-1, len(payload)).copy_(payload)
+    return memory
+
+
+def _wide_like(x: torch.Tensor) -> torch.Tensor:
+    """Room for float32 sums that replace `x`, which is `x` itself if possible."""
+    return x if x.dtype == torch.float32 else torch.empty_like(x, dtype=torch.float32)
+
+
+def _offsets(sizes: dict[int, int]) -> dict[int, int]:
+    return dict(zip(sizes, accumulate(sizes.values(), initial=0), strict=False))
