@@ -32,8 +32,20 @@ BUCKET_BYTES = 25 * MIB
 HOST_SECONDS = {"torch kernels": 8e-6, "views": 1e-6, "core kernels": 30e-6, "collectives": 20e-6, "messages": 20e-6}
 CODECS = ("int8", "elias:2", "lowrank:0.5")
 
-_GPT2_LAYER = [(768,)] * 2 + [(768, 2304), (2304,), (768, 768)] + [(768,)] * 3 + [(768, 3072), (3072,), (3072, 768), (768,)]
-_LLAMA_LAYER = [(2048,), (2048, 2048), (512, 2048), (512, 2048), (2048, 2048), (2048,), (8192, 2048), (8192, 2048), (2048, 8192)]
+_GPT2_LAYER = (
+    [(768,)] * 2 + [(768, 2304), (2304,), (768, 768)] + [(768,)] * 3 + [(768, 3072), (3072,), (3072, 768), (768,)]
+)
+_LLAMA_LAYER = [
+    (2048,),
+    (2048, 2048),
+    (512, 2048),
+    (512, 2048),
+    (2048, 2048),
+    (2048,),
+    (8192, 2048),
+    (8192, 2048),
+    (2048, 8192),
+]
 MODELS: dict[str, Sequence[Any]] = {
     "gpt2": [(50257, 768), (1024, 768), *_GPT2_LAYER * 12, (768,), (768,)],
     "llama-1b": [(128256, 2048), *_LLAMA_LAYER * 16, (2048,)],
@@ -67,7 +79,9 @@ def hook_step(codec: str, parameters: list[torch.Tensor]) -> Callable[[], object
 
     def bucket(index: int, group: list[torch.Tensor]) -> Any:
         buffer, is_last = group[0].new_empty(sum(each.numel() for each in group)), group is groups[-1]
-        return SimpleNamespace(index=lambda: index, is_last=lambda: is_last, buffer=lambda: buffer, parameters=lambda: group)
+        return SimpleNamespace(
+            index=lambda: index, is_last=lambda: is_last, buffer=lambda: buffer, parameters=lambda: group
+        )
 
     buckets, state = [bucket(*each) for each in enumerate(groups)], pycoll.torch.state(codec)
     return lambda: [pycoll.torch.compress_hook(state, each).wait() for each in buckets]
@@ -123,5 +137,7 @@ def main() -> None:
     for case, row in rows.items():
         for name, most in TARGETS.get(case, {}).items():
             targets.check(f"{case.model}, {case.front_end}, 2x{case.gpus}, {case.codec}: {name}", row[name], most=most)
-    targets.check("host waits in the hook", sum(rows[case]["waits"] for case in cases if case.front_end == "hook"), most=0)
+    targets.check(
+        "host waits in the hook", sum(rows[case]["waits"] for case in cases if case.front_end == "hook"), most=0
+    )
     targets.exit()

@@ -54,7 +54,9 @@ def make_model() -> Any:
             x = nn.functional.embedding(tokens, self.tokens) + self.places[: tokens.shape[1]]
             for block in self.blocks:
                 x = block(x, mask)
-            return nn.functional.cross_entropy((self.norm(x) @ self.tokens.T).flatten(0, 1), tokens.roll(-1, 1).flatten())
+            return nn.functional.cross_entropy(
+                (self.norm(x) @ self.tokens.T).flatten(0, 1), tokens.roll(-1, 1).flatten()
+            )
 
     torch.manual_seed(0)
     return Gpt().cuda()

@@ -30,8 +30,9 @@ std::string SharedScale::describe() const {
 }
 
 size_t SharedScale::most_bytes(size_t) const {
-  throw InvalidArgument("SharedScale: does not encode one rank's array by itself: its scales are made by all ranks; "
- "use a codec such as \"int8\"");
+  throw InvalidArgument(
+      "SharedScale: does not encode one rank's array by itself: its scales are made by all ranks; "
+      "use a codec such as \"int8\"");
 }
 
 size_t SharedScale::encode(std::span<const float>, float*, const Moment&, Bytes) const {

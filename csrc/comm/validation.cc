@@ -71,7 +71,7 @@ void Communicator::check_compression(const Call& call, DType dtype) const {
   PYCOLL_CHECK(call.kind == Kind::allreduce || call.compression.codec->properties().encodes_alone, kind, ": rank ",
                self,
                " got SharedScale, whose scales are made by all ranks, wanted a codec that encodes an array by itself, "
- "such as \"int8\"");
+               "such as \"int8\"");
   PYCOLL_CHECK(dtype == DType::f32 || is_half(dtype), kind, ": rank ", self, " got a codec and an array of ",
                name_of(dtype), ", wanted f32, f16 or bf16");
   PYCOLL_CHECK(call.op == ReduceOp::sum || call.op == ReduceOp::avg || call.op == ReduceOp::premul_sum, kind, ": rank ",

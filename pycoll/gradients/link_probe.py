@@ -139,7 +139,9 @@ def probe(
     trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
     repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
     runs = [[trial.run() for trial in trials] for _ in range(repeats)]
-    kernels = [kernel_seconds(codec, work.like, max(work.sizes)) if codec and work.is_cuda else 0 for codec in codecs.values()]
+    kernels = [
+        kernel_seconds(codec, work.like, max(work.sizes)) if codec and work.is_cuda else 0 for codec in codecs.values()
+    ]
     shared = reduced(comm, work.across, np.append(runs, [*kernels, time.perf_counter() - begin]), "avg")
     whole, coding = shared[: -len(kernels) - 1].reshape(repeats, -1, 2).min(0).T
     seconds = without_noise(np.maximum(whole - latency, 0) / counts, widths, list(map(type, codecs.values())))

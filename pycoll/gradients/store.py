@@ -37,7 +37,9 @@ class View:
 
     def __init__(self, layout: Layout, dtypes: Mapping[Kind, torch.dtype], *, on_host: bool = False) -> None:
         self.layout = layout
-        self._take({kind: _host_zeros(layout, dtype) if on_host else layout.zeros(dtype) for kind, dtype in dtypes.items()})
+        self._take(
+            {kind: _host_zeros(layout, dtype) if on_host else layout.zeros(dtype) for kind, dtype in dtypes.items()}
+        )
         self.step = 0  # of the next collective, for buckets that count their own
         self._backup = Kept()
         self._backup_progress = self.progress

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import cuda_stand_in
+import gpu.__main__
 import gpu.run
 import gpu.steps
 import pytest
@@ -244,6 +245,40 @@ def test_without_a_gpu_nothing_is_measured():
         pytest.skip("there is a GPU")
     ended = run_command([sys.executable, ROOT / "bench" / "gpu"])
     assert ended.returncode == 1 and "there is no NVIDIA GPU here" in ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("gpus", "nvcc", "why"),
+    [
+        ("Tesla P100-PCIE-16GB, 6.0", "12.5", "the Tesla P100-PCIE-16GB has compute capability 6.0, but"),
+        ("Tesla V100, 7.0", "13.0", "need 7.5 or more with nvcc 13"),
+        ("Tesla V100, 7.0", "12.5", ""),
+        ("Tesla T4, 7.5\nTesla T4, 7.5", "13.0", ""),
+        ("Field compute_cap is not valid", "13.0", ""),
+    ],
+)
+def test_an_unsupported_gpu_gets_one_sentence_before_any_step(tmp_path, monkeypatch, gpus, nvcc, why):
+    for name, said in ("nvidia-smi", gpus), ("nvcc", f"Cuda compilation tools, release {nvcc}, V{nvcc}.82"):
+        (tmp_path / name).write_text(f"#!/bin/sh\necho '{said}'\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(sys, "argv", ["gpu"])
+    monkeypatch.setattr(cuda_stand_in, "has_gpu", lambda: True)
+    monkeypatch.setattr(gpu.__main__, "exit_on_sigterm", lambda: sys.exit("the steps begin"))
+    with pytest.raises(SystemExit, match=why or "the steps begin"):
+        gpu.__main__.main()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+    bool(cuda_stand_in.why_not()) or not cuda_stand_in.TENSORS.exists(), reason="wants the mock's torch"
+)
+def test_one_gpu_times_a_step_with_each_codec(tmp_path):
+    options = ["--stand-in", "--python", sys.executable, "--results", tmp_path, "--steps", "training step"]
+    check_command([sys.executable, ROOT / "bench" / "gpu", *options], 300)
+    figures = [each["what"] for each in json.loads(next(tmp_path.glob("*-gpu.json")).read_text())["results"]]
+    for name in "no codec", "torch's fp16", "torch's PowerSGD, rank 4", "int8", "elias:2", "lowrank:0.5":
+        assert sum(what.endswith(name) for what in figures) == 2
 
 
 def test_a_step_fails_with_its_own_words(capsys):

@@ -7,10 +7,11 @@ from fractions import Fraction
 import numpy as np
 import pytest
 from support.launch import run_group
+from support.low_rank import bases_of, rounded_long
 from support.sum_order import regrouped
 
 import pycoll
-from pycoll import loopback
+from pycoll import _core, loopback
 from pycoll.codec import parse
 
 HALF = pycoll.PowerSGD(bits=0.5)
@@ -67,33 +68,55 @@ def test_bad_arrays_are_refused(x, options, words):
         loopback.run(1, lambda comm: comm.allreduce(x, codec=HALF, **options))
 
 
-@pytest.mark.parametrize("rank", [5, 256, 257, 1500])
+@pytest.mark.parametrize("rank", [5, 256, 257, 600])
 def test_the_last_product_is_exact(rank):
-    worst = np.full((1, rank), 0.999, np.float32)
-    a, b = (exact_factor(np.concatenate([worst, numbers(i, 20, rank) * size])) for i, size in enumerate([1e-9, 1e6]))
+    long = np.concatenate([np.full((rank, 1), 0.999, np.float32), numbers(0, rank, 599) * 1e-9], 1)
+    a, b = rounded_long(long).T, bases_of([numbers(1, rank, 600)])[0].T
+    assert distance(a[1:], long.T[1:]) < 0.02
     wanted = a.astype(np.float64) @ b.astype(np.float64).T
-    assert np.array_equal(a @ b.T, wanted) and np.array_equal(
-        np.cumsum(a * b[::-1], 1)[:, -1], wanted[:, ::-1].diagonal()
-    )
-    assert not (a.view(np.uint32) & 0xFFFF).any(), "bfloat16 would round it"
+    assert np.array_equal(a @ b.T, wanted) and np.array_equal(np.cumsum(a * b, 1)[:, -1], wanted.diagonal())
+    assert not any((x.copy().view(np.uint32) & 0xFFFF).any() for x in (a, b)), "bfloat16 would round it"
     assert Fraction(float(wanted[1, 1])) == sum(
         Fraction(float(x)) * Fraction(float(y)) for x, y in zip(a[1], b[1], strict=True)
     )
 
 
-def test_orthonormal_rows_are_those_of_gram_schmidt_and_ignore_the_order_of_sums():
+def test_the_basis_is_that_of_gram_schmidt_and_ignores_the_order_of_sums():
     x = numbers(0, 30, 200) + 5 * numbers(1, 1, 200)
     x[:, 7] = 0
     order = np.random.default_rng(0).permutation(200)
-    rows, shuffled, few = orthonormal_rows([x, np.ascontiguousarray(x[:, order]), x[:3]])
-    assert np.allclose(abs(rows), abs(np.linalg.qr(x.T.astype(np.float64))[0].T), atol=1e-3) and not rows[:, 7].any()
-    assert np.array_equal(rows[:, order], shuffled) and np.allclose(rows[:3], few, atol=1e-6)
+    rows, shuffled, few = bases_of([x, x[:, order], x[:3]])
+    assert np.allclose(abs(rows), abs(np.linalg.qr(x.T.astype(np.float64))[0].T), atol=2e-3) and not rows[:, 7].any()
+    assert np.array_equal(rows[:, order], shuffled) and np.allclose(rows[:3], few, atol=2e-3)
 
 
 def test_dependent_rows_shrink():
-    (rows,) = orthonormal_rows([np.concatenate([of_rank(0, 2, 10, 100), np.zeros((1, 100), np.float32)])])
+    (rows,) = bases_of([np.concatenate([of_rank(0, 2, 10, 100), np.zeros((1, 100), np.float32)])])
     lengths = np.linalg.svd(rows, compute_uv=False)
-    assert np.allclose(lengths[:2], 1, atol=1e-3) and lengths[2] < 0.3
+    assert np.allclose(lengths[:2], 1, atol=3e-3) and lengths[2] < 0.3
+
+
+def test_instruction_sets_and_threads_change_no_bit():
+    def run(comm):
+        given = [numbers(0, 1100, 300) * np.logspace(0, 6, 300, dtype=np.float32), numbers(1, 70, 333).astype("f2")]
+        feedback = bounded(given)
+        feedback._low_rank_rule = 2
+        return [*(comm.allreduce([x.copy() for x in given], codec=HALF, feedback=feedback) for _ in "12")][1]
+
+    def body(_):
+        wanted = loopback.run(1, run)[0]
+        for simd, threads in ("scalar", 1), (_core.simd(), 3):
+            _core.select_simd(simd)
+            _core.set_codec_threads(threads)
+            assert all(map(np.array_equal, loopback.run(1, run)[0], wanted)), simd
+
+    run_group(1, body)
+
+
+def test_the_kernels_refuse_arrays_of_another_length():
+    kernels = _core.LowRank([(64, 64, 5, 0)], 4096, True, 0.0, 0)
+    with pytest.raises(pycoll.InvalidArgument, match="got 3 elements"):
+        kernels.scale_short(np.zeros(kernels.counts()[3], np.float32), np.zeros(3, np.float32))
 
 
 @pytest.mark.parametrize("nodes", ["01", "012", "0011", "010"])

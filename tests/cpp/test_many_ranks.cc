@@ -1,5 +1,5 @@
-// Above 16 ranks: right results, from O(log P) messages to O(log P) partners. `PYCOLL_TEST_FULL=1 test_many_ranks
-// error` prints the errors of codecs up to 1024 ranks.
+// Above 16 ranks: right results, from O(log P) messages to O(log P) partners, and a bounded number more with a
+// quantizer. `PYCOLL_TEST_FULL=1 test_many_ranks error` prints the errors of codecs up to 1024 ranks.
 #include <bit>
 
 #include "codec/tiles.h"
@@ -20,17 +20,20 @@ size_t log_of(int ranks) {
 }
 
 // `rounds`: messages for each power of two. `strays`: partners whose distance is none, either way around.
-void check_sent(Group& group, size_t rounds, size_t strays, const std::string& what) {
+// `direct`: further partners at any distance, who get one message each.
+void check_sent(Group& group, size_t rounds, size_t strays, const std::string& what, size_t direct = 0) {
   const int size = group.size();
   const std::vector<Sent> sent = group.take();
   for (int rank = 0; rank < size; ++rank) {
     const Sent& own = sent[size_t(rank)];
-    CHECK(own.messages <= rounds * (log_of(size) + 1), what, ": rank ", rank, " of ", size, " sent ", own.messages);
+    CHECK(own.messages <= rounds * (log_of(size) + 1) + direct, what, ": rank ", rank, " of ", size, " sent ",
+          own.messages);
     const auto found = size_t(std::ranges::count_if(own.partners, [&](int peer) {
       return !std::has_single_bit(unsigned((peer - rank + size) % size)) &&
              !std::has_single_bit(unsigned((rank - peer + size) % size));
     }));
-    CHECK(found <= strays, what, ": rank ", rank, " of ", size, " has ", found, " partners at other distances");
+    CHECK(found <= strays + direct, what, ": rank ", rank, " of ", size, " has ", found,
+          " partners at other distances");
   }
 }
 
@@ -192,6 +195,12 @@ TEST("many ranks: all are told who called what, and go on") {
   });
 }
 
+// A quantizer's payloads go straight to all ranks, or beyond 64 to a part of them.
+size_t direct_partners(const Codec& codec, int hosts) {
+  if (codec.properties().is_sparse || codec.properties().summed_width) return 0;
+  return hosts <= 64 ? size_t(hosts - 1) : codec.most_bytes(1 << 16) < (1 << 14) ? 63 : 31;
+}
+
 std::vector<Named> codecs_of_many() {
   std::vector<Named> all = all_codecs();
   all.push_back({"few of a tile", codec::Tiled::top_k({0.01}, 1024, 2)});
@@ -201,7 +210,7 @@ std::vector<Named> codecs_of_many() {
 
 TEST("many ranks: with every codec an allreduce takes few messages, ends alike, and loses nothing") {
   constexpr size_t kCount = 9001;
-  for (const auto& [ranks, each] : {std::pair{21, 1}, {64, 1}, {36, 2}}) {
+  for (const auto& [ranks, each] : {std::pair{21, 1}, {64, 1}, {36, 2}, {75, 1}}) {
     Group group(ranks, each);
     const std::vector<double> sum = exact_sum(ranks, kCount);
     std::vector<Floats> inputs;
@@ -214,10 +223,10 @@ TEST("many ranks: with every codec an allreduce takes few messages, ends alike, 
       wanted.input = [&](int rank) { return inputs[size_t(rank)]; };
       const int divisor = wanted.op == ReduceOp::avg ? ranks : 1;
       const Result first = run_on(group.comms, wanted);
-      check_sent(group, 7, 0, what);
+      check_sent(group, 7, 0, what, direct_partners(*named.codec, ranks / each));
       check_agreement(first, what);
       check_conserved(first, sum, divisor, rounding(ranks), what);
-      if (ranks != 21) continue;
+      if (ranks != 21 && ranks != 75) continue;
       // A second step begins with residuals. Random numbers go on with each step, so that one cannot be run again.
       if (named.codec->id() == codec::CodecId::randomk) continue;
       wanted.steps = 2;
@@ -244,22 +253,25 @@ double error_of(const Floats& out, const std::vector<double>& sum) {
   return std::sqrt(wrong / all);
 }
 
-// In units of the squared error of one encoding, two shots have 2. Here each of at most 4 rounds that encode, for these
-// codecs, adds 1/2 to the 1 of the result: sqrt(3 / 2) times the error. A tenth more is left for chance.
+// A value is encoded twice on any number of ranks. A tenth more is left for chance.
 TEST("many ranks: the error of a codec does not grow with them") {
-  const std::vector<Named> codecs = {{"bf16", blocks(ValueFormat::bf16)},      {"int8", blocks(ValueFormat::int8)},
-                                     {"e4m3", blocks(ValueFormat::e4m3, 128)}, {"int4", blocks(ValueFormat::int4, 128)},
-                                     {"int2", codec::Tiled::int2(128)},        {"sign", blocks(ValueFormat::bit)}};
+  const std::vector<Named> codecs = {{"bf16", blocks(ValueFormat::bf16)},
+                                     {"int8", blocks(ValueFormat::int8)},
+                                     {"e4m3", blocks(ValueFormat::e4m3, 128)},
+                                     {"int4", blocks(ValueFormat::int4, 128)},
+                                     {"elias", std::make_shared<codec::Elias>(2)},
+                                     {"int2", codec::Tiled::int2(128)},
+                                     {"sign", blocks(ValueFormat::bit)}};
   const size_t count = jobs::kFull ? 1 << 16 : 1 << 14;
   std::vector<double> of_few;
-  for (const int ranks : jobs::kFull ? std::vector{16, 17, 64, 256, 1024} : std::vector{16, 96}) {
+  for (const int ranks : jobs::kFull ? std::vector{16, 17, 64, 256, 1024} : std::vector{16, 32, 96}) {
     Group group(ranks);
     std::vector<Floats> inputs;
     for (int rank = 0; rank < ranks; ++rank) inputs.push_back(input(rank, count));
     Wanted wanted{nullptr, count, 1, false};
     wanted.input = [&](int rank) { return inputs[size_t(rank)]; };
     const std::vector<double> sum = exact_sum(ranks, count, wanted.input);
-    for (size_t c = 0; c < (jobs::kFull ? codecs.size() : 4); ++c) {
+    for (size_t c = 0; c < (jobs::kFull ? codecs.size() : 5); ++c) {
       wanted.codec = codecs[c].codec;
       const double error = error_of(run_on(group.comms, wanted).out[0], sum);
       if (ranks == 16) of_few.push_back(error);
@@ -267,8 +279,26 @@ TEST("many ranks: the error of a codec does not grow with them") {
       if (jobs::kFull)
         std::printf("        %4d ranks, %s: error %.3g, %.2f payloads sent\n", ranks, codecs[c].name, error,
                     double(bytes) / double(codecs[c].codec->most_bytes(count)));
-      if (c < 4) CHECK(error <= 1.1 * std::sqrt(1.5) * of_few[c], codecs[c].name, " on ", ranks, " ranks: ", error);
+      if (c < 5) CHECK(error <= 1.1 * of_few[c], codecs[c].name, " on ", ranks, " ranks: ", error);
     }
+  }
+}
+
+TEST("many ranks: beyond 64, a rank at two bits sends to the few from which it receives, and few more bytes") {
+  for (const int ranks : {100, 128}) {
+    Group group(ranks);
+    const auto codec = std::make_shared<codec::Elias>(2);
+    const size_t count = size_t(ranks) * 2048;
+    Wanted wanted{codec, count, 1, false};
+    const Floats x = input(0, count);
+    wanted.input = [&](int) { return x; };
+    run_on(group.comms, wanted);
+    const std::vector<Sent> sent = group.take();
+    size_t connections = 0;
+    for (int peer = 1; peer < ranks; ++peer)
+      connections += std::ranges::count(sent[0].partners, peer) || std::ranges::count(sent[size_t(peer)].partners, 0);
+    CHECK(connections <= (ranks == 100 ? 36 : 24), connections, " connections of ", ranks, " ranks");
+    CHECK(double(sent[0].bytes) < 2.6 * double(codec->most_bytes(count)), sent[0].bytes);
   }
 }
 
@@ -343,7 +373,7 @@ Result scatter_and_gather(Group& group, const std::shared_ptr<Codec>& codec, con
 }
 
 TEST("many ranks: reduce_scatter and allgather with every codec") {
-  for (const auto& [ranks, each] : {std::pair{37, 1}, {36, 2}}) {
+  for (const auto& [ranks, each] : {std::pair{37, 1}, {36, 2}, {70, 1}}) {
     Group group(ranks, each);
     std::vector<size_t> counts;
     for (int rank = 0; rank < ranks; ++rank) counts.push_back(rank % 5 == 3 ? 0 : size_t(90 + rank));
@@ -351,7 +381,7 @@ TEST("many ranks: reduce_scatter and allgather with every codec") {
     for (const Named& named : all_codecs()) {
       if (dynamic_cast<const codec::SharedScale*>(named.codec.get())) continue;
       const Result result = scatter_and_gather(group, named.codec, counts, Algo::automatic);
-      check_sent(group, 4, 0, named.name);
+      check_sent(group, 4, 0, named.name, direct_partners(*named.codec, ranks / each));
       check_agreement(result, named.name);
       check_conserved(result, sum, 1, rounding(ranks), named.name);
       if (each > 1 || (named.codec->id() != codec::CodecId::topk && named.codec->id() != codec::CodecId::tiles))
@@ -366,10 +396,11 @@ TEST("many ranks: reduce_scatter and allgather with every codec") {
 TEST("many ranks: arrays of a device get the bits of the host's") {
   late::LateDevice device(1);
   const late::LateCodecs late(device);
-  Group group(18);
-  for (const Job& job : short_jobs()) run_job(group, job, true);
+  Group few(18), many(66);
+  for (const Job& job : short_jobs()) run_job(few, job, true);
   for (const Named& named : codecs_of_many()) {
-    if (named.codec->id() == codec::CodecId::randomk) continue;  // whose steps differ
+    Group& group = named.name == std::string("int4") ? many : few;  // which has partial sums
+    if (named.codec->id() == codec::CodecId::randomk) continue;     // whose steps differ
     Wanted wanted{named.codec, 5003, 2, true, ReduceOp::avg};
     const Result host = run_on(group.comms, wanted);
     wanted.device = wanted.residual_device = Device{0};

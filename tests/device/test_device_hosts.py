@@ -51,6 +51,12 @@ def test_the_costs_of_the_hook_over_nccl(start, case):
     start.check(case)
 
 
+@pytest.mark.skipif(not HAS_TORCH, reason="torch has no CUDA tensors here")
+@over_ranks(on_hosts("0,1", "device_low_rank", seed=1, INIT_METHOD="mpi://"))
+def test_low_rank_and_auto(start, case):
+    start.check(case)
+
+
 QUANTIZERS = "device_front_ends.quantizers_end_near_dense_training"
 LOW_RANK = "device_front_ends.low_rank_ends_near_dense_training"
 

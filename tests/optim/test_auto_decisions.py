@@ -22,7 +22,7 @@ EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
 class Simulation:
     """Buckets get ready at equal distances in the last 60 % of the computation."""
 
-    has_muon, factorable = False, 0
+    has_muon, factorable, products, comm = False, 0, 0, COMM
 
     def __init__(self, monkeypatch):
         self.now, self.probes, self.choices, self.random = 0.0, 0, [], random.Random(0)
@@ -49,7 +49,7 @@ class Simulation:
         self.link, self.noise, auto = link(rate, latency), noise, self.auto
         work = Workload(
             sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon, factorable=self.factorable
-        )
+        )._replace(products=self.products)
         for _ in range(steps):
             codec, seconds = auto.choice.codec, compute * self.jitter()
             ready = done = self.now + 0.4 * seconds
@@ -62,7 +62,7 @@ class Simulation:
                 note_end()
             auto.timer.end_step()
             if auto.count_step():
-                auto.choice = auto.decide(COMM, work, auto.measure(COMM, work))
+                auto.choice = auto.decide(self.comm, work, auto.measure(self.comm, work))
             self.choices.append(auto.choice.codec)
         return self.choices[-1]
 
@@ -149,6 +149,24 @@ def test_it_suggests_low_rank_once_if_two_bits_are_most_of_a_step(
     simulation.factorable = int(factorable * sum(EVEN))
     assert simulation.train(40, 1e7, compute, latency=latency) == "elias:2"
     assert sum('codec="lowrank:0.5"' in line for line in caplog.messages) == lines
+
+
+@pytest.mark.parametrize(("operations_a_second", "lines"), [(1e11, 1), (5e9, 0)])
+def test_it_suggests_low_rank_only_if_the_products_leave_a_gain_and_names_both_costs(
+    simulation, caplog, monkeypatch, operations_a_second, lines
+):
+    monkeypatch.setattr(auto_codec, "operations_per_second", lambda _: operations_a_second)
+    simulation.factorable, simulation.products = sum(EVEN), 800 * sum(EVEN)
+    assert simulation.train(40, 1e7, 0.3) == "elias:2"
+    found = [line for line in caplog.messages if "lowrank" in line]
+    assert len(found) == lines and all("about 64 ms more" in each and "above the dense loss" in each for each in found)
+
+
+@pytest.mark.parametrize(("hosts", "wanted"), [(2, "elias:2"), (32, "elias:3")])
+def test_many_hosts_make_two_bits_cost_more_steps(simulation, hosts, wanted):
+    nodes = [rank % hosts for rank in range(32)]
+    simulation.comm = SimpleNamespace(**vars(COMM) | {"size": 32, "_node_of": nodes})
+    assert simulation.train(20, 1e7, 2.5, LARGE_LAST) == wanted
 
 
 def test_a_long_step_needs_no_probe(simulation):

@@ -35,7 +35,7 @@ def train(comm, weights, optimizer, steps, scaler=None):
 
 
 def write_sample():
-    """A new version of the entry "feedback" gets a sample of its own."""
+    """That of version 1 of the entry "feedback". test_low_rank_training.py writes that of version 2."""
 
     def body(comm):
         weights, optimizer = make(comm)
@@ -82,7 +82,10 @@ def test_all_ranks_take_the_share_of_the_one_that_has_loaded(kind):
     loopback.run(2, body)
 
 
-@pytest.mark.parametrize(("key", "value", "words"), [("version", 2, "upgrade pycoll"), ("feed", "x", "feedback.feed")])
+@pytest.mark.parametrize(
+    ("key", "value", "words"),
+    [("version", 3, "upgrade pycoll"), ("feed", "x", "feedback.feed"), ("low_rank", 3, "feedback.low_rank")],
+)
 def test_a_newer_or_damaged_entry_is_refused(key, value, words):
     def body(comm):
         _, optimizer = make(comm)

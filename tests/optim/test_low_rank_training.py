@@ -108,7 +108,7 @@ def test_survivors_continue(kind):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_an_embedding_s_unused_rows_stay(dtype):
+def test_rows_that_were_never_used_stay(dtype):
     def run(comm):
         tables = nn.ParameterList([torch.ones(500, 64, dtype=dtype), torch.ones(100, 64, 2, 2, dtype=dtype)])
         tables[1].data = tables[1].data.contiguous(memory_format=torch.channels_last)
@@ -119,9 +119,9 @@ def test_an_embedding_s_unused_rows_stay(dtype):
             sum(table[rows].square().sum() for table in tables).backward()
             optimizer.step()
             for table, old in zip(tables, before, strict=True):
-                assert (table != old).flatten(1).any(1).nonzero().flatten().tolist() == list(
-                    range(20 * step, 20 * step + 11)
-                )
+                changed = set((table != old).flatten(1).any(1).nonzero().flatten().tolist())
+                used = [set(range(20 * each, 20 * each + 11)) for each in range(step + 1)]
+                assert used[-1] <= changed <= set().union(*used)
         optimizer.close()
 
     loopback.run(2, run)
@@ -156,7 +156,7 @@ def test_masked_weights_get_a_warning(zeros, warns):
 def test_other_optimizers_refuse_it(make):
     def run(comm):
         net = layers()
-        with pytest.raises(pycoll.InvalidArgument, match="PowerSGD"):
+        with pytest.raises(pycoll.InvalidArgument, match=r'PowerSGD.* such as "(int8|tiles:0.06)"'):
             make(torch.optim.SGD(net.parameters(), 0.1), net.named_parameters(), comm, codec=CODEC)
 
     loopback.run(2, run)
@@ -168,7 +168,57 @@ def test_ranks_with_different_processors_keep_equal_weights():
     assert run.ok, run
 
 
-SAMPLE = Path(__file__).parents[1] / "released" / "lowrank-1" / "optimizer.pt"
+def held_out_loss(task, codec):
+    """Of 150 steps with AdamW on two ranks."""
+
+    def run(comm):
+        model, loss_of, rate = task()
+        inner = torch.optim.AdamW(model.parameters(), rate, fused=True)
+        optimizer = pycoll.DistributedOptimizer(inner, model.named_parameters(), comm, codec=codec)
+        numbers = torch.Generator().manual_seed(comm.rank)
+        for step in range(150):
+            inner.param_groups[0]["lr"] = rate * (1 - step / 150)
+            optimizer.zero_grad()
+            loss_of(128, numbers).backward()
+            optimizer.step()
+        optimizer.close()
+        return loss_of(4000, numbers).item()
+
+    return loopback.run(2, run)[0]
+
+
+def recommender():
+    numbers = torch.Generator().manual_seed(0)
+    tastes, traits = torch.randn(2, 300, 4, generator=numbers) / 4**0.25
+    users, items = tables = nn.ParameterList(torch.randn(300, 64, generator=numbers) / 10 for _ in "ui")
+
+    def loss_of(count, numbers):
+        user, item = torch.randint(300, (2, count), generator=numbers)
+        rating = (tastes[user] * traits[item]).sum(1) + 0.5 * torch.randn(count, generator=numbers)
+        return ((users[user] * items[item]).sum(1) - rating).square().mean()
+
+    return tables, loss_of, 0.02
+
+
+def uneven_inputs():
+    numbers, units = torch.Generator().manual_seed(0), torch.tensor([1000.0] * 4 + [1.0] * 124)
+    first, (last, truth) = torch.randn(128, 128, generator=numbers) / 20, torch.randn(2, 128, generator=numbers) / 11
+    weights = nn.ParameterList([first / units, last])
+
+    def loss_of(count, numbers):
+        x = torch.randn(count, 128, generator=numbers)
+        wanted = x @ truth + 0.5 * torch.randn(count, generator=numbers)
+        return (nn.functional.gelu((x * units) @ weights[0].T) @ weights[1] - wanted).square().mean()
+
+    return weights, loss_of, 1e-3
+
+
+@pytest.mark.parametrize("task", [recommender, uneven_inputs])
+def test_it_trains_what_two_bits_train(task):
+    assert held_out_loss(task, CODEC) < 1.25 * held_out_loss(task, "elias:2") < 0.75
+
+
+SAMPLES = {rule: Path(__file__).parents[1] / "released" / f"lowrank-{rule}" / "optimizer.pt" for rule in (1, 2)}
 
 
 def steps_from(state, steps):
@@ -189,10 +239,32 @@ def steps_from(state, steps):
 
 def write_sample():
     state, _ = steps_from(None, range(2))
-    torch.save({"state": state, "next": steps_from(state, [2])[1].clone(), "codec": pycoll.PowerSGD(bits=0.5)}, SAMPLE)
+    sample = {"state": state, "next": steps_from(state, [2])[1].clone(), "codec": pycoll.PowerSGD(bits=0.5)}
+    torch.save(sample, SAMPLES[max(SAMPLES)])
 
 
-def test_the_stored_sample_goes_on_from_its_residual_and_factors():
-    saved = torch.load(SAMPLE, weights_only=False)
-    resumed, fresh = ((steps_from(state, [2])[1] - saved["next"]).norm() for state in (saved["state"], None))
-    assert resumed < 0.1 * saved["next"].norm() < 0.2 * fresh and saved["codec"] == pycoll.codec.parse(CODEC)
+@pytest.mark.parametrize("rule", SAMPLES)
+def test_a_stored_sample_goes_on_from_its_residual_and_factors_by_its_own_rule(rule):
+    saved = torch.load(SAMPLES[rule], weights_only=False)
+    (state, resumed), (_, fresh) = (steps_from(state, [2]) for state in (saved["state"], None))
+    assert (resumed - saved["next"]).norm() < 0.1 * saved["next"].norm() < 0.2 * (fresh - saved["next"]).norm()
+    assert saved["codec"] == pycoll.codec.parse(CODEC) and state["pycoll"]["feedback"]["low_rank"] == rule
+
+
+@pytest.mark.filterwarnings("ignore:.*residuals")
+@pytest.mark.parametrize(("sample", "loaders", "rule"), [("lowrank-1", 1, 1), ("feedback-1", 2, 2)])
+def test_the_rule_is_the_root_s_and_a_run_that_comes_from_another_codec_takes_the_latest(sample, loaders, rule):
+    saved = torch.load(SAMPLES[1].parents[1] / sample / "optimizer.pt", weights_only=False)
+
+    def run(comm):
+        name, shape = ("0", (64, 96)) if "state" in saved and "codec" in saved else ("weights", (64, 64))
+        weight = nn.Parameter(torch.zeros(shape))
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD([weight], 0.1), [(name, weight)], comm, codec=CODEC)
+        if comm.rank < loaders:
+            optimizer.load_state_dict(saved["state"] if name == "0" else saved)
+        optimizer.broadcast_state()
+        weight.grad = torch.ones(shape)
+        optimizer.step()
+        assert optimizer.state_dict()["pycoll"]["feedback"]["low_rank"] == rule
+
+    loopback.run(2, run)

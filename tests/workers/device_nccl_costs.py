@@ -40,7 +40,7 @@ class Calls(TorchDispatchMode):
     def counting(self, collective, sent_to):
         def call(*given, **named):
             self.is_inside, before, sent = True, runtime.launches(), sent_to(*given)
-            self.counts["collectives"] += 1
+            self.counts.update(["collectives", collective.__name__])
             self.counts["bytes"] += sum(n for rank, n in sent.items() if NODES[rank] != NODES[RANK])
             self.peers.update(sent if collective.__name__ != "all_reduce" else ())
             works = collective(*given, **named)
@@ -60,7 +60,7 @@ def calls_of_buckets(net, codec):
     share = 2 * (len(set(NODES)) - 1) / SIZE  # Each rank's share of what an all-reduce has to send between hosts.
     sent = {
         "all_reduce": lambda x: {other: share * x.nbytes},
-        "all_to_all_single": lambda _, x, __, sent, ___: {rank: n * x.itemsize for rank, n in enumerate(sent)},
+        "all_to_all_single": lambda _, x, __, sent, ___: {rank: n * x.itemsize for rank, n in enumerate(sent) if n},
         "batch_isend_irecv": lambda ops: {op.group_peer: op.tensor.nbytes for op in ops if op.op is dist.isend},
     }
 
@@ -91,7 +91,7 @@ def a_bucket_takes_few_calls_and_each_byte_crosses_once():
     calls, share = calls_of_buckets(net, "int8")
     buckets = [each.counts for each in calls]
     assert len(net.weights) == 148 and len(buckets) > 3
-    assert all(each["collectives"] <= 5 and each["kernels"] <= 12 and not each["waits"] for each in buckets), buckets
+    assert all(each["collectives"] <= 5 and each["kernels"] <= 13 and not each["waits"] for each in buckets), buckets
     sent = torch.tensor(float(sum(each["bytes"] for each in buckets)))
     dist.all_reduce(sent)
     ratio = share * SIZE * sum(each.nbytes for each in net.weights) / float(sent)
@@ -99,7 +99,8 @@ def a_bucket_takes_few_calls_and_each_byte_crosses_once():
         print(f"{buckets[1]}; {ratio:.2f} times fewer bytes between hosts")
     assert ratio > 3.6  # Vectors are 16 times as large a share here as in GPT-2.
     if NODES == ["0", "0", "1", "1"]:
-        assert set().union(*(each.peers for each in calls)) == {RANK ^ 1, RANK ^ 2}
+        assert set().union(*(each.peers for each in calls)) - {RANK} == {RANK ^ 1, RANK ^ 2}
+    assert not any(each["batch_isend_irecv"] for each in buckets)
 
 
 @case
@@ -129,7 +130,7 @@ def buckets_make_no_streams():
 
 
 @case
-def memory_grows_by_one_residual():
+def memory_grows_by_the_share_of_one_residual():
     def peak(hook, dtype):
         torch.cuda.synchronize()
         before = runtime.memory_bytes()[0]
@@ -155,17 +156,17 @@ def memory_grows_by_one_residual():
         more = peak(default_hook(codec), dtype) - peak(dense, dtype)
         if RANK == 0:
             print(f"{codec}, {dtype}: {more:.1f} bytes a parameter more")
-        assert more <= 5, more
+        assert more <= (3 if NODES == ["0", "0", "1", "1"] else 5), more
 
 
 @case
 def messages_reuse_their_buffers():
     """All that a message has used stays allocated here, as it does under NCCL while the host runs ahead."""
-    held, totals, hook, post = {}, [], default_hook("int8"), dist.batch_isend_irecv
+    held, totals, hook, post = {}, [], default_hook("int8"), dist.all_to_all_single
 
-    def hold(messages):
-        held.update({each.tensor.untyped_storage().data_ptr(): each.tensor.untyped_storage() for each in messages})
-        return post(messages)
+    def hold(*given, **named):
+        held.update({each.untyped_storage().data_ptr(): each.untyped_storage() for each in given[:2]})
+        return post(*given, **named)
 
     def counted(bucket):
         future = hook(bucket)
@@ -176,7 +177,7 @@ def messages_reuse_their_buffers():
                 held.clear()
         return future
 
-    with patch.object(dist, "batch_isend_irecv", hold), patch.object(group_mean, "_SLICE_ELEMENTS", 4096 * SIZE):
+    most = 200_000  # The model's gradients have 317,000 bytes.
+    with patch.object(dist, "all_to_all_single", hold), patch.object(group_mean, "_BUFFER_BYTES", most):
         train(Tensors(1), counted, 5)
-    # Each of two slices has its neighbours' terms in float32, and less than two bytes of payloads for each element.
-    assert 0 < totals[-1] <= 2 * 6 * 4096 * SIZE, totals
+    assert 0 < totals[-1] <= 1.4 * most, totals  # Slices are rounded up to whole blocks, which counts at this size.

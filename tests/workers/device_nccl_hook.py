@@ -18,7 +18,7 @@ import pycoll.torch
 from pycoll.gradients.store import FeedbackStore
 from pycoll.torch.ddp.default_hook import broadcast_state
 from pycoll.torch.fsdp import default_fsdp
-from pycoll.torch.payloads import group_mean, kernel_check
+from pycoll.torch.payloads import group_mean, kernel_check, transfers
 from pycoll.torch_internals.codec_option import Option
 
 CASES = Cases()
@@ -49,6 +49,33 @@ def slices_and_every_kind_of_codec_lose_nothing():
                 dist.all_reduce(lost := left[name].float() / SIZE)
                 total = total + lost
             assert (total - wanted).abs().max() < 0.06, (codec, name)
+
+
+@case
+def a_large_group_sends_messages_with_the_same_result():
+    wanted = train(Tensors(1), default_hook("int8"), 2)
+    with patch.object(transfers, "_MOST_CONNECTED", 1):
+        assert all(map(torch.equal, train(Tensors(1), default_hook("int8"), 2), wanted))
+
+
+@case
+def a_checkpoint_s_residuals_arrive_whichever_gpu_has_saved_them():
+    """Earlier releases, and other buckets, have given each GPU other elements to encode."""
+    net = Tensors(1).cuda()
+    state = pycoll.torch.state("int4", named_parameters=net.named_parameters(), process_group=other_backend())
+    saved = state.state_dict()
+    saved["residuals"] = {
+        name: torch.full(p.shape, 0.1 * (RANK + 1)) for name, p in net.named_parameters() if p.dim() == 2
+    }
+    state.load_state_dict(saved)
+    with patch.object(group_mean, "_SLICE_ELEMENTS", 30_000):
+        totals = train(net, functools.partial(pycoll.torch.compress_hook, state), 2, bucket_cap_mb=0.1)
+    left = state.state_dict()["residuals"]
+    for (name, _), total, wanted in zip(net.named_parameters(), totals, exact(net, 2), strict=True):
+        if total.dim() == 2:
+            dist.all_reduce(lost := left[name] / SIZE)
+            assert (total + lost - wanted - 0.05 * (SIZE + 1)).abs().max() < 1e-4, name
+            assert abs(lost.mean()) < 0.02, "it has stayed in the residual"
 
 
 @case

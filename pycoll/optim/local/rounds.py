@@ -45,5 +45,7 @@ class Rounds:
         decay, gain = check_number(who, "decay", self.decay, least=0, most=1), self.orthogonal_gain
         gain = None if gain is None else check_number(who, "orthogonal_gain", gain, above=0)
         if self.codec is not None and (not isinstance(self.codec, Codec) or self.codec.needs_matrices):
-            raise InvalidArgument(f'{who}: codec is {self.codec!r}, wanted one of pycoll.codec except PowerSGD, such as "int8"')
+            raise InvalidArgument(
+                f'{who}: codec is {self.codec!r}, wanted one of pycoll.codec except PowerSGD, such as "int8"'
+            )
         return {**vars(self), "codec": str(self.codec), "alpha": alpha, "decay": decay, "orthogonal_gain": gain}

@@ -1,0 +1,114 @@
+"""The kernels of "lowrank" on a GPU: the bits that ranks must agree on, and the launches of a step."""
+
+import cuda_stand_in
+import numpy as np
+import torch
+from cuda_stand_in import runtime
+from support.cases import RANK, Cases, comm
+from support.links import pretend_rate
+from support.low_rank import bases_of, rounded_long
+from torch.utils._python_dispatch import TorchDispatchMode
+
+import pycoll
+from pycoll.gradients import auto_codec
+from pycoll.gradients.compressor import Compressor
+
+CASES = Cases()
+case = CASES.add
+ON_GPU = (lambda x: torch.from_numpy(x).cuda(), lambda x: x.cpu().numpy())
+
+
+def numbers(seed, *shape):
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+@case
+def the_factors_of_the_last_product_have_the_bits_of_the_cpu():
+    shorts = [numbers(0, 9, 300), numbers(1, 2, 64) * 1e-6, *(numbers(i, 1, 8) for i in range(32))]
+    assert all(map(np.array_equal, bases_of(shorts, *ON_GPU), bases_of(shorts)))
+    mean = numbers(2, 7, 700) * np.logspace(-30, 30, 700, dtype=np.float32)
+    assert np.array_equal(rounded_long(mean, *ON_GPU), rounded_long(mean))
+
+
+@case
+def means_and_residuals_are_near_those_of_the_cpu():
+    def gradients(step, dtype):
+        table = numbers([RANK, step], 300, 64) * (np.arange(300)[:, None] % 5 == step)
+        uneven = numbers([RANK, step], 64, 130) * np.where(np.arange(64)[:, None] == 3, 100, 1).astype(np.float32)
+        return [torch.from_numpy(x).to(dtype) for x in (table, uneven, uneven.T.copy() * (step != 1))]
+
+    for dtype, kept in (torch.float32, "fp32"), (torch.float16, "bf16"):
+        results = []
+        for device in "cpu", "cuda":
+            compressor = Compressor(pycoll.Compression("lowrank:0.5"))
+            feedback = pycoll.Feedback([x.to(device) for x in gradients(0, dtype)], dtype=kept)
+            for step in range(3):
+                means = comm.allreduce(
+                    [x.to(device) for x in gradients(step, dtype)], "avg", **compressor.options(feedback, step)
+                )
+            results.append([x.cpu().float() for x in (*means, feedback.residual)])
+        # A last bit of a sum can change how an element is rounded to three bits.
+        assert all((x - y).norm() < 0.1 * x.norm() for x, y in zip(*results, strict=True)), dtype
+
+
+class TorchKernels(TorchDispatchMode):
+    count = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        assert function.overloadpacket.__name__ not in ("_local_scalar_dense", "nonzero"), "the host waits"
+        self.count += not (function.is_view or "empty" in function.name())
+        return function(*args, **(kwargs or {}))
+
+
+@case
+def a_bucket_takes_twelve_kernels_and_each_matrix_four_products():
+    """bench/gpu_step_cost.py counts as many at the shapes of real models."""
+    if cuda_stand_in.has_gpu():
+        return  # Only the mock counts launches.
+    for matrices, side in (1, 64), (3, 128):
+        given = [torch.randn(side, side).cuda() for _ in range(matrices)]
+        feedback, before = pycoll.Feedback(given), runtime.launches()
+        with TorchKernels() as kernels:
+            pycoll.PowerSGD(bits=0.5).allreduce(Alone(), given, given, feedback, True, op="avg")
+        assert (runtime.launches() - before, kernels.count) == (12, 4 + 4 * matrices)
+
+
+class Alone:
+    """A communicator whose all-reduces do nothing."""
+
+    rank, size = 0, 1
+
+    def allreduce(self, x, **options):
+        return self
+
+    def wait(self, timeout):
+        pass
+
+
+@case
+def auto_has_a_residual_on_the_gpu_only_while_it_compresses():
+    net = torch.nn.Sequential(*(torch.nn.Linear(96, 96) for _ in range(2))).cuda()
+    optimizer = pycoll.DistributedOptimizer(
+        torch.optim.SGD(net.parameters(), 0.01), net.named_parameters(), codec="auto"
+    )
+
+    def train(rate):
+        with pretend_rate(rate):
+            for _ in range(20):
+                optimizer.zero_grad()
+                net(torch.randn(2, 96).cuda()).sum().backward()
+                optimizer.step()
+        return optimizer.state_dict()["pycoll"]["auto"]["codec"], {each.device.type for each in optimizer.residuals()}
+
+    assert {each.device.type for each in optimizer.residuals()} == {"cpu"}
+    assert train(3e3) == ("elias:2", {"cuda"}) and any(each.any() for each in optimizer.residuals())
+    assert train(3e12) == ("none", {"cpu"})
+    optimizer.close()
+
+
+@case
+def the_probe_counts_the_time_of_the_gpu_and_of_its_host():
+    codecs = {"none": None, "int8": pycoll.Int8()}
+    link = auto_codec.probe(comm, auto_codec.Workload([20_000] * 3, torch.zeros(1).cuda()), codecs, None, 0)
+    assert link.processor["none"] == 0 < link.processor["int8"] <= link.seconds["int8"]
+    assert comm.allgather_object(link) == [link] * comm.size
