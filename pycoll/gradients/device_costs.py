@@ -52,7 +52,7 @@ def _least_seconds(call: Callable[[], object], like: Any) -> float:
     for _ in range(_REPEATS):
         if like.is_cuda:
             stream = torch.cuda.current_stream(like.device)
-            begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
+            begin, end = (torch.Event(like.device, enable_timing=True) for _ in range(2))
             begin.record(stream)
             call()
             end.record(stream)

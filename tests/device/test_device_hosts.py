@@ -14,10 +14,10 @@ HAS_TORCH = has_cuda_torch() if cuda_stand_in.has_gpu() else cuda_stand_in.TENSO
 TESTS = Path(__file__).parents[1]
 
 
-def on_hosts(nodes, *workers, seed, transport="tcp", **more):
+def on_hosts(nodes, *workers, seed, transport="tcp", torch=False, **more):
     size = len(nodes.split(","))
     network = {"NODES": nodes, "PYCOLL_TRANSPORT": transport, "PYCOLL_INTERFACE": "lo"}
-    torch = {"torch": 1} if more else {}
+    torch = {"torch": 1} if torch or more else {}
     return Start("shm", size, *workers, **on_device(seed=seed, devices=size, **torch) | network | more)
 
 
@@ -52,7 +52,7 @@ def test_the_costs_of_the_hook_over_nccl(start, case):
 
 
 @pytest.mark.skipif(not HAS_TORCH, reason="torch has no CUDA tensors here")
-@over_ranks(on_hosts("0,1", "device_low_rank", seed=1, INIT_METHOD="mpi://"))
+@over_ranks(on_hosts("0,1", "device_low_rank", seed=1, torch=True))
 def test_low_rank_and_auto(start, case):
     start.check(case)
 

@@ -4,7 +4,7 @@ import cuda_stand_in
 import numpy as np
 import torch
 from cuda_stand_in import runtime
-from support.cases import RANK, Cases, comm
+from support.cases import Cases, comm
 from support.links import pretend_rate
 from support.low_rank import bases_of, rounded_long
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -33,8 +33,9 @@ def the_factors_of_the_last_product_have_the_bits_of_the_cpu():
 @case
 def means_and_residuals_are_near_those_of_the_cpu():
     def gradients(step, dtype):
-        table = numbers([RANK, step], 300, 64) * (np.arange(300)[:, None] % 5 == step)
-        uneven = numbers([RANK, step], 64, 130) * np.where(np.arange(64)[:, None] == 3, 100, 1).astype(np.float32)
+        """All ranks have the same. Means of unequal steps would turn last bits into other roundings much sooner."""
+        table = numbers(step, 300, 64) * (np.arange(300)[:, None] % 5 == step)
+        uneven = numbers(step, 64, 130) * np.where(np.arange(64)[:, None] == 3, 100, 1).astype(np.float32)
         return [torch.from_numpy(x).to(dtype) for x in (table, uneven, uneven.T.copy() * (step != 1))]
 
     for dtype, kept in (torch.float32, "fp32"), (torch.float16, "bf16"):

@@ -231,7 +231,7 @@ def _buffer_bytes(hosts: Sequence[Hashable], codec: Codec, like: torch.Tensor, w
     each = 4 * widens + 4 * share * widens_residual
     if max(sizes) == 1:
         return 2 * (each + payload * (2 - 1 / len(hosts))) + 4 * is_half / len(hosts)
-    return 2 * (each + share * (2 * payload + 4 * is_half)) + max(4 if widens else like.itemsize, 2 * payload)
+    return 2 * (each + payload + share * (payload + 4 * is_half)) + max(4 if widens else like.itemsize, payload)
 
 
 @contextmanager

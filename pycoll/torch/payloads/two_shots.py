@@ -74,19 +74,23 @@ class TwoShots:
         payloads.sum(core, mean, own, added, [offsets.get(agent) for agent in self._agents], incoming, late)
         del outgoing, incoming, terms, own
 
-        # An all-gather needs the payloads equally long. An agent's own payload lies before those that it receives.
-        longest = max(sizes.values())
-        held = buffers.take("received", sizes[rank] + sum(sent.values()) if self._has_levels else longest * self._ranks)
-        result = held[: sizes[rank]] if self._has_levels else buffers.take("sent", longest)
+        # An all-gather needs the payloads equally long. Otherwise they lie in the order in which this rank gets them.
+        agents = sorted(self._owners, key=rank.__ne__)
+        room = {owner: sizes[owner] for agent in agents for owner in sorted(self._owners[agent], key=agent.__ne__)}
+        room = room if self._has_levels else dict.fromkeys(range(self._ranks), max(sizes.values()))
+        wires = buffers.take("received", sum(room.values()))
+        result = wires[: room[rank]] if self._has_levels else buffers.take("sent", room[rank])
         payloads.encode(core, mean, kept, [(0, count, 0)], result, step, _NO_RANK, index + begin, self._ranks, rule)
         del mean
         if self._has_levels:
-            copies = result if len(received) == 1 else _fill(buffers.take("sent", sum(received.values())), result)
-            yield from exchange(held[sizes[rank] :], sent, copies, received, self._group)
-            wires, room = self._share_in_host(held, sizes, scratch)
+            held = len(result) + sum(sent.values())
+            copies = _repeated(result, len(received), buffers, "sent")
+            yield from exchange(wires[len(result) : held], sent, copies, received, self._group)
+            theirs = {agent: sum(map(sizes.__getitem__, self._owners[agent])) for agent in agents[1:]}
+            copies = _repeated(wires[:held], len(theirs), scratch, "scratch")
+            finish(exchange(wires[held:], theirs, copies, dict.fromkeys(theirs, held), self._group))
         else:
-            yield from all_gather(held, result, self._group)
-            wires, room = held, dict.fromkeys(range(self._ranks), longest)
+            yield from all_gather(wires, result, self._group)
         payloads.decode(core, x, self._parts(_offsets(room), 0), wires)
 
     def _parts(self, offsets: dict[int, int], first: int) -> list[tuple[int, int, int]]:
@@ -101,23 +105,14 @@ class TwoShots:
         finish(exchange(terms, dict.fromkeys(self._counts, count), x, self._counts, self._group))
         payloads.sum_arrays(out, terms.split([count] * neighbours), divisor)
 
-    def _share_in_host(
-        self, held: torch.Tensor, sizes: dict[int, int], scratch: Buffers
-    ) -> tuple[torch.Tensor, dict[int, int]]:
-        """Returns all payloads, and their owners and lengths in the order in which they lie there."""
-        room = {o: sizes[o] for agent, owners in self._owners.items() for o in sorted(owners, key=agent.__ne__)}
-        received = {agent: sum(map(sizes.__getitem__, owners)) for agent, owners in self._owners.items()}
-        lengths = [sum(sizes.values()), len(held) * len(received)]
-        wires, copies = scratch.take("scratch", sum(lengths)).split(lengths)
-        finish(exchange(wires, received, _fill(copies, held), dict.fromkeys(received, len(held)), self._group))
-        return wires, room
 
-
-def _fill(memory: torch.Tensor, payload: torch.Tensor) -> torch.Tensor:
+def _repeated(payload: torch.Tensor, peers: int, buffers: Buffers, purpose: str) -> torch.Tensor:
     """An all-to-all cannot send the same memory to several ranks, so each gets a copy."""
-    if len(memory):
-        memory.view(-1, len(payload)).copy_(payload)
-    return memory
+    if peers == 1:
+        return payload
+    copies = buffers.take(purpose, peers * len(payload))
+    copies.view(peers, len(payload)).copy_(payload)
+    return copies
 
 
 def _wide_like(x: torch.Tensor) -> torch.Tensor:
