@@ -1,4 +1,4 @@
-"""Mocks under which pycoll's Python runs on torch's meta tensors, which have a shape but no data, and counts its calls."""
+"""Mocks that count pycoll's calls while it runs on torch's meta tensors, which have a shape but no data."""
 
 from __future__ import annotations
 

@@ -42,7 +42,8 @@ def optimizer_codec(who: str, codec: Any, *, error_reset: bool) -> OptimizerCode
         return OptimizerCodec(compression)
     if isinstance(codec, Compression) or (compression and compression.codec.needs_matrices):
         raise InvalidArgument(
-            f'{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD, such as "tiles:0.06"'
+            f"{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD, "
+            'such as "tiles:0.06"'
         )
     return OptimizerCodec(None, True, compression.codec if compression else None)
 
