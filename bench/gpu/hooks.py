@@ -86,11 +86,16 @@ def backward_pass(ranks: Ranks, name: str) -> Callable[[], None]:
     return call
 
 
-def main() -> None:
+def want_torch() -> None:
+    """Skips the step unless torch has CUDA tensors."""
     if TINY and cuda_stand_in.TENSORS.exists():
         cuda_stand_in.install_in_torch()
     elif not has_cuda_torch():
         skip("no torch with CUDA")
+
+
+def main() -> None:
+    want_torch()
     ranks = Ranks()
     if ranks.share_a_gpu and not TINY:
         skip("NCCL refuses several ranks on one GPU")

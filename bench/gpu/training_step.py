@@ -11,12 +11,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import cuda_stand_in
 import numpy as np
-from support.devices import has_cuda_torch
 
-from .figures import Figure, fail, say, skip
-from .hooks import start_group
+from .figures import Figure, fail, say
+from .hooks import start_group, want_torch
 from .ranks import Ranks
 from .timing import TINY
 
@@ -112,10 +110,7 @@ class Training:
 
 
 def main() -> None:
-    if TINY and cuda_stand_in.TENSORS.exists():
-        cuda_stand_in.install_in_torch()
-    elif not has_cuda_torch():
-        skip("no torch with CUDA")
+    want_torch()
     ranks = Ranks()
     with tempfile.TemporaryDirectory(prefix="pycoll-gpu-") as folder:
         start_group(ranks, folder)

@@ -61,7 +61,8 @@ class LowRankRun:
             self._start(comm, short, Feedback())
         for rank, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):
             if not rank:  # Neighbours share a call, since their residual is in one piece.
-                begin, *_, end = [*(places := list(group)), places[-1] + 1]
+                places = list(group)
+                begin, end = places[0], places[-1] + 1
                 narrow = Feedback(residual=None if residual is None else residual[self._ends[begin] : self._ends[end]])
                 narrow._set_rule(*feedback._rule)
                 results = None if out is x else outputs[begin:end]
