@@ -14,8 +14,9 @@ NONE = "none"
 EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.03, "elias:3": 0.01, "elias:2": 0.08}
 #: The same for the suite's task with Muon, which suffers far more from a codec's noise than the others.
 MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elias:2": 0.29}
-#: Those tasks have two or four ranks. By the hosts that encode, the extra steps are so many times as many.
-HOST_FACTORS = {4: 1.0, 8: 1.5, 32: 1.8}
+#: Those tasks have two or four ranks. On more hosts, Elias needs this multiple of its extra steps, as measured against
+#: two. Those of int4 do not grow.
+HOST_FACTORS = {4: 1.0, 8: 2.0, 32: 2.1}
 LOW_RANK = "lowrank:0.5"  # It costs far more computation, so it is only suggested.
 LOW_RANK_LOSS = (
     "up to 1 % above the dense loss on transformers of width 256 and more, and up to 9 % on small models and on tables"
@@ -50,9 +51,10 @@ def is_muon(optimizer: Any) -> bool:
 
 
 def extra_steps_on(hosts: int, *, has_muon: bool = False) -> Mapping[str, float]:
-    """A host's ranks add their gradients before they encode, so only hosts count. Beyond the last, nothing is known."""
+    """A host's ranks add their gradients before they encode, so only hosts count. More than 32 count as 32."""
     factor = float(np.interp(math.log2(hosts), np.log2(list(HOST_FACTORS)), list(HOST_FACTORS.values())))
-    return {codec: factor * extra for codec, extra in (MUON_EXTRA_STEPS if has_muon else EXTRA_STEPS).items()}
+    few = MUON_EXTRA_STEPS if has_muon else EXTRA_STEPS
+    return {codec: extra * (factor if codec.startswith("elias") else 1) for codec, extra in few.items()}
 
 
 def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_STEPS) -> float:

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from dataclasses import replace
 
 import pytest
 from support.launch import check_command
@@ -11,11 +12,13 @@ pytest.importorskip("torch")
 from harness import BENCH
 from harness.hosts import missing
 from harness.targets import Targets
+from training.suite import data
 from training.suite.report import DEFAULT, SHORT_ROUNDS, Report
 from training.suite.tasks import ORDINARY_TASKS as TASKS
+from training.suite.tasks import SCALED
 
 from pycoll.cli.advise import evidence
-from pycoll.gradients.candidates import EXTRA_STEPS, MUON_EXTRA_STEPS
+from pycoll.gradients.candidates import EXTRA_STEPS, HOST_FACTORS, MUON_EXTRA_STEPS
 
 STORED = BENCH / "results/2027-01-02-training-suite.json"
 
@@ -45,6 +48,24 @@ def test_auto_counts_the_further_steps_that_were_measured():
         mean = sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)
         assert max(round(mean), 0) / 100 == extra  # Only noise lets a codec need fewer steps than exact gradients.
         assert max(round(report.extra_steps("muon", f"dense codec={codec}")), 0) / 100 == MUON_EXTRA_STEPS[codec]
+
+
+def test_auto_counts_the_hosts_as_was_measured():
+    report = Report(json.loads((BENCH / "results/2027-01-04-ranks.json").read_text())["runs"])
+
+    def extra(ranks):
+        return sum(report.extra_steps(f"{task}/{ranks}", "dense codec=elias:2") for task in SCALED)
+
+    assert all(HOST_FACTORS[hosts] == round(extra(hosts) / extra(2), 1) for hosts in (8, 32))
+
+
+@pytest.mark.parametrize("task", SCALED)
+def test_a_step_has_the_same_examples_on_any_number_of_ranks(task):
+    def rows(ranks):
+        split = replace(SCALED[task], ranks=ranks, data=data.sines)
+        return sorted(row for rank in range(ranks) for row in split.batches(rank, 0)[5].tolist())
+
+    assert rows(2) == rows(32) and len(rows(2)) == SCALED[task].batch
 
 
 @pytest.mark.parametrize("codec", list(EXTRA_STEPS)[1:])

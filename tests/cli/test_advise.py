@@ -253,6 +253,24 @@ def test_alone_it_says_how_to_start_it():
     assert done.returncode == 2 and "pycoll run -n 4 -m pycoll.cli advise" in done.stderr
 
 
+@pytest.mark.parametrize(("ranks", "each", "more"), [(2, 1, 8), (32, 1, 17), (32, 16, 8)])
+def test_extra_steps_grow_with_the_hosts(ranks, each, more):
+    words = [
+        "--parameters",
+        "1e6",
+        "--codecs",
+        "elias:2",
+        "--seconds",
+        "0.01",
+        "--bandwidth",
+        "1e6",
+        "--latency",
+        "1ms",
+    ]
+    done = command("advise", *words, "--ranks", str(ranks), "--ranks-per-node", str(each))
+    assert f"it needs {more} % more steps" in done.stdout, done
+
+
 def test_another_group(tmp_path):
     out = tmp_path / "out.json"
     words = ["--parameters", "1e6", "--codecs", "int8,topk:0.01", "--seconds", "0.01", "--json", str(out)]

@@ -175,4 +175,5 @@ class Report:
             loss, accuracy = (mean(run[key] for run, _ in self._pairs[task][DENSE]) for key in ("loss", "accuracy"))
             return f"{loss:.3f} ({accuracy:.1f} %)" if classifies else f"{loss:#.4g}"
         text = f"{self.loss(task, method):+.1f} %" + (f" ({self.accuracy(task, method):+.1f})" if classifies else "")
-        return text if method in (ALONE, SHORTER) else f"{text}, {self.ratio(task, method):.0f}×"
+        has_no_ratio = method in (ALONE, SHORTER) or task != reference_of(task)  # The dense run had other ranks.
+        return text if has_no_ratio else f"{text}, {self.ratio(task, method):.0f}×"
