@@ -355,7 +355,13 @@ class CudaContext:
 
 class LowRank:
     def __init__(
-        self, shapes: Sequence[Sequence[int]], residual_count: int, is_first_rule: bool, bound: float, seed: int
+        self,
+        shapes: Sequence[Sequence[int]],
+        residual_count: int,
+        is_first_rule: bool,
+        bound: float,
+        seed: int,
+        keeps_errors: bool = True,
     ) -> None: ...
     def counts(self) -> tuple[int, int, int, int]: ...
     def offsets(self) -> list[list[int]]: ...

@@ -58,8 +58,9 @@ class PyLowRank {
     size_t short_factor, long_factor, system, work;
   };
 
-  PyLowRank(const std::vector<Shape>& shapes, size_t residual_count, bool is_first_rule, float bound, uint32_t seed)
-      : bucket_{nullptr, nullptr, uint32_t(shapes.size()), seed, bound, is_first_rule},
+  PyLowRank(const std::vector<Shape>& shapes, size_t residual_count, bool is_first_rule, float bound, uint32_t seed,
+            bool keeps_errors)
+      : bucket_{nullptr, nullptr, uint32_t(shapes.size()), seed, bound, is_first_rule, keeps_errors},
         residual_count_(residual_count) {
     Offsets next{0, 0, 0, shapes.size()};
     for (const auto& [rows, columns, rank, first] : shapes) {
@@ -195,8 +196,9 @@ class PyLowRank {
 void bind_low_rank(py::module_& m) {
   using factors::PyLowRank;
   py::class_<PyLowRank>(m, "LowRank")
-      .def(py::init<const std::vector<PyLowRank::Shape>&, size_t, bool, float, uint32_t>(), py::arg("shapes"),
-           py::arg("residual_count"), py::arg("is_first_rule"), py::arg("bound"), py::arg("seed"))
+      .def(py::init<const std::vector<PyLowRank::Shape>&, size_t, bool, float, uint32_t, bool>(), py::arg("shapes"),
+           py::arg("residual_count"), py::arg("is_first_rule"), py::arg("bound"), py::arg("seed"),
+           py::arg("keeps_errors") = true)
       .def("counts", &PyLowRank::counts)
       .def("offsets", &PyLowRank::offsets)
       .def("add_gradients", &PyLowRank::add_gradients)

@@ -53,6 +53,7 @@ struct Bucket {
   uint32_t matrices, seed;
   float bound;  // A residual that is more than so many times as long as the gradient is cleared. 0 means never.
   bool is_first_rule;
+  bool keeps_errors;  // The residual takes all that encoding has lost of the long factor.
 };
 
 inline constexpr size_t kMatricesOfLaunch = 32;  // So many fit the parameters of a CUDA kernel.

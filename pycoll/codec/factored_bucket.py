@@ -60,13 +60,18 @@ class _Factored:
 
 
 class FactoredBucket:
-    """Its methods are called once each, in their order. count: the elements of the flat residual, which may be None."""
+    """Its methods are called once each, in their order. count: the elements of the flat residual, which may be None.
+
+    encoders: how many ranks encode a term of each sum.
+    """
 
     def __init__(
-        self, matrices: Sequence[Matrix], residual: Any, count: int, rule: int, bound: float, seed: int
+        self, matrices: Sequence[Matrix], residual: Any, count: int, rule: int, bound: float, seed: int, encoders: int
     ) -> None:
         shapes = [(*matrix.x.shape, matrix.rank, matrix.first) for matrix in matrices]
-        self._kernels = _core.LowRank(shapes, count, rule == FIRST_RULE, bound, seed % _SEEDS)
+        # Two ranks encode a value only once, and there a pretrained model trains better with all errors fed back.
+        keeps_errors = rule == FIRST_RULE or encoders <= 2
+        self._kernels = _core.LowRank(shapes, count, rule == FIRST_RULE, bound, seed % _SEEDS, keeps_errors)
         self._matrices, self._residual = matrices, residual
         self._parts = [_Factored(m, residual, at) for m, at in zip(matrices, self._kernels.offsets(), strict=True)]
         self._short_count, self._long_count, self._system_count, work_count = self._kernels.counts()

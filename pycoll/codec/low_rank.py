@@ -14,7 +14,7 @@ from ..device_arrays import check_storage
 from ..errors import InvalidArgument
 from ..trace.codec_span import CodecSpan, Phase
 from .codecs import Elias
-from .factored_bucket import FactoredBucket, Matrix
+from .factored_bucket import FIRST_RULE, FactoredBucket, Matrix
 from .feedback import Feedback
 from .matrices import library_of, plain_arithmetic
 
@@ -30,6 +30,12 @@ def rank_within(bits: float, shape: tuple[int, ...]) -> int:
     if min(rows, columns) < _LEAST_SIDE:
         return 0
     return int(bits * rows * columns / (FACTOR_CODEC.bits * (rows + columns)))
+
+
+def encoders_of(comm: Any) -> int:
+    """How many terms of a sum are encoded. Between hosts, each host's ranks add theirs first."""
+    hosts = len(set(comm._node_of)) if comm.size > 2 else 1
+    return hosts if hosts > 1 else int(comm.size)
 
 
 class LowRankRun:
@@ -55,8 +61,9 @@ class LowRankRun:
             self._like = inputs[0]
             matrices = [self._matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored]
             rule, bound = feedback._low_rank_rule, _BOUND_FACTOR * feedback._rule[0]
+            encoders = comm.size if rule == FIRST_RULE or options.get("intra_node") else encoders_of(comm)
             with self._computing("encode"):
-                self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, how.seed)
+                self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, how.seed, encoders)
                 short = self._bucket.make_short()
             self._start(comm, short, Feedback())
         for rank, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):

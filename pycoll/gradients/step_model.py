@@ -7,10 +7,10 @@ from statistics import fmean
 from typing import NamedTuple
 
 from ..codec import most_bytes
+from ..codec.low_rank import encoders_of
 from ..codec.parse import named
 from ..comm import Communicator
-from ..comm.internal import node_of
-from .candidates import EXTRA_STEPS, HOST_FACTORS, NONE, RESETTING, Choice, best_of, cost_of, extra_steps_on
+from .candidates import EXTRA_STEPS, NONE, RESETTING, Choice, best_of, cost_of, extra_steps_on
 from .fragments import FRAGMENTS, codec_of_fragment
 from .link_probe import LinkEstimate, Workload, reduced
 from .step_timer import StepTime
@@ -57,7 +57,7 @@ def shared_step(
         own += [fmean(replay(step, link, work, of, codec) for step in usual) for codec in codecs]
     # The slowest rank sets the pace, and it is the one that waits for the link alone.
     seconds, fastest, compute, least, outside, has_muon, *predicted = reduced(comm, work.across, own, "max").tolist()
-    extra_steps = _extra_steps(comm, has_muon=bool(has_muon))
+    extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon))
     return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)), extra_steps)
 
 
@@ -70,12 +70,8 @@ def unseen_step(comm: Communicator, work: Workload, link: LinkEstimate, compute:
     sending = {codec: sum(work.sizes) * each for codec, each in link.seconds.items()}
     dense = max(compute, sending[NONE])
     predicted = {codec: compute + link.latency + each for codec, each in sending.items()} | {NONE: dense}
-    return Step(dense, dense, compute, sending[NONE], compute, predicted if link.is_slow else {}, _extra_steps(comm))
-
-
-def _extra_steps(comm: Communicator, *, has_muon: bool = False) -> Mapping[str, float]:
-    hosts = len(set(node_of(comm))) if comm.size > min(HOST_FACTORS) else 1
-    return extra_steps_on(hosts if hosts > 1 else comm.size, has_muon=has_muon)  # On one host, each rank encodes.
+    extra_steps = extra_steps_on(encoders_of(comm))
+    return Step(dense, dense, compute, sending[NONE], compute, predicted if link.is_slow else {}, extra_steps)
 
 
 def replay(step: StepTime, link: LinkEstimate, work: Workload, of: Choice, codec: str) -> float:

@@ -88,6 +88,19 @@ def test_a_few_large_rows_or_columns_do_not_starve_the_others(shape, axis, ratio
     assert np.median([distance(mean / sizes, signal) for mean in means[10:]]) < 0.6
 
 
+@pytest.mark.parametrize(("ranks", "is_kept"), [(2, True), (3, False)])
+def test_only_two_ranks_keep_the_quantization_error(ranks, is_kept):
+    def run(comm):
+        given, compressor = numbers(comm.rank, 192, 192), Compressor(pycoll.Compression("lowrank:0.5"), is_numpy=True)
+        feedback = pycoll.Feedback(given)
+        mean = comm.allreduce(given.copy(), "avg", **compressor.options(feedback, 0))
+        return distance(
+            mean.ravel() + comm.allreduce(feedback.residual.copy(), "avg"), comm.allreduce(given, "avg").ravel()
+        )
+
+    assert (loopback.run(ranks, run)[0] < 2**-8) == is_kept
+
+
 def test_noise_does_not_grow_with_the_ranks():
     """The ranks' gradients mostly cancel, and so do their residuals."""
     signal = numbers(0, 192, 4) @ numbers(1, 4, 192) / 2

@@ -8,9 +8,9 @@ namespace {
 // Prepares kPiece columns of the two long factors that the basis is multiplied by. No residual takes the small error
 // of the mean's rounding, or one rank's outlier would stay in those of all.
 //
-// The first rule keeps all that encoding has lost of the long factor. On many ranks that is a large part of the mean,
-// since the ranks' residuals mostly cancel, and sending it again doubles the noise. The second rule keeps it only for
-// a column that was mostly rounded to zero, which would otherwise never be sent.
+// On many ranks, what encoding loses of the long factors is a large part of their mean, since the ranks' residuals
+// mostly cancel, and sending it again doubles the noise. Without keeps_errors it is therefore kept only for a column
+// that was mostly rounded to zero, which would otherwise never be sent.
 template <class Team>
 PYCOLL_DEVICE void round_long(Team& team, const Bucket& bucket, const Matrix& m, uint32_t task) {
   const Work work(m);
@@ -20,7 +20,7 @@ PYCOLL_DEVICE void round_long(Team& team, const Bucket& bucket, const Matrix& m,
   float *const own = m.long_factor + first, *const error = m.error + first;
   float *const flags = work.flags() + first, *const squares = work.squares() + first,
                *const units = work.spare() + first;
-  const float inverse = 1 / work.scale(), least_zeros = bucket.is_first_rule ? 0 : 0.6f * float(m.rank);
+  const float inverse = 1 / work.scale(), least_zeros = bucket.keeps_errors ? 0 : 0.6f * float(m.rank);
   const uint32_t bits = factor_bits(m);
   const auto zero = [](size_t) { return 0.0f; };
   team.fold(

@@ -16,7 +16,7 @@ class GroupAllreduce:
     """Has as much of a Communicator as a LowRankRun uses. hosts: of each rank."""
 
     def __init__(self, group: Any, hosts: Sequence[Hashable], pool: BufferPool) -> None:
-        self._group, self._hosts, self._pool = group, hosts, pool
+        self._group, self._node_of, self._pool = group, hosts, pool
         self.rank, self.size = group.rank(), group.size()
         self._slices: dict[tuple[Any, ...], Slices] = {}
 
@@ -29,7 +29,7 @@ class GroupAllreduce:
             return codec.allreduce(self, x, x, feedback, wait, op=op, **options)  # type: ignore[attr-defined]
         parts = x if isinstance(x, list) else [x if out is None else out.copy_(x)]
         with as_one(parts) as whole:
-            residual, hosts = feedback.residual, () if options["intra_node"] else self._hosts
+            residual, hosts = feedback.residual, () if options["intra_node"] else self._node_of
             widens = residual is not None and residual.itemsize == 2
             if (key := (len(whole), whole.dtype, codec, bool(hosts), widens)) not in self._slices:
                 slices = Slices(self._group, hosts, len(whole), self._pool, codec, whole, widens_residual=widens)

@@ -32,11 +32,9 @@ class GroupLink:
     """Has as much of a Communicator as AutoCodec.measure() uses. hosts: of each rank, for codecs."""
 
     def __init__(self, group: Any, hosts: Sequence[str], device: torch.device) -> None:
-        self._group, self._hosts, self._device = group, hosts, device
+        self._group, self._node_of, self._device = group, hosts, device
         self.rank, self.size = group.rank(), group.size()
         self.transport = "shm" if len(set(hosts)) == 1 else "torch"
-        numbers = {host: number for number, host in enumerate(dict.fromkeys(hosts))}
-        self._node_of = [numbers[host] for host in hosts]
         self._means: dict[Any, GroupMean] = {}  # by their feedback
 
     def allreduce(self, x: Any, op: str, *, codec: Codec | None = None, feedback: Any = None) -> Any:
@@ -51,7 +49,7 @@ class GroupLink:
         if feedback not in self._means:  # A first call takes longer.
             compressor = Compressor(Compression(codec))
             view = compressor.store.view(FlatLayout.without_gaps([x]))
-            self._means[feedback] = GroupMean(compressor, view, self._group, self._hosts)
+            self._means[feedback] = GroupMean(compressor, view, self._group, self._node_of)
         begin = time.thread_time()
         self._means[feedback].average([x], 0)
         if feedback is not None:
