@@ -14,7 +14,7 @@ from ..device_arrays import check_storage
 from ..errors import InvalidArgument
 from ..trace.codec_span import CodecSpan, Phase
 from .codecs import Elias
-from .factored_bucket import FIRST_RULE, FactoredBucket, Matrix
+from .factored_bucket import FactoredBucket, Matrix
 from .feedback import Feedback
 from .matrices import library_of, plain_arithmetic
 
@@ -32,21 +32,17 @@ def rank_within(bits: float, shape: tuple[int, ...]) -> int:
     return int(bits * rows * columns / (FACTOR_CODEC.bits * (rows + columns)))
 
 
-def encoders_of(comm: Any) -> int:
-    """How many terms of a sum are encoded. Between hosts, each host's ranks add theirs first."""
-    hosts = len(set(comm._node_of)) if comm.size > 2 else 1
-    return hosts if hosts > 1 else int(comm.size)
-
-
 class LowRankRun:
     """One operation under way. Its short factors and narrow arrays start at once, and send_long() or wait() goes on.
 
-    how: the PowerSGD. comm: has an allreduce() like a Communicator's. options: op, and further arguments of its calls.
+    how: the PowerSGD. comm: has an allreduce() like a Communicator's. options: op, and further arguments of its calls;
+    also `encoders`, the number of ranks that encode a term of each sum.
     """
 
     def __init__(
         self, how: Any, comm: Any, x: Any, out: Any, feedback: Feedback | None, options: dict[str, Any]
     ) -> None:
+        encoders = options.pop("encoders", comm.size)
         self._how, self._comm, self._options, self._result = how, comm, options, out
         self._feedback = feedback = feedback or Feedback()
         inputs, outputs, residual = _checked(comm.rank, x, out, feedback.residual)
@@ -61,7 +57,6 @@ class LowRankRun:
             self._like = inputs[0]
             matrices = [self._matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored]
             rule, bound = feedback._low_rank_rule, _BOUND_FACTOR * feedback._rule[0]
-            encoders = comm.size if rule == FIRST_RULE or options.get("intra_node") else encoders_of(comm)
             with self._computing("encode"):
                 self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, how.seed, encoders)
                 short = self._bucket.make_short()

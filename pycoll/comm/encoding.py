@@ -28,6 +28,12 @@ def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, i
     return codec
 
 
+def encoders_of(comm: Any, *, intra_node: bool = False) -> int:
+    """How many terms of a compressed sum are encoded. Between hosts, each host's ranks add theirs first."""
+    hosts = len(set(comm._node_of)) if comm.size > 2 and not intra_node else 1
+    return hosts if hosts > 1 else int(comm.size)
+
+
 def chunk_encoding(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> dict[str, Any]:
     """The core's options for a collective that encodes each chunk by itself."""
     codec = checked_codec(operation, codec, feedback, step, intra_node)

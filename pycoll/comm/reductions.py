@@ -9,7 +9,7 @@ from .._core import Work
 from ..deprecated import warn_of
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts
-from .encoding import checked_codec, chunk_encoding, codecs
+from .encoding import checked_codec, chunk_encoding, codecs, encoders_of
 from .types import Algorithm, Array, Counts, Op
 
 if TYPE_CHECKING or lazy.is_eager():  # typing.get_type_hints() looks for them here.
@@ -103,7 +103,9 @@ class Reductions(_core.Communicator):
                 )
             if algo == "direct" and self.transport != "shm":
                 algo = None  # Over a network it fits only the codec's short allreduces, where it is the default.
-            more = {"step": step, "intra_node": intra_node} if getattr(codec, "has_encoded_factors", False) else {}
+            more = {}
+            if getattr(codec, "has_encoded_factors", False):
+                more = {"step": step, "intra_node": intra_node, "encoders": encoders_of(self, intra_node=intra_node)}
             return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout, **more)  # type: ignore[union-attr]
         return self._call(
             "allreduce",

@@ -7,9 +7,9 @@ from statistics import fmean
 from typing import NamedTuple
 
 from ..codec import most_bytes
-from ..codec.low_rank import encoders_of
 from ..codec.parse import named
 from ..comm import Communicator
+from ..comm.encoding import encoders_of
 from .candidates import EXTRA_STEPS, NONE, RESETTING, Choice, best_of, cost_of, extra_steps_on
 from .fragments import FRAGMENTS, codec_of_fragment
 from .link_probe import LinkEstimate, Workload, reduced

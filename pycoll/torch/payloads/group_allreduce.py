@@ -7,6 +7,7 @@ from typing import Any
 
 from ...codec import Codec
 from ...codec.feedback import Feedback
+from ...comm.encoding import encoders_of
 from ..work import Done
 from .buffers import BufferPool
 from .group_mean import Slices, as_one
@@ -26,6 +27,7 @@ class GroupAllreduce:
         """Enqueues a mean on the current stream. options: step and intra_node."""
         assert op == "avg"
         if codec.needs_matrices:
+            options["encoders"] = encoders_of(self, intra_node=options["intra_node"])
             return codec.allreduce(self, x, x, feedback, wait, op=op, **options)  # type: ignore[attr-defined]
         parts = x if isinstance(x, list) else [x if out is None else out.copy_(x)]
         with as_one(parts) as whole:
