@@ -6,7 +6,8 @@ A network is HOSTS[xRANKS]:RATE[:DELAY], with the delay one way. A method is a c
 after "ddp=" for an unchanged DDP script under PYCOLL_CODEC, or "gloo" for that script without pycoll.
 
 Two cores cannot compute for so many ranks. So each layer sleeps, as a host does beside its GPU, and returns a stored
-random gradient. Everything else is real. All ranks must end with the same weights, close to those of exact means.
+random gradient. Lossless compression is off, so that dense bytes are the nominal ones. Everything else is real.
+All ranks must end with the same weights, close to those of exact means.
 
     bound   the forward pass, then the longer of the backward pass and of the nominal bytes on one link, and one delay.
             The nominal bytes are those of the codec in a ring, and of two bits for "auto".

@@ -19,7 +19,7 @@ MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elia
 HOST_FACTORS = {4: 1.0, 8: 2.0, 32: 2.1}
 LOW_RANK = "lowrank:0.5"  # It costs far more computation, so it is only suggested.
 LOW_RANK_LOSS = (
-    "up to 1 % above the dense loss on transformers of width 256 and more, and up to 9 % on small models and on tables"
+    "up to 2 % above the dense loss on transformers of width 256 and more, and about 8 % on small models and on tables"
 )
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
