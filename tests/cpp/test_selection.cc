@@ -33,9 +33,9 @@ const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
      0x3585015f56d3fbe3,
-     0x8f15208adca49a3b,
+     0x8c3f9a85fd867001,
      0x21d55bb949dbb6f9},
-    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x7103b51fb1a37f07, 0xe04db046000c13a8, 0xcc95e4de6f7e0bdc},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x7103b51fb1a37f07, 0x0a2db78139565844, 0xcc95e4de6f7e0bdc},
     {Kind::allgather, {ring, circulant, pairwise}, 0xf9f65c341bd70427, 0xd9be6e3cc018ecfd, 0xdd846ff17e445bbf},
     {Kind::broadcast, {tree}, 0x47707e21a7ab0d43, 0xc3e83ed13a18e3e7, 0x59ef1c4df62bdd27},
     {Kind::reduce, {tree}, 0x990edc518dbf4fa3, 0x1551b38f0bcd8e1f, 0x5178c6ac008a50a5},
@@ -224,12 +224,21 @@ const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}
 Algo former_default(const Call& call, const threads::Shape& shape) {
   if (shape.nodes[0] == 1 && (call.compression.codec || call.in.count < 1000)) return automatic;
   if (shape.nodes[0] == 1) return call.kind == Kind::reduce ? tree : is_half(call.in.dtype) ? pairwise : circulant;
-  if (call.compression.codec) return call.compression.intra_node ? automatic : hierarchical;
+  if (call.compression.codec && !call.compression.intra_node) return hierarchical;
+  if (call.compression.codec)
+    return shape.ranks > 16 && !call.compression.codec->properties().summed_width ? circulant : automatic;
   if (call.in.count < 1000 && shape.ranks == 4) return direct;
   if (call.kind == Kind::reduce) return tree;
   if (call.kind == Kind::allreduce)
     return call.in.bytes() * (shape.ranks / shape.nodes.size()) > 16 << 10 ? hierarchical : doubling;
   return shape.ranks > 4 ? hierarchical : is_half(call.in.dtype) ? pairwise : circulant;
+}
+
+// Above 16 ranks, a name keeps the released sums of a quantizer, and the default encodes each value only twice.
+bool encodes_again_if_named(const Call& call, int encoders) {
+  const Codec& codec = call.compression.codec;
+  return codec && encoders > 16 && call.kind != Kind::allgather && !codec->properties().is_sparse &&
+         !codec->properties().summed_width;
 }
 
 }  // namespace
@@ -336,6 +345,7 @@ TEST("selection: the name of a choice is accepted, and sends the same messages")
         return;
       // Over a long link, a name keeps the released choice between one shot and two.
       if (call.compression.codec && planning.round_trip > 0 && named.algo != direct) return;
+      if (encodes_again_if_named(call, call.compression.intra_node ? planning.size : planning.nodes)) return;
       CHECK(messages_of(named, planning, node_of) == messages_of(call, planning, node_of), text);
     });
 }
@@ -348,7 +358,8 @@ TEST("selection: the name in an event gives the same event and the same bits") {
       for (const Collective& collective : kCollectives)
         for (const size_t count : {600, 80'000})
           for (Call call : calls_of(collective, count, rank, shape.ranks)) {
-            if (call.algo != automatic) continue;
+            if (call.algo != automatic || encodes_again_if_named(call, call.compression.intra_node ? shape.ranks : 1))
+              continue;
             const uint64_t bits = bits_of(comm, call);
             call.algo = last_algorithm(comm);
             const std::string text = text_of(call, shape.ranks, int(shape.nodes.size()));
