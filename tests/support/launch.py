@@ -310,6 +310,7 @@ def _in_process_group(backend: str, folder: str, body: Any, comm: pycoll.Communi
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     torch.distributed.init_process_group(backend, f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
+    comm.barrier()  # Gloo fails to connect if a rank with a short body has exited already.
     body(comm)
     torch.distributed.destroy_process_group()
 
