@@ -112,7 +112,7 @@ const Algorithm& without_variants(const SelectionInput& q, const Table& tuned) {
 
 // Compares the times of the largest site, in units of a dense array on its slow link.
 bool dense_sums_pay_inside_sites(const SelectionInput& q) {
-  const double ratio = double(q.codec->most_bytes(q.count())) / double(q.count() * sizeof(float));
+  const double ratio = double(q.codec->estimated_bytes(q.count())) / double(q.count() * sizeof(float));
   const double hosts = std::max(q.nodes, q.sites), inside = std::max(1.0, hosts * q.largest_site / q.ranks);
   const double flat = ratio * inside * (hosts - inside) / hosts;
   return (inside - 1) / inside / q.site_speedup + ratio * (q.sites - 1) / q.sites < flat;

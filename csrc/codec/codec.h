@@ -53,6 +53,11 @@ class Codec {
   virtual std::string describe() const = 0;
   // Bytes of header and payload that `count` elements need at most.
   virtual size_t most_bytes(size_t count) const = 0;
+  // The same for estimates of time. It also answers for a codec that has no payload of its own.
+  size_t estimated_bytes(size_t count) const {
+    const Properties own = properties();
+    return own.encodes_alone ? most_bytes(count) : entries(count) * own.summed_width;
+  }
   // Writes header and payload of `in`, or of in + residual where there is a residual, which then becomes what the
   // payload does not carry. `residual` is null or as long as `in`; `wire` has most_bytes(). Returns the bytes written.
   virtual size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const = 0;

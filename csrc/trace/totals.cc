@@ -1,6 +1,15 @@
 #include "trace/totals.h"
 
 namespace pycoll::trace {
+namespace {
+
+// Sums must never fall, so all readings convert them at one rate. A new measurement would differ in its last digits.
+const TickScale& fixed_scale() {
+  static const TickScale scale;
+  return scale;
+}
+
+}  // namespace
 
 void Totals::add(const Event& event, Ticks excluded) {
   select(std::bit_cast<SignatureWords>(event.signature), event.codec, event.algo);
@@ -27,7 +36,7 @@ void Totals::find(const SignatureWords& signature, uint32_t codec, Algo algo) {
 }
 
 std::vector<Series> Totals::series() const {
-  const TickScale scale;
+  const TickScale& scale = fixed_scale();
   std::vector<Series> all;
   const std::lock_guard lock(mutex_);
   for (const auto& [key, sums] : all_) {
@@ -40,7 +49,7 @@ std::vector<Series> Totals::series() const {
 }
 
 std::vector<int64_t> Totals::waited_for() const {
-  const TickScale scale;
+  const TickScale& scale = fixed_scale();
   std::vector<int64_t> all;
   for (size_t i = 1; i < waited_for_.size(); ++i) all.push_back(scale.duration(waited_for_[i]));
   return all;

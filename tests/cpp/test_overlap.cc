@@ -89,7 +89,8 @@ std::vector<Step> draw(unsigned seed, int ranks, size_t steps) {
   const Kind kinds[] = {Kind::allreduce,      Kind::allreduce, Kind::allreduce, Kind::allreduce,
                         Kind::reduce_scatter, Kind::allgather, Kind::broadcast, Kind::reduce,
                         Kind::gather,         Kind::scatter,   Kind::alltoall,  Kind::sendrecv};
-  const std::shared_ptr<codec::Codec> codecs[] = {compressed::blocks(codec::ValueFormat::int8), compressed::topk(0.05)};
+  const std::shared_ptr<codec::Codec> codecs[] = {compressed::blocks(codec::ValueFormat::int8), compressed::topk(0.05),
+                                                  std::make_shared<codec::SharedScale>(8, 256)};
   std::vector<Step> program;
   while (program.size() < steps) {
     Step step{below(40) ? kinds[below(std::size(kinds))] : Kind::barrier,
@@ -108,7 +109,7 @@ std::vector<Step> draw(unsigned seed, int ranks, size_t steps) {
     const size_t limits[] = {4, 300, 6'000, kLongest};
     step.count = below(limits[below(4)]) / (is_whole ? 1 : size_t(ranks));
     if (step.kind == Kind::allreduce && below(2)) {
-      step.codec = codecs[below(2)];
+      step.codec = codecs[below(std::size(codecs))];
       if ((step.feedback = below(2 * kResiduals)) < kResiduals) step.count = kFeedbackCount;
     } else if (step.kind != Kind::sendrecv && below(2)) {
       const std::vector<Algo> named = threads::algorithms_for(step.kind, algo::Medium::messages);

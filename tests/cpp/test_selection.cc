@@ -262,6 +262,17 @@ TEST("selection: plans are the recorded ones") {
   });
 }
 
+TEST("selection: every codec has an algorithm between sites that were measured") {
+  for (const Codec& codec : codecs_for(Kind::allreduce)) {
+    algo::SelectionInput input{Kind::allreduce, DType::f32, 1 << 20, 4, 4, algo::Medium::messages};
+    input.codec = codec.get();
+    input.sites = input.largest_site = 2;
+    input.site_speedup = 1000;
+    const bool is_hierarchical = algo::choose(input, {}).algo == hierarchical;
+    CHECK(is_hierarchical == !codec->properties().is_sparse, codec->describe());
+  }
+}
+
 TEST("selection: messages are the recorded ones") {
   compare(&Collective::messages, [](const Collective& collective, Digest& digest) {
     for_recorded_calls(collective, [&](Call call, const Planning& planning, const std::vector<int>& node_of) {

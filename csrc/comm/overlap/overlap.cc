@@ -31,7 +31,7 @@ size_t array_bytes_of(const Call& call) {
 size_t wire_bytes_of(const Call& call, size_t array_bytes) {
   const DType dtype = call.pieces_in.empty() ? call.in.dtype : call.pieces_in.front().dtype;
   const auto& codec = call.compression.codec;
-  return (codec ? codec->most_bytes(array_bytes / size_of(dtype)) : array_bytes) *
+  return (codec ? codec->estimated_bytes(array_bytes / size_of(dtype)) : array_bytes) *
          (call.kind == Kind::allreduce ? 2 : 1);
 }
 
