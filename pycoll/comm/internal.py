@@ -32,6 +32,11 @@ def disable_default_compression(comm: Communicator) -> None:
             comm._traced.compression.set_mode("off")
 
 
+def use_in_background(comm: Communicator) -> None:
+    """Only a background thread calls it, so metrics do not count its blocking as the program's."""
+    comm._traced.hide_waits()
+
+
 def site_of(comm: Communicator) -> list[int]:
     """The number of each rank's site."""
     return comm._roster.site_of()

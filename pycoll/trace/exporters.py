@@ -55,7 +55,9 @@ _LABELS = ("comm", "collective", "size", "algo", "codec", "transport")
 
 
 def samples_of(own: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
-    """Labels and value, by the names of METRICS."""
+    """Labels and value, by the names of METRICS. A process that has not joined its job yet has none."""
+    if own.is_joining:
+        return {}
     metrics, found = metrics_of(own), defaultdict(list)
     who = {"rank": own.rank, "host": socket.gethostname()}
 

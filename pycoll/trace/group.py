@@ -29,6 +29,7 @@ class TracedGroup:
     transport: str
     compression: _core.Compressor | None = None
     made: int = field(default_factory=clock.now)
+    _exposed: int | None = None  # It stays at this once only a background thread uses the communicator.
     _next: tuple[int, int] = (0, 0)  # event and transfer that drain() comes to
     _kept: tuple[bytearray, bytearray] = field(default_factory=lambda: (bytearray(), bytearray()))
 
@@ -67,13 +68,17 @@ class TracedGroup:
         """Of layout SERIES."""
         return np.frombuffer(self.trace.totals()[0], SERIES)
 
+    def hide_waits(self) -> None:
+        """From now on the program does not wait when this communicator's operations block."""
+        self._exposed = int(self.series()["exposed"].sum())
+
     def add_to(self, sums: Counter[str], waited_for: Counter[int]) -> None:
         """All of SUMS, the bytes that lossless compression saved, and the nanoseconds until each rank had come."""
         if self.compression:
             sums["saved_bytes"] += self.compression.saved_bytes
         series, waited = self.trace.totals()
         for name, column in zip(SUMS, zip(*_SERIES.iter_unpack(series), strict=True), strict=False):
-            sums[name] += sum(column)
+            sums[name] += self._exposed if name == "exposed" and self._exposed is not None else sum(column)
         for rank, spent in enumerate(memoryview(waited).cast("q")):
             if spent:
                 waited_for[rank] += spent

@@ -37,6 +37,7 @@ class Journal:
         self.error = ""  # that ends the rank
         self.groups: list[TracedGroup] = []  # replaced, never changed
         self.steps, self.step_ends = 0, deque[int](maxlen=_STEPS)
+        self.is_joining = False  # It is about to join a job, and does not have its rank and step count yet.
         self.marks_steps = False  # the program does, so optimizers do not
         self.after_step: list[Callable[[], None]] = []
         self.values: dict[str, float] = {}
@@ -51,6 +52,7 @@ class Journal:
         self._past: list[GroupReport] = []  # history of groups that are forgotten
         self._sums = Counter(dict.fromkeys((*SUMS, *SPAN_SUMS.values()), 0))  # of these too, and of all spans
         self._waited_for = Counter[int]()
+        self._wire = 0
         self._spans = deque[Span](maxlen=_SPANS)
         self._past_spans: list[Span] = []
 
@@ -101,6 +103,12 @@ class Journal:
             for group in self.groups:
                 group.add_to(sums, waited_for)
         return {**sums, "elapsed": clock.now() - self.began, "waited_for": list(waited_for.items())}
+
+    def rising_wire(self, nanoseconds: int) -> int:
+        """The most wire time so far. It is a difference of sums that do not grow at once, and yet a counter."""
+        with self._lock:
+            self._wire = max(self._wire, nanoseconds)
+            return self._wire
 
     @property
     def drains(self) -> bool:
@@ -203,7 +211,7 @@ def step(**values: Any) -> None:
     """
     record(**values)
     own = journal()
-    counted = own.steps == 1 and not own.marks_steps  # by an optimizer, just before
+    counted = len(own.step_ends) == 1 and not own.marks_steps  # by an optimizer, just before
     own.marks_steps = True
     if not counted:
         own.step()

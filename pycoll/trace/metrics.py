@@ -18,8 +18,9 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
     """See Communicator.metrics."""
     sums = journal.sums()
     states = [group.trace.state() for group in journal.groups]
-    training = difference(sums, journal.before_training) if journal.steps > 1 and journal.before_training else sums
-    ends, silences = journal.step_ends, latest_silences()
+    ends, silences, phases = journal.step_ends, latest_silences(), phases_of(sums)
+    training = difference(sums, journal.before_training) if len(ends) > 1 and journal.before_training else sums
+    phases["wire"] = journal.rising_wire(phases["wire"])
     silent = {each.rank: each.seconds for each in still_silent(silences)}
     return {
         "rank": journal.rank,
@@ -35,7 +36,7 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
         "communication_seconds": sums["time"] / 1e9,
         "exposed_seconds": sums["exposed"] / 1e9,
         "codec_seconds": codec_time_of(sums) / 1e9,
-        "phase_seconds": {phase: spent / 1e9 for phase, spent in phases_of(sums).items()},
+        "phase_seconds": {phase: spent / 1e9 for phase, spent in phases.items()},
         "waited_seconds": {rank: spent / 1e9 for rank, spent in sums["waited_for"]},
         "silent_ranks": len(silent),
         "silent_seconds": silent,

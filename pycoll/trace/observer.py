@@ -5,6 +5,7 @@ None of this may fail a job: where the system gives no socket, thread or file, l
 
 from __future__ import annotations
 
+import errno
 import hmac
 import json
 import os
@@ -53,6 +54,7 @@ _ASKED = 32  # ranks that a failing one asks for theirs
 _ASKED_BY_ALL = 2  # in their place, in a larger job whose ranks all fail
 _TIMEKEEPERS = 2  # ranks of a large job that compare each clock with the reference
 _SAMPLES = 200  # a second, at most, when they all want one at once
+_PORTS = 256  # that a joining rank tries for its metrics
 _SIGNAL, _SILENCE = b"s", b"q"  # csrc/trace/alarm.h
 
 
@@ -143,13 +145,22 @@ class Observer:
 
             OpenTelemetry()
         if self._settings.metrics:
-            from .exporters import serve_prometheus
-
             host, first = self._settings.metrics
+            # The first free port is the one that a replacement's predecessor has left.
+            ports = range(first, first + _PORTS) if self._journal.is_joining else [first + node_rank]
+            self._serve_metrics(host, ports)
+
+    def _serve_metrics(self, host: str, ports: Sequence[int]) -> None:
+        from .exporters import serve_prometheus
+
+        for port in ports:
             try:
-                self._prometheus = serve_prometheus(host, first + node_rank, self._settings.metrics_key)
+                self._prometheus = serve_prometheus(host, port, self._settings.metrics_key)
             except (OSError, OverflowError) as error:
-                log.warning("init: no metrics are served at %s:%d: %s", host, first + node_rank, error)
+                if port != ports[-1] and getattr(error, "errno", None) == errno.EADDRINUSE:
+                    continue
+                log.warning("init: no metrics are served at %s:%d: %s", host, port, error)
+            return
 
     def _everybody(self) -> dict[int, Address]:
         return self._peers or {self._journal.rank: self._monitor.address}
@@ -346,7 +357,7 @@ class Observer:
         self._journal.drain()
         if self._settings.timeline:
             self.sample_clock()
-        alone_among_others = not self._peers and os.environ.get("WORLD_SIZE", "1") != "1"
+        alone_among_others = not self._peers and (self._journal.is_joining or os.environ.get("WORLD_SIZE", "1") != "1")
         if self._journal.groups and not alone_among_others:
             self._ending.run(self._journal.rank, self._everybody(), healthy)
 

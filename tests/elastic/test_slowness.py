@@ -6,6 +6,7 @@ import os
 import random
 import signal
 import sys
+import time
 
 import pytest
 from support.launch import run_forked, run_group
@@ -103,8 +104,11 @@ class Clock:
     """The watch's in a forked rank: time passes when the test says so, and a little with each reading."""
 
     def __init__(self) -> None:
-        self.now = 0.0
-        slowness.time = self
+        self.now, self.blocked = 0.0, 0
+        slowness.time, slowness.journal = self, lambda: self
+
+    def sums(self) -> dict[str, int]:
+        return {"exposed": self.blocked}
 
     def perf_counter(self) -> float:
         self.now += 1e-5
@@ -153,6 +157,42 @@ def test_with_an_optimizer(kind):
         assert [(each.rank, each.slow) for each in seen if each.rank is not None] == [(0, True)], seen
 
     run_group(3, body)
+
+
+@pytest.mark.parametrize("passes", [1, 3])
+def test_the_others_wait_in_another_call(passes):
+    """Rank 2's loader is slow, and the others wait for it before each backward pass, as in pycoll.data.scale()."""
+    torch = pytest.importorskip("torch")
+    importlib.import_module("torch._dynamo")
+
+    def body(comm):
+        seen, clock, model = [], Clock(), torch.nn.Linear(50, 1)
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01))
+        pycoll.SlownessWatch(optimizer, window=5, callback=seen.append, comm=comm)
+        for _ in range(16):
+            optimizer.zero_grad()
+            for number in range(passes):
+                is_late = number == passes - 1
+                clock.now += 0.01 + 0.15 * is_late
+                clock.blocked += 150_000_000 * (is_late and comm.rank != 2)
+                with optimizer.no_sync():
+                    model(torch.ones(4, 50)).mean().backward()
+            optimizer.step()
+        assert [(each.rank, each.slow) for each in seen] == [(2, True)], seen
+
+    run_group(3, body)
+
+
+def test_blocked_calls_need_no_marks():
+    def body(comm):
+        seen = []
+        watch = pycoll.SlownessWatch(window=3, callback=seen.append, comm=comm)
+        while not any(each.rank == 1 and each.slow for each in seen):
+            time.sleep(0.1 * comm.rank)
+            pycoll.data.scale(8)
+            watch.step()
+
+    run_group(2, body)
 
 
 def test_a_slow_rank_is_left_out():

@@ -19,7 +19,8 @@ from support.waiting import Flags
 
 import pycoll
 from pycoll.control.sockets import free_port
-from pycoll.trace.exporters import METRICS
+from pycoll.trace.exporters import METRICS, samples_of
+from pycoll.trace.journal import journal
 
 TRANSPORTS = pytest.mark.parametrize("transport", ["auto", "tcp"])
 
@@ -251,3 +252,25 @@ def test_wrong_settings_are_named(setting, monkeypatch):
     monkeypatch.setenv(name, value)
     with pytest.raises(pycoll.InvalidArgument, match=name):
         pycoll.loopback.run(1, print)
+
+
+def test_no_counter_falls():
+    """Series are read while they are idle, and while another thread adds to them."""
+
+    def counters():
+        samples = samples_of(journal())
+        return {(name, *labels.values()): n for name in samples if "_total" in name for labels, n in samples[name]}
+
+    def body(comm):
+        time.sleep(0.3 * comm.rank)
+        comm.barrier()
+        before = counters()
+        for turn in range(300):
+            works = [comm.allreduce(np.ones(1 << 16), wait=False) for _ in range(3 * (turn >= 200))]
+            now = counters()
+            assert not {key for key in before if now[key] < before[key]}
+            before = now
+            for work in works:
+                work.wait()
+
+    run_group(2, body)

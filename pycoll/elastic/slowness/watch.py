@@ -18,11 +18,13 @@ from ...logger import log
 from ...membership.confirmation import LOSSES, confirm
 from ...messages.agreement import agreement
 from ...messages.requests import announce
+from ...trace.journal import journal
 from .links import Link, measure, tournament
 from .odd_links import degraded_links
 from .slow_ranks import SlowLinks, Slowness, SlowRanks, Window
 
 SLOW = 0.7  # of what a link carried at the beginning: one that has degraded
+_LEAST_BUSY = 1e-6  # seconds; the blocking calls of several threads may add up to more than the step
 LOOKING = 1.0  # seconds, about, for a look at all links between hosts
 
 
@@ -35,14 +37,15 @@ class SlownessWatch:
         pycoll.SlownessWatch(optimizer, comm=comm)  # all it takes
 
     It works for any torch optimizer of parameters on the CPU, under DistributedDataParallel as well: a rank is busy
-    from the last synchronization point to its last gradient, and then waits until the optimizer can step. In other
-    programs, mark the waiting and the end of each step yourself::
+    until its last gradient, and then waits until the optimizer can step. Time that it is blocked in any other of
+    pycoll's calls counts as waiting too. In other programs, mark the end of each step yourself, and the calls of other
+    libraries in which ranks wait::
 
         watch = pycoll.SlownessWatch(comm=comm)
         for x, y in batches:
             gradient = compute(x, y)
             with watch.waiting():
-                comm.allreduce(gradient)
+                MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, gradient)
             watch.step()
 
     A rank is slow if its median over a window of steps is far from the median of the ranks, measured in median absolute
@@ -61,7 +64,7 @@ class SlownessWatch:
         callback: called on every rank with a :class:`Slowness` each time that something has changed.
 
     Raises:
-        InvalidArgument: an argument is invalid. A step raises it if no waiting was ever marked.
+        InvalidArgument: an argument is invalid. A step raises it if no rank has waited in a window.
         MismatchError: ranks have different windows.
     """
 
@@ -93,6 +96,8 @@ class SlownessWatch:
         self._waited = 0.0  # in this step
         self._begin: float | None = None  # of this step; None before the first one
         self._arrived: float | None = None  # when the last gradient came
+        self._first: Any = None  # The parameter that got this step's first gradient.
+        self._journal, self._blocked = journal(), 0
         self._handles = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in parameters]
         if optimizer is not None:
             self._handles.append(optimizer.register_step_pre_hook(self._on_step))
@@ -110,20 +115,24 @@ class SlownessWatch:
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Context manager for calls in which this rank waits for others. Their time does not count as busy time."""
+        self._waited += self._take_blocked()
         begin = time.perf_counter()
         try:
             yield
         finally:
             self._waited += time.perf_counter() - begin
+            self._take_blocked()
 
     def step(self) -> None:
         """Ends a step of this rank. Collective at the end of a window. Called by the optimizer, if there is one."""
+        self._waited += self._take_blocked()
         now = time.perf_counter()
         if self._begin is not None:  # what came before the first one is no step
-            self._busy.append(now - self._begin - self._waited)
+            self._busy.append(max(now - self._begin - self._waited, _LEAST_BUSY))
             self._waits.append(self._waited)
         if len(self._busy) == self._steps or self._has_newcomers():
             self._compare_or_regroup()
+            self._take_blocked()
             now = time.perf_counter()
         self._begin, self._waited = now, 0.0
 
@@ -136,14 +145,23 @@ class SlownessWatch:
 
     # Inside.
 
-    def _on_gradient(self, _: Any) -> None:
+    def _take_blocked(self) -> float:
+        """Seconds that this rank was blocked in pycoll's operations since the last call."""
+        before, self._blocked = self._blocked, self._journal.sums()["exposed"]
+        return (self._blocked - before) / 1e9
+
+    def _on_gradient(self, parameter: Any) -> None:
+        if self._first is None or parameter is self._first:  # A backward pass begins.
+            self._first = parameter
+            self._waited += self._take_blocked()
         self._arrived = time.perf_counter()
 
     def _on_step(self, *_: object) -> None:
         """Gradients are averages: all ranks have met."""
         if self._arrived is not None:
             self._waited += time.perf_counter() - self._arrived
-            self._arrived = None
+            self._arrived = self._first = None
+            self._take_blocked()
         self.step()
 
     def _has_newcomers(self) -> bool:
