@@ -161,7 +161,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         roster = replace(roster, tcp_link=tcp_link)
     if guard and not settings.tentative:  # Newcomers inherit the lists once they are admitted.
         guard.compare_revocations(fact["revocations"] for fact in facts)
-    if guard and rendezvous.rank == neighbours[0] and not settings.tentative:
+    if guard and rendezvous.rank == neighbours[0] and not (settings.tentative or settings.join):
         guard.record(
             "start", ranks=rendezvous.size, nodes=len(roster.nodes()), parties=guard.parties_in(roster.tcp_link)
         )

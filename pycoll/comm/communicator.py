@@ -172,6 +172,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         job = self._settings.job if len(ranks) == self.size else None  # restarted ranks must not be led to a part
         rendezvous, settings = GroupRendezvous(self, ranks), replace(self._settings, timeout=self.timeout, job=job)
         part = Communicator(connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory()))
+        part._lineage.is_part = self._lineage.is_part or len(ranks) < self.size
         part._within = (*self._within, part._derived)
         for derived in self._within:
             derived.add(part)

@@ -6,10 +6,14 @@ Each rank writes down how far it is, in a file of the folder that `pycoll run` h
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
+from typing import Any
+
+#: It is ("lost", number), ("joined", number), or (state, rank) followed by its member number if it has one.
+Report = tuple[Any, ...]
 
 
 class State(Enum):
@@ -18,6 +22,7 @@ class State(Enum):
     BEGINNING = "waits for all ranks in init"
     JOINING = "waits to be let in"
     MEMBER = "has a communicator"
+    RECOVERING = "waits for the other survivors of a failure"
 
 
 def note(state: State) -> None:
@@ -36,9 +41,37 @@ def publish(join_address: str) -> None:
     _write("join", join_address)
 
 
-def note_member(number: int) -> None:
-    """What the job calls this rank since it has joined; the launcher may count otherwise."""
-    _write("member", str(number))
+def note_member(number: int | None) -> None:
+    """What the job calls this rank since it has joined; the launcher may count otherwise. None: it is about to join."""
+    _write("member", "" if number is None else str(number))
+
+
+def note_change(own: int, lost: Iterable[int], joined: Iterable[int]) -> None:
+    """These members have left or joined the job. own: this rank's number among them.
+
+    A group that numbers its ranks in another way than the launcher knows is not the job.
+    """
+    with suppress(OSError, ValueError):
+        if (file := own_file("member")) and member_of(file.parent, int(file.suffix[1:])) == own:
+            for word, numbers in (("lost", lost), ("joined", joined)):
+                for number in numbers:
+                    _write(f"change.{word}.{number}", "")  # A name cannot be read while it is half written.
+
+
+def reports_of(folder: Path, ranks: Iterable[int], first: Collection[int]) -> Iterator[Report]:
+    """What these ranks say of themselves, and all of membership changes. first: those that were not started later."""
+    words = {state.value: state.name.lower() for state in State}
+    for rank in ranks:
+        file = folder / f"member.{rank}"
+        number = _state(file) if file.exists() or rank not in first else str(rank)
+        word = words.get(said(folder, rank))
+        if not number or word == "joining":
+            yield "joining", rank
+        elif word:
+            yield word, rank, int(number)
+    for file in folder.glob("change.*"):
+        _, change, number, _ = file.name.split(".")
+        yield change, int(number)
 
 
 def member_of(folder: Path, rank: int) -> int:
@@ -78,11 +111,6 @@ def join_addresses(folder: Path, ended: Collection[int]) -> list[str]:
 def said(folder: Path, rank: int) -> str:
     """How far a rank is, by its own word; "" if it has not come to pycoll.init()."""
     return _state(_file(folder, rank))
-
-
-def only_joining(folder: Path, left: Collection[int]) -> bool:
-    """True if all these ranks wait to be let in."""
-    return all(_state(_file(folder, rank)) == State.JOINING.value for rank in left)
 
 
 def ended_early(folder: Path, rank: int, ended: Collection[int]) -> str:

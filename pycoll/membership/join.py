@@ -21,6 +21,7 @@ from ..environment.rank_state import note_member
 from ..environment.settings import Settings
 from ..errors import Error, MismatchError, TransportError
 from ..logger import counted, log, set_rank
+from ..trace.journal import journal
 from .backoff import Candidate, choose
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm
@@ -119,8 +120,12 @@ def _gather_candidates(
 
 def enter(settings: Settings, kind: Any, wait: bool) -> Any:
     """As join(), or without `wait` a communicator of this process alone, until a Handover brings it in."""
+    note_member(None)
+    journal().is_joining = True
     if wait:
-        return join(settings, kind)
+        grown = join(settings, kind)
+        journal().is_joining = False
+        return grown
     alone = kind(make_group(AloneRendezvous(), settings))
     alone._lineage.outside = True
     return alone

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 from ..bootstrap import tcp_link
 from ..bootstrap.group import connect
 from ..environment import launcher
-from ..environment.rank_state import publish
+from ..environment.rank_state import State, note, note_change, publish
 from ..environment.settings import Settings
 from ..errors import InvalidArgument, PartitionLost, PeerFailed
 from ..logger import log
 from ..messages.agreement import agreement
+from ..trace.journal import journal
 from .communicator import Communicator
 from .confirmation import give_up_spares
 from .recovery import repeat
@@ -38,6 +39,9 @@ class Lineage:
         self.outside = False  # The process is alone until join().
         self.exclusion = ""  # Why the next shrink() must raise PartitionLost, if that is known before.
         self.weight_senders: dict[object, Any] = {}  # The copies that broadcast_weights() keeps on its root.
+        self.is_part = comm.size < journal().size  # It lacks some of the job's ranks, so its losses are not the job's.
+        #: A Handover moves these along with the members. They are keyed by their directories.
+        self.snapshots: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 
     @property
     def current(self) -> Any:
@@ -76,6 +80,7 @@ class Lineage:
     def shrink(self, comm: Communicator, seconds: float) -> Any:
         """As Communicator.shrink(). comm: the caller, which raises if it is closed."""
         deadline = time.monotonic() + seconds
+        note(State.RECOVERING)
         give_up_spares()  # Others may come here only when they have stopped waiting for this rank on a spare.
         survivors = self.survivors or Survivors(comm)
         if self.survivors:
@@ -164,7 +169,8 @@ class Lineage:
     def _replace(self, successor: Communicator, survivors: Survivors | None = None) -> Communicator:
         """Closes the current communicator and adopts a new one. survivors: their channel, if they have made it."""
         old, fresh = self.current, successor._lineage
-        _record_change(old, successor, fresh._generation)
+        if not fresh.outside:
+            _record_change(old, successor, fresh._generation, is_part=self.is_part)
         self._retired[old] = self._generation
         self._current, successor._lineage = weakref.ref(successor), self
         if not old.closed:
@@ -187,15 +193,21 @@ def record(comm: Any, event: str, **facts: Any) -> None:
         guard.record(event, **facts)
 
 
-def _record_change(old: Any, new: Any, generation: int) -> None:
-    if not new._settings.key.guard:
-        return
+def _record_change(old: Any, new: Any, generation: int, *, is_part: bool) -> None:
+    """Tells `pycoll run` and the audit log."""
     before, after = (dict(zip(comm.members, comm.hosts, strict=True)) for comm in (old, new))
     if (own := new.members[new.rank]) != old.members[old.rank]:  # This process is the one that has joined.
         before = {member: host for member, host in after.items() if member != own}
-    for event, hosts, others in (("loss", before, after), ("join", after, before)):
-        for member in sorted(hosts.keys() - others.keys()):
-            record(new, event, member=member, host=hosts[member], generation=generation)
+    lost, joined = sorted(before.keys() - after.keys()), sorted(after.keys() - before.keys())
+    if new.node_rank == 0 and not is_part:
+        note_change(own, lost, joined)
+    if not (guard := new._settings.key.guard):
+        return
+    for event, members, hosts in (("loss", lost, before), ("join", joined, after)):
+        for member in members:
+            if (change := (new._roster.job, event, member)) not in guard.changes:  # Each communicator sees it anew.
+                guard.changes.add(change)
+                record(new, event, member=member, host=hosts[member], generation=generation)
 
 
 def lineage_of(comm: Any) -> Lineage:

@@ -61,6 +61,7 @@ class Guard:
         self._updates = RevocationUpdates()
         self._warned_of: Any = None  # a certificate, and whether it had expired by then
         self._has_left = False
+        self.changes: set[tuple[str, str, int]] = set()  # The audit log has these: job, "join" or "loss", and member.
 
     @property
     def identity(self) -> Identity:

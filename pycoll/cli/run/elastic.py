@@ -50,12 +50,14 @@ class Elastic:
     def gives_up(self) -> bool:
         return self.failures >= TRIES
 
-    def replace(self, folder: Path, processes: list[subprocess.Popen], ended: Collection[int]) -> int | None:
+    def replace(
+        self, folder: Path, processes: list[subprocess.Popen], ended: Collection[int], excluded: Collection[int]
+    ) -> int | None:
         """Starts one more, if ranks are missing and members take in new ones; its place among the processes."""
         missing = len(processes) - len(ended) < self.most and ended
         if not self.start or not missing or self.gives_up or time.monotonic() < self.next:
             return None
-        if not (known := join_addresses(folder, ended)):
+        if not (known := join_addresses(folder, {*ended, *excluded})):
             return None
         processes.append(self.start(len(processes), ",".join(known)))
         return len(processes) - 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import queue
 import secrets
 import select
 import shlex
@@ -18,16 +19,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...environment.hostlist import Host, is_local
-from ...logger import counted
+from ...environment.rank_state import Report
+from ...logger import counted, named_ranks
 from ..addresses import first_address
 from ..error import CommandError
 from .elastic import Elastic
 from .feeder import Feeder
 from .lines import say
 from .relay import Relay
+from .roster import Roster
 from .signals import ENDING, FORWARDED, forwarded, on_ctrl_z
 from .standard_input import Sender, terminal
-from .supervise import Job, exit_code
+from .supervise import Job, exit_code, why_ending
 
 _KEY_SECONDS = 60
 
@@ -92,12 +95,20 @@ def run_on_hosts(
 ) -> int:
     """Runs them until all have ended; returns the exit code of the first that failed, as Job.code() does.
 
-    keys: variables for read_keys(). least: hosts may be lost while the others had so many ranks; 0: none may.
+    keys: variables for read_keys(). least: ranks may be lost while so many are left; 0: none may.
     """
     output, processes = Relay({}), list[subprocess.Popen]()
     sender = Sender(lambda line: tell(processes[0], line))
+    members = _Members(hosts, processes, least, grace) if least else None
+
+    def hear(words: list[str]) -> None:
+        if members and words[0] not in ("input", "read"):
+            members.reports.put((words[0], *map(int, words[1:])))
+        else:
+            sender.hear(words)
+
     for line in lines:
-        with output.pipes(hear=sender.hear) as (out, errors):
+        with output.pipes(hear=hear) as (out, errors):
             try:
                 process = subprocess.Popen(
                     line, stdin=subprocess.PIPE, stdout=out, stderr=errors, start_new_session=True
@@ -111,7 +122,6 @@ def run_on_hosts(
         tell(process, json.dumps(keys) + "\n")
     ended_by, give_up, first_code = 0, float("inf"), 0
     alone: subprocess.Popen | None = None
-    lost: set[int] = set()
 
     def pass_on(number: int, _frame: object) -> None:
         nonlocal ended_by, give_up
@@ -136,14 +146,13 @@ def run_on_hosts(
         at_end.enter_context(on_ctrl_z(suspended))
         output.begin()
         while any(process.poll() is None for process in processes) and time.monotonic() < give_up:
-            failed = {i: code for i, code in enumerate(map(exit_code, processes)) if code}
-            others = sum(host.ranks for i, host in enumerate(hosts) if i not in failed)
-            for i in failed.keys() - lost if not ended_by else ():
-                lost.add(i)
-                if others >= least > 0:
-                    say(f"host {hosts[i].name} is lost; continuing with {counted(others, 'rank')} on the other hosts")
-                elif not first_code:
-                    first_code, give_up = failed[i], min(give_up, time.monotonic() + grace)
+            if members:
+                members.look(is_quiet=bool(ended_by or first_code))
+                if not ended_by and members.end_if_over():
+                    break
+            if not (ended_by or first_code):
+                first_code = members.fatal_code() if members else next(filter(None, map(exit_code, processes)), 0)
+                give_up = min(give_up, time.monotonic() + grace) if first_code else give_up
             left = [process for process in processes if process.poll() is None]
             if len(left) == 1 < len(processes) and alone is not left[0]:
                 alone = left[0]
@@ -152,8 +161,65 @@ def run_on_hosts(
     output.finish(hurried=bool(ended_by))
     if ended_by or first_code:
         return 128 + ended_by if ended_by else first_code
-    well = sum(host.ranks for host, process in zip(hosts, processes, strict=True) if not exit_code(process))
-    return 0 if well >= least > 0 else next((code for code in map(exit_code, processes) if code), 0)
+    return members.code() if members else next(filter(None, map(exit_code, processes)), 0)
+
+
+class _Members:
+    """The ranks of an elastic job on all hosts. processes: the hosts' remote shells."""
+
+    def __init__(self, hosts: Sequence[Host], processes: Sequence[subprocess.Popen], least: int, grace: float) -> None:
+        self.reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
+        self._hosts, self._processes, self._least = hosts, processes, least
+        self._host_of = [i for i, host in enumerate(hosts) for _ in range(host.ranks)]
+        self._roster = Roster(range(len(self._host_of)), least, grace)
+        self._lost: set[int] = set()
+        self._is_over = False
+
+    def look(self, *, is_quiet: bool) -> None:
+        """Takes the hosts' reports. A host whose ranks all hang learns of their exclusion only from here."""
+        codes = {i: exit_code(process) for i, process in enumerate(self._processes) if process.poll() is not None}
+        while not self.reports.empty():
+            if self._roster.hear(report := self.reports.get()) and report[0] == "lost":
+                self._tell_all(f"lost {report[1]}\n")
+        for rank in self._roster.running():
+            if (host := self._host_of[rank % len(self._host_of)]) in codes:  # See Part.number().
+                self._roster.hear(("exit", rank, codes[host]))
+        for host in {host for host, code in codes.items() if code} - self._lost:
+            self._lost.add(host)
+            if not is_quiet and self._roster.members() and not self._roster.cannot_go_on():
+                left = counted(self._roster.left(), "rank")
+                say(f"host {self._hosts[host].name} is lost; continuing with {left} on the other hosts")
+
+    def end_if_over(self) -> bool:
+        """Whether only ranks are left that hang or wait to be admitted. Their hosts are told to end them."""
+        self._is_over = self._roster.is_over(is_whole=True)
+        if self._is_over:
+            say(f"no member of the job is left; terminating {named_ranks(self._roster.running())}")
+            self._tell_all("end\n")
+        return self._is_over
+
+    def fatal_code(self) -> int:
+        """The job's exit code if it cannot go on, and else 0."""
+        if not self._roster.cannot_go_on() or self._roster.has_succeeded():
+            return 0
+        say(why_ending(self._roster, self._least))
+        return self._roster.failure()
+
+    def code(self) -> int:
+        """The job's exit code, once all output has been read."""
+        if not self._is_over:
+            self.look(is_quiet=True)
+        return 0 if self._roster.has_succeeded() else self._roster.failure()
+
+    def _tell_all(self, line: str) -> None:
+        for process in self._processes:
+            tell(process, line)
+
+
+def report_to_launcher(report: Report) -> None:
+    """On a host: writes a message of relay.py."""
+    with suppress(OSError):
+        os.write(2, f"\x1epycoll-run {' '.join(map(str, report))};\n".encode())
 
 
 def tell(process: subprocess.Popen, line: str) -> None:
@@ -203,6 +269,10 @@ def follow_connection(job: Job, feeder: Feeder | None) -> None:
                     os.kill(os.getpid(), int(rest))
                 elif word == "input" and feeder:
                     feeder.put(rest)
+                elif word == "lost":
+                    job.told.put((word, int(rest)))
+                elif word == "end":
+                    job.give_up = 0
                 elif word == "suspend":
                     suspension.enter_context(job.suspended())
                 elif word == "resume":

@@ -28,7 +28,7 @@ from ..error import CommandError
 from . import slurm
 from .feeder import Feeder
 from .history import NAME, History
-from .hosts import Part, commands, follow_connection, is_here, read_keys, run_on_hosts
+from .hosts import Part, commands, follow_connection, is_here, read_keys, report_to_launcher, run_on_hosts
 from .lines import say, standard_sinks
 from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked, remote_shell_of, slots_of, uses_ulfm
 from .options import add_options
@@ -36,6 +36,7 @@ from .outer_launcher import passes_task_on, warn_of_copies
 from .outputs import job_folder
 from .processes import rank_environment, signal_by_remote_shell, start_mpi, start_ranks
 from .relay import Relay
+from .roster import Roster
 from .standard_input import IN_CHUNKS, NO_INPUT, has_data, terminal_restored
 from .variables import adopt, makes_secure, sites_of, variables_of
 
@@ -144,6 +145,9 @@ def _run(args: argparse.Namespace) -> int:
             job.grace, job.has_timeline = args.grace, bool((os.environ | env).get("PYCOLL_TIMELINE"))
             if args.elastic:
                 job.elastic = replace(args.elastic, start=job.elastic.start)
+                job.first, job.is_part = range(part.first, part.first + args.ranks), bool(args.part)
+                job.roster = Roster(job.first, args.elastic.least, args.grace)
+                job.tell = report_to_launcher if args.part and args.keys_by_input else None
             if args.part:
                 follow_connection(job, feeder)
             code = job.wait()

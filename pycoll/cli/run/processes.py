@@ -124,8 +124,11 @@ def start_ranks(
     dropped = ("PYCOLL_RUN_HOST", "PYCOLL_RUN_CPUS", *(() if TASK in env else _OF_OTHER_LAUNCHERS))
     inherited = _AS_TORCHRUN | {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
 
-    def start(rank: int, more: Mapping[str, str]) -> subprocess.Popen:
-        place = rank % at.ranks  # of the one in whose stead it is started
+    local_ranks: list[int] = []  # by process
+
+    def start(rank: int, local: int, more: Mapping[str, str]) -> subprocess.Popen:
+        local_ranks.append(local)
+        place = local % at.ranks
         own = set().union(*cores[place * at.bound : (place + 1) * at.bound])
 
         def prepare() -> None:
@@ -147,13 +150,18 @@ def start_ranks(
                 stderr=errors,
             )
 
-    processes = [start(rank, rank_environment(part, rank, at.ranks)) for rank in range(at.ranks)]
+    processes = [start(rank, rank, rank_environment(part, rank, at.ranks)) for rank in range(at.ranks)]
 
     def ended() -> dict[int, int]:
         return {part.number(i, at.ranks): exit_code(p) for i, p in enumerate(processes) if p.poll() is not None}
 
-    again = Elastic(start=lambda rank, addresses: start(rank, {"PYCOLL_JOIN": addresses}))
-    job = Job(processes, folder, ended, output, elastic=again)
+    def start_again(rank: int, addresses: str) -> subprocess.Popen:
+        """A replacement gets the cores and the LOCAL_RANK that have become free, since scripts choose a GPU by it."""
+        taken = {local for local, process in zip(local_ranks, processes, strict=True) if process.poll() is None}
+        local = min(set(range(len(taken) + 1)) - taken)
+        return start(rank, local, {"PYCOLL_JOIN": addresses, "LOCAL_RANK": str(local)})
+
+    job = Job(processes, folder, ended, output, elastic=Elastic(start=start_again))
     job.number = lambda process: part.number(process, at.ranks)
     return job
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import queue
 import signal
 import subprocess
 import time
@@ -11,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...environment.rank_state import ended_early, error_of, only_joining
+from ...environment.rank_state import Report, ended_early, error_of, reports_of
 from ...logger import counted, named_ranks
 from .elastic import Elastic
 from .history import History
@@ -19,12 +20,14 @@ from .lines import say
 from .members import kill, members, states
 from .outputs import last_lines
 from .relay import Relay
+from .roster import Roster
 from .signals import ENDING, forwarded, on_ctrl_z, recipients, stopped
 from .summary import summary
 
 _libc = ctypes.CDLL(None)
 _WRITING = 600.0  # seconds that a timeline may take
 _MOMENT = 1.0  # seconds between two looks at a rank that ended well; those that end together are less apart
+_DYING = 2.0  # seconds between SIGTERM and SIGKILL
 _LINGER = 2.0  # seconds for which an mpirun may have nothing to say after the last rank's end
 
 
@@ -47,6 +50,8 @@ class Job:
     forward: sends a signal to ranks on other machines
     grace: seconds that the other ranks get to end once one failed
     elastic: how many may be lost, and who is started again
+    roster: the members of an elastic job
+    tell: passes news of them on to the launcher of all hosts, where this is one of them
     history: what becomes of them
     """
 
@@ -59,6 +64,12 @@ class Job:
     forward: Callable[[int], None] | None = None
     grace: float = 10.0
     elastic: Elastic = field(default_factory=Elastic)
+    roster: Roster | None = None
+    first: Collection[int] = ()  # the ranks that were started at the beginning
+    is_part: bool = False  # Other hosts have ranks too.
+    tell: Callable[[Report], None] | None = None
+    told: queue.SimpleQueue[Report] = field(default_factory=queue.SimpleQueue)  # what other hosts have reported
+    hung: dict[int, float] = field(default_factory=dict)  # rank -> when it was sent SIGTERM
     history: History = field(default_factory=History)
     number: Callable[[int], int] = int  # of the rank that is a process
     noted: set[int] = field(default_factory=set)  # ranks whose end is in the history
@@ -66,7 +77,7 @@ class Job:
     looked: dict[int, float] = field(default_factory=dict)  # rank that ended well -> when we looked who waits for it
     next_look: float = 0.0  # at whether ranks are stopped
     stopped: float | None = None  # since when nobody is left but ranks that are stopped
-    dismissed: set[int] = field(default_factory=set)  # ranks that nobody could let in any more
+    dismissed: set[int] = field(default_factory=set)  # ranks that still waited or hung when the job was over
     others_ended: bool = False  # those on other machines
     interrupted: int = 0  # the ending signal that we were sent
     ending: set[int] = field(default_factory=set)  # the processes that it was passed on to
@@ -80,27 +91,26 @@ class Job:
         """Takes note of ranks that failed, or ended too early; the first one starts the grace period."""
         ended = self.ended()
         self.note(ended)
+        if self.roster:
+            self.follow_members(self.roster, ended)
         for rank, code in ended.items():
             if rank in self.deaths or rank in self.dismissed:
                 continue
             if not (how := fate(code) if code else self.too_early(rank, ended)):
                 continue
             self.deaths[rank] = code
-            if self.goes_on(rank, code, how, ended):
+            if self.goes_on(rank, code, how):
                 continue
             if self.give_up is None:
                 self.give_up = time.monotonic() + self.grace
                 if any(process.poll() is None for process in self.processes):
                     say(f"rank {rank} {how}; the others have {self.grace:g} s to exit")
-        if self.elastic.least and 0 in ended.values():
-            self.dismiss({self.number(i): p for i, p in enumerate(self.processes) if self.number(i) not in ended})
-        if (ended or self.others_ended) and self.give_up is None:
+        if self.roster and not (self.dismissed or self.interrupted):
+            self.look_at_members(self.roster)
+        if (ended or self.others_ended) and self.give_up is None and not self.dismissed:
             self.look_for_stopped(ended)
-            if 0 not in ended.values() and (new := self.elastic.replace(self.folder, self.processes, ended)):
-                number = self.number(new)
-                self.elastic.started[number] = time.monotonic()
-                self.history.note("rank started", rank=number)
-                say(f"started rank {number}, which joins when the running ranks admit it")
+            if self.roster and 0 not in ended.values():
+                self.replace(self.roster, ended)
 
     def note(self, ended: dict[int, int]) -> None:
         """In the history."""
@@ -110,23 +120,75 @@ class Job:
             code, error = ended[rank], error_of(self.folder, rank)
             self.history.note("rank ended", rank=rank, code=code, how=fate(code), error=error, last_words=words)
 
-    def dismiss(self, left: dict[int, subprocess.Popen]) -> None:
-        """Nobody is there any more who could let the others in."""
-        if left and only_joining(self.folder, left):
-            for process in left.values():
-                process.terminate()
-            self.dismissed.update(left)
+    def follow_members(self, roster: Roster, ended: dict[int, int]) -> None:
+        """Reads what the ranks have written down. Their exit codes were read before, so none is newer than that."""
+        while not self.told.empty():
+            roster.hear(self.told.get())
+        running = roster.running()
+        exits = [("exit", rank, ended[rank]) for rank in running if rank in ended]
+        for report in (*reports_of(self.folder, running, self.first), *exits):
+            self.hear(roster, report)
 
-    def goes_on(self, rank: int, code: int, how: str, ended: Collection[int]) -> bool:
+    def hear(self, roster: Roster, report: Report) -> None:
+        if roster.hear(report) and self.tell:
+            self.tell(report)
+
+    def look_at_members(self, roster: Roster) -> None:
+        """Ends the ranks that the job has no use for, and the job if it cannot go on."""
+        if roster.is_over(is_whole=not self.is_part):
+            self.dismissed.update(roster.running())
+            where = " on this host" if self.is_part else ""
+            say(f"no member of the job is left{where}; terminating {named_ranks(roster.running())}")
+            for rank in self.dismissed:
+                self.hear(roster, ("dismissed", rank))
+        elif self.give_up is not None:
+            return
+        elif not self.is_part and roster.cannot_go_on():
+            self.give_up = time.monotonic() + self.grace
+            say(f"{why_ending(roster, self.elastic.least)}; the others have {self.grace:g} s to exit")
+        elif self.elastic.most and roster.members():  # Without a replacement, a hung rank may as well come back.
+            for rank in roster.hung():
+                self.terminate(rank)
+
+    def terminate(self, rank: int) -> None:
+        """Ends a hung rank and its children, so that its replacement gets their memory and ports."""
+        if rank not in self.hung:
+            say(f"rank {rank} was excluded from the job {self.grace:g} s ago and has not reacted; terminating it")
+            self.hung[rank], number = time.monotonic(), signal.SIGTERM
+        elif time.monotonic() > self.hung[rank] + _DYING:
+            number = signal.SIGKILL
+        else:
+            return
+        started = {each.pid for i, each in enumerate(self.processes) if self.number(i) == rank and not self.reporting}
+        for pid in started | {pid for pid, of_rank in members(self.folder).items() if of_rank == rank}:
+            kill(pid, number)
+
+    def replace(self, roster: Roster, ended: Collection[int]) -> None:
+        if new := self.elastic.replace(self.folder, self.processes, ended, roster.excluded()):
+            number = self.number(new)
+            self.elastic.started[number] = time.monotonic()
+            self.hear(roster, ("joining", number))
+            self.history.note("rank started", rank=number)
+            say(f"started rank {number}, which joins when the running ranks admit it")
+
+    def goes_on(self, rank: int, code: int, how: str) -> bool:
         """Whether the others may go on without a rank that failed."""
-        elastic, left = self.elastic, len(self.processes) - len(ended)
-        if not elastic.least:
+        elastic, roster = self.elastic, self.roster
+        if not roster:
             return False
         elastic.note_end(rank, code)
-        if left < elastic.least:
+        if not code:  # It has not finished the job, but ended before it.
+            roster.hear(("lost", rank))
+        left, where = (len(roster.running()), " on this host") if self.is_part else (roster.left(), "")
+        if self.give_up is not None or (self.is_part and not left):
+            say(f"rank {rank} {how}")
+        elif left < elastic.least:
             say(f"rank {rank} {how}; {counted(left, 'rank')} left, below the minimum of {elastic.least}")
             return False
-        say(f"rank {rank} {how}; continuing with {counted(left, 'rank')}")
+        elif roster.members():
+            say(f"rank {rank} {how}; continuing with {counted(left, 'rank')}{where}")
+        else:
+            say(f"rank {rank} {how}")
         if elastic.gives_up:
             say("restarted ranks keep failing immediately; no more will be started")
         return True
@@ -229,6 +291,8 @@ class Job:
         # A signal ends a wrapper at once, while the rank inside it still saves its work.
         while (self.children() and not self.lingers()) or (self.ending and self.ending & members(self.folder).keys()):
             self.look()
+            if self.dismissed:
+                break
             if self.give_up is not None and time.monotonic() >= self.give_up:
                 say("terminating the remaining ranks")
                 self.cut_short = True
@@ -249,8 +313,8 @@ class Job:
     def end(self) -> None:
         """SIGTERM to the ranks and their launcher, then to whatever they left behind, then SIGKILL to all."""
         ranks = self.children() | recipients(self.folder, signal.SIGTERM)
-        self.end_by(signal.SIGTERM, 2.0, lambda pid: pid in ranks)
-        self.end_by(signal.SIGTERM, 2.0, lambda pid: pid not in ranks)
+        self.end_by(signal.SIGTERM, _DYING, lambda pid: pid in ranks)
+        self.end_by(signal.SIGTERM, _DYING, lambda pid: pid not in ranks)
         self.end_by(signal.SIGKILL, 5.0, lambda _: True)
 
     def end_by(self, number: int, seconds: float, is_meant: Callable[[int], bool]) -> None:
@@ -272,12 +336,20 @@ class Job:
         """
         if self.interrupted:
             return 128 + self.interrupted
-        if self.elastic.least and not self.cut_short and list(self.ended().values()).count(0) >= self.elastic.least:
-            return 0
+        if self.roster:
+            return 0 if self.roster.has_succeeded() and not self.cut_short else self.roster.failure()
         codes = list(self.deaths.values())
         if self.unreported() or not self.reporting:
             codes += [*map(exit_code, self.processes), int(bool(self.reporting))]
         return next((code for code in codes if code), int(self.cut_short))
+
+
+def why_ending(roster: Roster, least: int) -> str:
+    """The reason why Roster.cannot_go_on()."""
+    if roster.cannot_begin():
+        return "a rank has failed before the job began"
+    hung = f"{named_ranks(roster.hung())} did not react to being excluded; " if roster.hung() else ""
+    return f"{hung}{counted(roster.left(), 'rank')} left, below the minimum of {least}"
 
 
 def exit_code(process: subprocess.Popen) -> int:
