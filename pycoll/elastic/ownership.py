@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,6 +27,7 @@ class State:
     common: list[str]  # names, on all ranks, of what is known to be the same there
     share: Tensors  # this rank's share of that
     others: Tensors  # of which it is not known
+    weights: Collection[str] = ()  # the names of the models' parameters
 
 
 def kept_equal(model: Any, optimizer: Any, size: int) -> tuple[set[int], bool]:

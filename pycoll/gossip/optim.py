@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Literal
 
 import numpy as np
@@ -171,6 +171,13 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._comm = lineage_of(self._comm).move(comm)
         self._recovery, self._resume = Recovery(self._comm, self._on_members), 0
         self._rebuild()
+
+    def _survivors(self, members: Collection[int]) -> Communicator | None:
+        if not self._in_step:  # Ranks then recover at different steps.
+            return None
+        if not (self._comm.closed or set(self._comm.members) <= set(members)):
+            self._repeat(lambda: self._comm.barrier(), self._steps + 1)
+        return self._comm
 
     def _rebuild(self) -> None:
         self._options.move(self._comm)

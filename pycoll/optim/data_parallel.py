@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -182,6 +182,11 @@ class DataParallelOptimizer(OptimizerWrapper):
         if not self.goes_on:
             super().move(comm)  # which refuses
         self._group.move(comm)
+
+    def _survivors(self, members: Collection[int]) -> Communicator | None:
+        if not (self._comm.closed or set(self._comm.members) <= set(members)):
+            self._group.repeat(lambda: self._comm.barrier())
+        return self._comm
 
     def _before_clipping(self) -> None:
         """Averages, unless the gradients are this rank's own: accumulated in no_sync(), or assigned by hand.

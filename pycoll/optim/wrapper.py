@@ -97,6 +97,11 @@ class OptimizerWrapper(torch.optim.Optimizer):
         communicator, then load a common_state()."""
         raise InvalidArgument(f'{type(self).__name__}.move: wanted an optimizer with on_failure="continue"')
 
+    def _survivors(self, members: Collection[int]) -> Communicator | None:
+        """Drops the ranks that the job has lost, and returns the communicator over which the state is divided then.
+        Collective. members: those of the job. None if ranks may disagree on that communicator."""
+        return None
+
     def common_state(self) -> Any:
         """Returns the state that a newcomer needs in addition to move(). Any rank can supply it."""
         return self.state_dict()

@@ -21,6 +21,8 @@ from ...messages.agreement import agreement
 from ...optim import DistributedOptimizer
 from ...optim.data_parallel import DataParallelOptimizer
 from ...optim.wrapper import OptimizerWrapper
+from ...trace.journal import journal
+from ...trace.torch_hooks import uncounted
 from ..ownership import has_own_state, tell_apart
 from ..random_state import RandomState
 from ..state_tree import check_state, rebuild
@@ -60,7 +62,8 @@ class Handover:
         data: a ``pycoll.data.Batches``, or None. It is redistributed when the membership changes. The batch size must
             be at least the largest possible number of ranks.
         comm: the communicator, by default ``pycoll.init(on_failure="continue", wait=False)``.
-        followers: other objects to notify of membership changes: anything with ``move(comm)``, a Snapshot for example.
+        followers: other objects to notify of membership changes: anything with ``move(comm)``. A Snapshot of the same
+            communicator follows without being listed.
         others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword, a learning-rate
             scheduler for example.
 
@@ -104,6 +107,7 @@ class Handover:
         self._source: StateSource | None = None  # while somebody fetches the state
         self._fetch: StateFetch | None = None  # of a newcomer
         self._members = [] if self._lineage.outside else self._comm.members  # that know the state
+        self._has_admitted = False  # in the latest grow()
         self._moving = False  # things have begun to move, and have to arrive even if the newcomers are lost
         self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
 
@@ -129,7 +133,10 @@ class Handover:
             recovery_of(self._comm).follow(self._lineage.join(self._learn))
             return self._take_in(step, time.monotonic())
         begin = time.monotonic()
-        members, asking, learning, waiting = self._look(step)
+        members, asking, learning, waiting, is_stale = self._look(step)
+        if self._has_admitted:
+            self._has_admitted = False
+            is_stale |= self._abandon_partial_saves()
         for batches in self._batches:
             if self._tells:
                 batches._ledger.averages = True
@@ -141,7 +148,7 @@ class Handover:
             self._answer()
         if waiting and self._has_room():
             members = self._comm.grow().members
-        return self._take_in(step, begin) if members != self._members else step
+        return self._take_in(step, begin) if members != self._members or is_stale else step
 
     def stats(self) -> dict[str, Any]:
         """Everything in ``comm.stats``, plus handover statistics.
@@ -162,8 +169,9 @@ class Handover:
 
     # Members.
 
-    def _look(self, step: int) -> tuple[list[int], bool, bool, bool]:
-        """Who has looked, and whether somebody there asks, has been answered, or waits to be let in."""
+    def _look(self, step: int) -> tuple[list[int], bool, bool, bool, bool]:
+        """Who has looked; whether somebody there asks, has been answered, or waits to be let in; and whether a
+        Snapshot needs a new communicator, which is reported only while nobody asks."""
         refusal = None
         try:
             check_whole("Handover.grow", "step", step, 0)
@@ -173,8 +181,11 @@ class Handover:
         join_server = self._lineage.poll_join_server()
         # comm.grow() sees to both.
         waiting = join_server.needs_grow or not join_server.directory.knows(self._comm.members)
+        is_stale = any(snapshot._has_lost_a_rank for snapshot in self._lineage.snapshots.values())
         # 32 bytes, which travel in one cache line.
-        here = np.array([step, -step, join_server.asking, 2 * bool(waiting) + bool(join_server.learning)])
+        here = np.array(
+            [step, -step, 2 if join_server.asking else is_stale, 2 * bool(waiting) + bool(join_server.learning)]
+        )
         recovery = recovery_of(self._comm)
         members, most = recovery.run(lambda: (recovery.comm.members, recovery.comm.allreduce(here.copy(), "max")))
         latest, earliest, asking, others = most.tolist()
@@ -182,7 +193,19 @@ class Handover:
             raise refusal
         if latest != -earliest:
             raise MismatchError(f"Handover.grow: ranks are at steps {-earliest} to {latest}, wanted the same on all")
-        return members, asking > 0, others > 0, others > 1
+        return members, asking > 1, others > 0, others > 1, asking == 1
+
+    def _abandon_partial_saves(self) -> bool:
+        """Whether members have called Snapshot.save() after the grow() that admitted a rank, whose program begins
+        further on. Collective."""
+        snapshots = list(self._lineage.snapshots.values())
+        saves = sum(snapshot._saves for snapshot in snapshots)
+        most, negated_least = self._comm.allreduce(np.array([saves, -saves]), "max").tolist()
+        if most == -negated_least:
+            return False
+        for snapshot in snapshots:
+            snapshot._abandon("has called save() without a rank that had just joined; call it before Handover.grow()")
+        return True
 
     def _has_room(self) -> bool:
         """Newcomers wait while loaders have prefetched the epoch's last samples. Collective."""
@@ -238,10 +261,13 @@ class Handover:
     def _follow(self) -> None:
         """Takes the steps that the others have taken. Where they are not to be had, more is different later."""
         if (fetch := self._fetch) and self._inner:
+            uncounted.add(self._inner)  # The members' count includes these steps.
             try:
                 fetch.follow(self._inner)
             except (OSError, ValueError):
                 self._close_fetch()
+            finally:
+                uncounted.discard(self._inner)
             self._stats["steps_taken"] = fetch.steps
 
     def _close_fetch(self) -> None:
@@ -258,22 +284,35 @@ class Handover:
                 return found
             return torch.empty_strided(found.shape, strides, dtype=found.dtype).copy_(found)
 
-        for what, thing in self._things.items():
-            load = getattr(thing, "load_common_state", thing.load_state_dict)
-            load(rebuild(image.trees[what], tensor_of))
+        for what, thing in (self._things | self._only_in_snapshots()).items():
+            if what in self._things or what in image.trees:
+                load = getattr(thing, "load_common_state", thing.load_state_dict)
+                load(rebuild(image.trees[what], tensor_of))
 
     # All.
 
     def _image(self, size: int) -> Image:
-        states = {what: getattr(thing, "common_state", thing.state_dict)() for what, thing in self._things.items()}
-        return Image(*tell_apart(states, self._things, size))
+        things = self._things | self._only_in_snapshots()
+        states = {what: getattr(thing, "common_state", thing.state_dict)() for what, thing in things.items()}
+        return Image(*tell_apart(states, things, size))
+
+    def _only_in_snapshots(self) -> dict[str, Any]:
+        """What Snapshots have by keyword. A newcomer that has called load() gets it here, as its disk may lack it."""
+        return {
+            f"{what} in {directory}": thing
+            for directory, snapshot in self._lineage.snapshots.items()
+            for what, thing in (snapshot._keywords.items() if self._members or snapshot._has_loaded else ())
+            if not hasattr(thing, "move") and all(thing is not own for own in self._things.values())
+        }
 
     def _take_in(self, step: int, begin: float) -> int:
         """All that there is goes over to the ranks that there are now; newcomers get the state of the others."""
         recovery = recovery_of(self._comm)
+        before = set(self._members)
         rank, self._members, (step, moves) = recovery.run(
             lambda: (recovery.comm.rank, recovery.comm.members, self._pass_on(recovery.comm, step))
         )
+        self._has_admitted, journal().is_joining = not before.issuperset(self._members), False
         # Only here is it certain that all survivors have the same moves, and that no others will follow instead.
         for batches, move in zip(self._batches, moves, strict=True):
             batches._make_move(rank, move)
@@ -291,6 +330,7 @@ class Handover:
         if not members:
             raise Error("Handover: all ranks that had the state are lost; restart from a snapshot")
         moves = [_agree_on_move(batches, comm, members[0]) for batches in self._batches]
+        self._move_snapshots(comm)
         if knows.all() and not moving.any():  # there were losses only, which optimizers have dealt with
             for each in (self._things.get("data"), *self._followers):
                 _move(each, comm)
@@ -300,14 +340,25 @@ class Handover:
         for each in (*self._things.values(), *self._followers):
             _move(each, comm)
         random = RandomState()
-        step, seed = comm.broadcast_object((step, random.draw_seed()), root=members[0])
+        step, seed, counted = comm.broadcast_object((step, random.draw_seed(), journal().steps), root=members[0])
         image, self._stats["different_bytes"] = complete(comm, self._image(comm.size), members)
         if image:
             self._load(image)
+            journal().steps = max(journal().steps, counted)
             random.seed((seed + comm.members[comm.rank]) % (1 << 32))  # two ranks with the same numbers would be one
         if isinstance(optimizer := self._things.get("optimizer"), OptimizerWrapper):
             share_residuals(comm, optimizer.residuals(), members)
         return step, moves
+
+    def _move_snapshots(self, comm: Communicator) -> None:
+        """Those that only some ranks have are left to follow by themselves. Collective."""
+        own = dict(self._lineage.snapshots)
+        shared = set(own).intersection(*comm.allgather_object(list(own)))
+        for directory in sorted(own):
+            if directory not in shared:
+                del self._lineage.snapshots[directory]
+            elif all(own[directory] is not each for each in self._followers):
+                own[directory].move(comm)
 
 
 def _agree_on_move(batches: Batches, comm: Communicator, root: int) -> Move:

@@ -23,6 +23,7 @@ from ...security.data_keys import Keys, WrongKey
 from .manifest import MANIFEST, Manifest, NewerSnapshot
 
 UNFINISHED = ".unfinished"  # behind the name of a snapshot that is being written, or removed
+NOT_FINITE = "not-finite"  # an empty file in a snapshot whose weights have NaN or infinity
 _LOCK = ".lock"  # in such a folder; the process that writes or removes it holds the lock
 _ABANDONED_SECONDS = 24 * 3600  # without a change, on a file system that has no locks
 _NAME = re.compile(r"\d{6,}-step-\d+")
@@ -44,6 +45,11 @@ def complete_in(folder: Path) -> list[str]:
     return [name for name, path in snapshots_in(folder).items() if path.name == name]
 
 
+def not_finite_in(folder: Path) -> list[str]:
+    """The names of those whose weights are not finite."""
+    return [name for name, path in snapshots_in(folder).items() if os.path.exists(path / NOT_FINITE)]  # noqa: PTH110
+
+
 class Folder:
     """What the ranks that see it do there to write snapshots. Construction is collective, and finds out who they are.
 
@@ -52,7 +58,7 @@ class Folder:
     Args:
         comm: all ranks.
         path: the folder, on this rank's machine. Made if the one that it is in exists.
-        keep: how many complete snapshots it has at most.
+        keep: how many of the newest snapshots it has, and how many of the newest good ones.
         private: the folder must be this user's, and others cannot look into it.
         keys: those of the training. A snapshot that they do not open is never removed.
 
@@ -123,9 +129,13 @@ class Folder:
             with lock, suppress(OSError):  # closing is not enough: a loader's forked workers have the file too
                 fcntl.flock(lock, fcntl.LOCK_UN)
 
-    def remove_old(self, complete: Collection[str]) -> None:
-        """Leaves the newest of those that are `complete` on some node, and what other processes are writing."""
-        self.remove_all_but(sorted(complete, key=number_of)[-self._keep :], max(map(number_of, complete)))
+    def remove_old(self, complete: set[str], bad: set[str]) -> None:
+        """Leaves the newest of those that are `complete` on some node, and what other processes are writing.
+
+        bad: those that training cannot resume from. They displace none of the others.
+        """
+        kept = [name for names in (complete, complete - bad) for name in sorted(names, key=number_of)[-self._keep :]]
+        self.remove_all_but(kept, max(map(number_of, complete)))
 
     def remove_all_but(self, kept: Collection[str], newest: int) -> None:
         """newest: complete snapshots with a higher number have come since `kept` were chosen, and stay."""

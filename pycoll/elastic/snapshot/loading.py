@@ -19,8 +19,9 @@ from ...logger import log
 from ...messages.agreement import agreement
 from ...security.data_keys import Cipher, Keys, WrongKey
 from ...security.encrypted_streams import EncryptedReader
-from .folder import all_or_none, complete_in, number_of, snapshots_in
+from .folder import all_or_none, complete_in, not_finite_in, number_of, snapshots_in
 from .manifest import MANIFEST, METADATA, File, Manifest, NewerSnapshot
+from .peer_memory import memory_of
 from .transfer import Transfer, transfer
 
 _MOST_OPEN = 256  # files of a snapshot; many systems let a process have 1024
@@ -72,29 +73,38 @@ class Found(Files):
             yield cast(IO[bytes], EncryptedReader("Snapshot", stream, self.data_key, name)) if self.data_key else stream
 
 
-def recover(comm: Communicator, disk: Path, memory: Path | None, keys: Keys) -> Found | None:
+class NoneIntact(Error):
+    """There are snapshots, but each lacks a file."""
+
+
+def recover(comm: Communicator, disk: Path, keys: Keys, passed_over: set[str], *, is_quiet: bool) -> Found | None:
     """The newest complete snapshot that has all of its files somewhere; None if there is no snapshot. Collective.
 
-    What is damaged is named in a warning. The caller closes the result.
+    One whose weights are not finite is taken only if no other one loads. The caller closes the result.
+    passed_over: gets the names of those that are damaged. Unless `is_quiet`, they are named in a warning too.
 
     Raises:
-        Error: there are snapshots, but all are damaged.
+        NoneIntact: there are snapshots, but all are damaged.
         InvalidArgument: the directory cannot be read, a later release has written the newest snapshot, or `keys` do
             not open it.
     """
     damaged: dict[str, str] = {}
-    deadline = time.monotonic() + comm.timeout
-    names = _names(comm, disk)
-    while name := next((name for name in names if name not in damaged), None):
+    deadline, warns = time.monotonic() + comm.timeout, comm.rank == 0 and not is_quiet
+    names, diverged = _names(comm, disk)
+    while name := next((name for name in sorted(names, key=diverged.__contains__) if name not in damaged), None):
         with ExitStack() as failing:
             found = failing.enter_context(Found(keys))
-            if not (why := _open(comm, disk, memory, name, found)):
+            if not (why := _open(comm, disk, memory_of(disk), name, found)):
                 failing.pop_all()
+                if warns and (newer := [each for each in names[: names.index(name)] if each in diverged]):
+                    text = "Snapshot: loading %s in %s, because the weights are not finite in %s"
+                    log.warning(text, name, disk, ", ".join(newer))
                 return found
-        names = _names(comm, disk)
+        names, diverged = _names(comm, disk)
         if name in names:
             damaged[name] = why
-            if comm.rank == 0:
+            passed_over.add(name)
+            if warns:
                 log.warning("Snapshot: %s in %s cannot be loaded: %s; trying the previous one", name, disk, why)
         elif any(comm.allgather_object(time.monotonic() > deadline)):
             raise Timeout(
@@ -102,22 +112,23 @@ def recover(comm: Communicator, disk: Path, memory: Path | None, keys: Keys) -> 
             )
     if damaged:
         causes = "; ".join(f"{name}: {why}" for name, why in damaged.items())
-        raise Error(f"Snapshot: no snapshot in {disk} can be loaded: {causes}")
+        raise NoneIntact(f"Snapshot: no snapshot in {disk} can be loaded: {causes}")
     return None
 
 
-def _names(comm: Communicator, disk: Path) -> list[str]:
-    """Of the complete snapshots on any disk, the newest first; "." if the directory is a snapshot itself."""
+def _names(comm: Communicator, disk: Path) -> tuple[list[str], set[str]]:
+    """Of the complete snapshots on any disk, the newest first; "." if the directory is a snapshot itself. And those of
+    them whose weights are not finite."""
     # Memory helps out with files, but names are those of disks: who empties the directory wants to begin anew.
     with agreement(comm, "Snapshot"):
         try:
-            mine = complete_in(disk)
+            mine, marked = complete_in(disk), not_finite_in(disk)
             is_one = (disk / MANIFEST).exists() and (disk / METADATA).exists()
         except OSError as error:
             raise InvalidArgument(f"Snapshot: rank {comm.rank} cannot read {disk}: {error.strerror}") from error
-    every, are_one = zip(*comm.allgather_object((mine, is_one)), strict=True)
+    every, diverged, are_one = zip(*comm.allgather_object((mine, marked, is_one)), strict=True)
     names = sorted(set(itertools.chain(*every)), key=lambda name: (number_of(name), name), reverse=True)
-    return names or ["."] * any(are_one)
+    return names or ["."] * any(are_one), set(itertools.chain(*diverged))
 
 
 def _place(folder: Path, name: str) -> Path:
@@ -127,7 +138,7 @@ def _place(folder: Path, name: str) -> Path:
     return folder / name
 
 
-def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found: Found) -> str:
+def _open(comm: Communicator, disk: Path, memory: Path, name: str, found: Found) -> str:
     """Gives `found` all files on all ranks, or says what is lacking. Collective."""
     found.path = _place(disk, name)
     manifest = _manifest(comm, found.path / MANIFEST, name, found.keys)
@@ -139,7 +150,7 @@ def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found:
     with Files() as spare:
         # Memory is looked at only for what no disk has.
         wanted = [file for file in manifest.files if not any(file in each for each in whole)]
-        kept = _look(comm, _place(memory, name) if memory else None, manifest, wanted, spare, flaws)
+        kept = _look(comm, _place(memory, name), manifest, wanted, spare, flaws)
         if missing := [file for file in wanted if not any(file in each for each in kept)]:
             return ", ".join(flaws.get(file, f"{file} is missing") for file in missing)
         if comm.rank == 0 and flaws:
@@ -170,7 +181,7 @@ def _manifest(comm: Communicator, path: Path, name: str, keys: Keys) -> Manifest
 
 def _look(
     comm: Communicator,
-    place: Path | None,
+    place: Path,
     manifest: Manifest,
     wanted: Sequence[str],
     files: Files,
@@ -179,7 +190,7 @@ def _look(
     """Opens what is there of the wanted files; returns those that are whole, for each rank, and adds to `flaws` what is
     wrong with others. Ranks that see the same files share the reading. Collective."""
     seen, wrong = {}, {}
-    for path in [place / file for file in wanted] if place else []:
+    for path in [place / file for file in wanted]:
         try:
             about = path.stat()
             files.add(path)

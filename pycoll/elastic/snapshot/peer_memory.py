@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from ...comm import Communicator
 from ...comm.internal import node_of
 from ...errors import InvalidArgument
+from ...files import sync
 from ...logger import log
 from ...membership.replicas import keepers
-from .folder import Folder
+from .folder import Folder, complete_in, number_of, snapshots_in
 from .manifest import File
 from .transfer import Transfer, transfer
 
@@ -20,20 +23,18 @@ from .transfer import Transfer, transfer
 MEMORY = Path("/dev/shm")
 
 
-def memory_of(comm: Communicator, directory: Path) -> Path | None:
-    """Where this rank keeps what others write to `directory`; None where no node has another one."""
-    if comm.node_size == comm.size:
-        return None
+def memory_of(directory: Path) -> Path:
+    """Where this machine keeps what others write to `directory`."""
     place = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
     return MEMORY / f"pycoll-snapshots-{os.getuid()}-{place}"
 
 
 def peer_memory(comm: Communicator, directory: Path) -> Folder | None:
-    """That place, ready to be written to. Collective."""
-    if not (path := memory_of(comm, directory)):
+    """That place, ready to be written to; None where no node has another one. Collective."""
+    if comm.node_size == comm.size:
         return None
     try:
-        return Folder(comm, path, keep=1, private=True)
+        return Folder(comm, memory_of(directory), keep=1, private=True)
     except InvalidArgument as error:
         if comm.rank == 0:
             log.warning("%s; no copies are kept in the memory of other nodes", error)
@@ -53,3 +54,35 @@ def keep_for_peers(
     for i, why in transfer(comm, transfers, lambda file: (disk.unfinished(name) / file).open("rb")).items():
         if comm.rank == transfers[i].to:
             log.warning("Snapshot: rank %d's part has no copy in memory: %s", transfers[i].source, why)
+
+
+def move_to_disk(memory: Path, disk: Path) -> None:
+    """Frees this machine's memory. Its replicas go into their snapshots' folders, unless a shared disk has them."""
+    try:
+        if not memory.is_dir() or memory.stat().st_uid != os.getuid():
+            return
+        complete = complete_in(memory)
+        for name in set(complete) & set(complete_in(disk)):
+            for replica in (memory / name).glob("__*.distcp"):
+                if not (disk / name / replica.name).exists():
+                    _copy(replica, disk / name / replica.name)
+        for name, place in snapshots_in(memory).items():
+            if complete and number_of(name) <= number_of(complete[-1]):  # Other ranks may be writing a later one.
+                shutil.rmtree(place, ignore_errors=True)
+    except OSError as error:
+        log.warning("Snapshot: the replicas stay in %s, since they cannot be moved to %s: %s", memory, disk, error)
+    with suppress(OSError):
+        memory.rmdir()
+
+
+def _copy(source: Path, target: Path) -> None:
+    """The whole file or none of it, and on the disk."""
+    draft = target.with_name(f"{target.name}.draft")
+    try:
+        shutil.copyfile(source, draft)
+        sync(draft)
+        draft.replace(target)
+        sync(target.parent)
+    finally:
+        with suppress(OSError):
+            draft.unlink()

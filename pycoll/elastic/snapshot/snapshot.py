@@ -5,11 +5,9 @@ from __future__ import annotations
 import atexit
 import errno
 import os
-import shutil
 import threading
 import time
 import weakref
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +15,12 @@ import torch
 
 from ...arguments import check_number, check_whole, wait_limit
 from ...comm import Communicator, init
+from ...comm.internal import abort
 from ...comm.lifetime import forked
 from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
 from ...gradients.attached import feedback_of
 from ...logger import log
+from ...membership.confirmation import LOSSES, confirm
 from ...membership.lineage import record
 from ...messages.agreement import agreement, describe
 from ...messages.requests import announce
@@ -34,9 +34,11 @@ from ..staging import Staging
 from ..state_tree import check_state
 from . import gradients
 from .folder import Folder, Refusal
-from .loading import recover
-from .peer_memory import memory_of, peer_memory
+from .loading import NoneIntact, recover
+from .peer_memory import memory_of, move_to_disk, peer_memory
 from .saved import Saved, state_for
+from .weights import weights_among
+from .writers import Writers
 from .writing import write
 
 __all__ = ["Snapshot"]
@@ -61,6 +63,9 @@ class Snapshot:
     complete one intact. It loads on any number of ranks. Construction is collective. Nothing but save() changes
     the directory, so another process may load from it while a training writes there.
 
+    In a job with ``on_failure="continue"`` it follows the members as they are lost and join. With a :class:`Handover`,
+    call :meth:`save` before its grow(), since a joining rank does not run what comes after that.
+
     Args:
         model: a module, or None.
         optimizer: a torch or pycoll optimizer, or None.
@@ -68,7 +73,8 @@ class Snapshot:
         directory: the same path on all ranks, on a shared or a node-local file system. The first save() creates it,
             but its parent must exist.
         comm: the communicator, by default ``pycoll.init()``.
-        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete.
+        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete. Those that
+            load() has found damaged, or whose weights are not finite, displace no good one.
         timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
             communicator's.
         encrypt: a key file, 32 bytes, or a list of these of which the first writes and all read; the same on all ranks.
@@ -112,30 +118,24 @@ class Snapshot:
         if isinstance(optimizer, torch.optim.Optimizer):
             self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(optimizer)
         self._things["random"] = RandomState()
-        self._path, self._keep, self._timeout = Path(directory).absolute(), keep, timeout
-        self._take_ranks(comm)
-        self._saved = False
+        self._keywords = {what: thing for what, thing in others.items() if thing is not None}
+        self._path, self._keep = Path(directory).absolute(), keep
+        self._writers = Writers(comm, optimizer, timeout)
+        self._begin_with(self._writers.comm)
+        self._saved = self._has_loaded = False
+        self._damaged: set[str] = set()  # the snapshots that load() has passed over
         self._met = threading.Event()  # all ranks have called save() for the latest snapshot
         self._staging = Staging()
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
         _live.add(self)
+        self._writers.lineage.snapshots[str(self._path)] = self
 
     def move(self, comm: Communicator) -> None:
-        """Switches to the communicator `comm` after a lost rank or ``comm.grow()``. Collective over `comm`. Waits for a
-        snapshot in progress and logs its errors."""
-        try:
-            self.wait()
-        except Error as error:
-            log.warning("%s", error)
-        before = self._comm
-        self._take_ranks(comm)
-        before.close()
-
-    def _take_ranks(self, comm: Communicator) -> None:
-        self._comm = comm.dup()
-        self._comm.timeout = comm.timeout if self._timeout is None else self._timeout
-        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
+        """Switches to the communicator `comm`. Collective over `comm`. Waits for a snapshot in progress and logs its
+        errors. A Snapshot follows its own communicator without this call."""
+        self._switch(comm)
+        self._writers.follow(comm)
 
     def save(self, step: int, *, batches: int | None = None) -> None:
         """Starts a snapshot of the current state. All ranks call it at the same step.
@@ -151,17 +151,30 @@ class Snapshot:
             Error: the previous snapshot failed; the message names the rank and the cause. The snapshot before it is
                 intact, and the next call starts a new one.
             PeerFailed, Timeout: a rank was lost or did not arrive while the previous snapshot was being written. This
-                object cannot save any more.
+                object cannot save until the communicator has shrunk. With ``on_failure="continue"``, a lost rank only
+                causes a warning.
         """
         check_whole("Snapshot", "step", step, 0)
-        self.wait()
+        if self._writers.lineage.outside:  # Its state is not the job's yet, and must not become the newest snapshot.
+            log.info("Snapshot: step %d is not saved, because this process has not joined the job yet", step)
+            return
+        try:
+            with error_context(self._not_saved(step), LOSSES):
+                self._follow()
+        except LOSSES as loss:
+            if not self._writers.survive_losses:
+                raise
+            self._error = loss
+            return
+        self._await_previous()
         state = self._copy(int(step), batches)
-        self._saved = True
+        self._saved, self._saves = True, self._saves + 1
         self._met.clear()
         self._thread = start_thread(f"Snapshot of step {step} of rank {self._comm.rank}", lambda: self._write(state))
 
     def wait(self) -> None:
-        """Waits until the latest snapshot is complete. Raises the same errors as save()."""
+        """Waits until the latest snapshot is complete. Raises the same errors as save(), and PeerFailed also with
+        ``on_failure="continue"``."""
         thread = self._thread
         if thread:
             begin = time.monotonic()
@@ -190,7 +203,10 @@ class Snapshot:
 
         With the same number of ranks, each rank restores its own state, including the random state; for a different
         number, see docs/snapshots.md. A damaged file is named in a warning and recovered from another node's memory;
-        failing that, the previous snapshot is loaded.
+        failing that, the previous snapshot is loaded. So it is if the newest one's weights are not finite.
+
+        A process that is about to join a running job gets None if its machine does not have a whole snapshot. Its
+        Handover then brings it the members' state, including the objects that were passed here by keyword.
 
         Raises:
             Error: there are snapshots, but none is intact.
@@ -198,8 +214,17 @@ class Snapshot:
                 release has written the snapshot, or the keys of `encrypt` do not open it.
             Any exception from an object's load_state_dict() if its state does not match.
         """
+        self._follow()
         self.wait()
-        found = recover(self._comm, self._path, memory_of(self._comm, self._path), self._keys)
+        self._has_loaded, is_joining = True, self._writers.lineage.outside
+        try:
+            found = recover(self._comm, self._path, self._keys, self._damaged, is_quiet=is_joining)
+        except NoneIntact:
+            if not is_joining:
+                raise
+            found = None
+        if is_joining:
+            self._damaged.clear()  # Other machines have the rest of them.
         if found is None:
             return None
         with found, agreement(self._comm, "Snapshot"):
@@ -217,36 +242,93 @@ class Snapshot:
             # Two ranks with the same random numbers would be one: those that are new keep their own.
             if self._comm.rank >= saved.ranks:
                 del things["random"]
-            states = {
-                what: state_for(saved, what, thing, self._comm.rank, self._comm.size) for what, thing in things.items()
-            }
+            rank, size = self._comm.rank, self._comm.size
+            try:
+                states = {what: state_for(saved, what, thing, rank, size) for what, thing in things.items()}
+            except InvalidArgument:
+                if is_joining and saved.ranks > 1:  # Some states do not load on another number of ranks.
+                    return None
+                raise
         with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
             for what, thing in things.items():
                 thing.load_state_dict(states.pop(what))
         step = found.manifest.step
-        record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
+        if not is_joining:
+            record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
         return step
 
     def close(self) -> None:
         """Waits for a snapshot in progress, then closes. Raises the same errors as wait().
 
-        If all ranks of a training that has saved call this, it has succeeded: the copies in other nodes' memory are
-        freed, and files remain.
+        If this object has saved, the replicas move from this machine's memory to its disk. They are not deleted, since
+        a job that ends in good order may be about to lose a machine.
         """
         try:
             self.wait()
-            if (memory := memory_of(self._comm, self._path)) and not self._comm.failed:
-                with suppress(Error):  # whoever does not come may need it
-                    self._comm.timeout = _LAST_SECONDS
-                    if any(self._comm.allgather_object(self._saved)):
-                        shutil.rmtree(memory, ignore_errors=True)
+            if self._saved and self._comm.node_rank == 0 and not self._comm.closed:
+                move_to_disk(memory_of(self._path), self._path)
         finally:
             _live.discard(self)
+            if self._writers.lineage.snapshots.get(str(self._path)) is self:
+                del self._writers.lineage.snapshots[str(self._path)]
             if self._gradients:
                 self._gradients.close()
             self._comm.close()
 
+    # For a Handover.
+
+    @property
+    def _has_lost_a_rank(self) -> bool:
+        """Whether it needs a new communicator, even if the job has not noticed an outage."""
+        return self._has_warned or isinstance(self._error, PeerFailed)
+
+    def _abandon(self, why: str) -> None:
+        """Fails a snapshot that still waits for ranks which will not call save()."""
+        if self.writing and not self._met.is_set():
+            abort(self._comm, why)
+
+    def _switch(self, comm: Communicator, *, confirmed: bool = False) -> None:
+        """Goes on with the ranks of `comm`. Collective over them. confirmed: all survivors of a loss do, or none."""
+        if not set(self._comm.members) <= set(comm.members):
+            self._abandon("goes on without a rank that has not called save()")
+        try:
+            self.wait()
+        except Error as error:
+            log.warning("%s", error)
+        before, own = self._comm, self._writers.duplicate(comm)
+        if confirmed:
+            confirm(comm)
+        self._begin_with(own)
+        before.close()
+
     # Inside.
+
+    @property
+    def _comm(self) -> Communicator:
+        return self._writers.comm
+
+    def _begin_with(self, comm: Communicator) -> None:
+        self._writers.comm = comm
+        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
+        self._saves: int = 0  # on this communicator
+        self._has_warned = False  # of a rank that this communicator has lost
+
+    def _follow(self) -> None:
+        if not self._comm.closed and (comm := self._writers.changed()):
+            self._switch(comm, confirmed=self._writers.survive_losses)
+
+    def _await_previous(self) -> None:
+        """The writers may notice a loss one step before the job does. If the job never does, that is an error."""
+        try:
+            self.wait()
+        except PeerFailed as loss:
+            if self._has_warned or not self._writers.survive_losses:
+                raise
+            self._has_warned = True
+            log.warning("%s", loss)
+
+    def _not_saved(self, step: int) -> str:
+        return f"Snapshot: step {step} was not saved, {self._path} is unchanged"
 
     def _feedback(self) -> dict[str, Any]:
         """The models' states of compression that were not passed, under names that no keyword can have."""
@@ -269,18 +351,19 @@ class Snapshot:
         names = list(common)
         share = share_of(common, names, self._comm.rank, self._comm.size)
         copies = self._staging.copy({**share, **others})
-        return State(step, names, {name: copies[name] for name in share}, {name: copies[name] for name in others})
+        own, rest = ({name: copies[name] for name in part} for part in (share, others))
+        return State(step, names, own, rest, weights_among(copies, self._things))
 
     def _write(self, state: State) -> None:
         """In a thread of its own."""
-        what = f"Snapshot: step {state.step} was not saved, {self._path} is unchanged"
+        what = self._not_saved(state.step)
         try:
             with error_context(what, (MismatchError, PeerFailed, Timeout)):
                 self._meet()
                 if self._folders is None:
                     disk = Folder(self._comm, self._path, self._keep, keys=self._keys)
                     self._folders = disk, peer_memory(self._comm, self._path)
-                write(self._comm, *self._folders, state)
+                write(self._comm, *self._folders, state, self._damaged)
         except Refusal as error:
             self._error = Error(f"{what}: {error}")
         except Error as error:
@@ -305,7 +388,7 @@ def _check_directory(path: Path, rank: int) -> Path:
     return path
 
 
-_LAST_SECONDS = 10.0  # that ranks wait for each other once all is written
+_LAST_SECONDS = 10.0  # that a thread gets to find out which ranks have not called save()
 
 #: Those of this process that may have something to write.
 _live: weakref.WeakSet[Snapshot] = weakref.WeakSet()

@@ -21,13 +21,26 @@ from ...messages.agreement import agreement
 from ...security.data_keys import Cipher, Keys
 from ...security.encrypted_streams import EncryptedWriter
 from ..ownership import State, Tensors, part_of
-from .folder import Folder, Refusal, all_or_none, complete_in, name_of, number_of, put, snapshots_in, step_of
+from .folder import (
+    NOT_FINITE,
+    Folder,
+    Refusal,
+    all_or_none,
+    complete_in,
+    name_of,
+    not_finite_in,
+    number_of,
+    put,
+    snapshots_in,
+    step_of,
+)
 from .manifest import MANIFEST, METADATA, Encryption, File, Manifest
 from .peer_memory import keep_for_peers
+from .weights import first_not_finite
 
 
-def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State) -> None:
-    """Collective. Where it raises, the snapshots before are there as they were.
+def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State, damaged: set[str]) -> None:
+    """Collective. Where it raises, the snapshots before are there as they were. damaged: those that did not load.
 
     Raises Refusal that says who could not write and why, or MismatchError where ranks save different steps, on all
     ranks; PeerFailed or Timeout.
@@ -37,22 +50,29 @@ def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State)
     led = [folder for folder in (disk, memory) if folder and folder.leads]
     with all_or_none(comm, "read", disk.path):
         numbers = [number_of(name) for folder in led for name in snapshots_in(folder.path)]
-        mine = max(numbers, default=0), complete_in(disk.path) if disk.leads else []
-    highest, every = zip(*comm.allgather_object(mine), strict=True)
+        names, marked = (complete_in(disk.path), not_finite_in(disk.path)) if disk.leads else ([], [])
+        mine = max(numbers, default=0), names, [*marked, *damaged], first_not_finite(state)
+    highest, every, known, diverged = zip(*comm.allgather_object(mine), strict=True)
     name, complete = name_of(max(highest) + 1, state.step), {name for names in every for name in names}
+    bad, weight = {name for names in known for name in names}, next(filter(None, diverged), "")
+    if weight:
+        bad.add(name)
+        if comm.rank == 0 and complete - bad:
+            text = "Snapshot: '%s' is not finite at step %d, so %s is kept, and load() prefers it"
+            log.warning(text, weight, state.step, max(complete - bad, key=number_of))
     for folder in led:
         with _tidying(comm, folder):
             folder.remove_all_but(complete, 0 if folder is disk else max(highest))
     part = part_of(comm, state)
     try:
-        _write_all(comm, disk, memory, name, part)
+        _write_all(comm, disk, memory, name, part, is_finite=not weight)
         record(comm, "snapshot written", folder=disk.path / name, step=state.step, encrypted=bool(disk.keys.writer))
         for folder in led:
             with _tidying(comm, folder):
                 if folder is memory:
                     folder.begin(name)  # where there was no room, it has nothing
                     folder.finish(name)
-                folder.remove_old({*complete, name})
+                folder.remove_old({*complete, name}, bad)
     except Refusal:
         for folder in led:
             folder.discard(name)
@@ -70,13 +90,17 @@ def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
         log.warning("Snapshot: rank %d could not remove old snapshots in %s: %s", comm.rank, folder.path, error)
 
 
-def _write_all(comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors) -> None:
+def _write_all(
+    comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors, *, is_finite: bool
+) -> None:
     """Until the snapshot is complete on disks."""
     folder = disk.unfinished(name)
     encryption, data_key = _new_key(comm, disk.keys, name)
     with all_or_none(comm, "write to", folder):
         if disk.leads:
             disk.begin(name)
+            if not is_finite:
+                put(folder / NOT_FINITE, b"")
     with all_or_none(comm, "write to", folder):
         folder.mkdir(exist_ok=True)  # a network file system may not show it to this node yet
         written = _write_part(folder, part, comm, data_key)
