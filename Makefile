@@ -366,6 +366,7 @@ optimizers-test: ## every optimizer of timm and pytorch-optimizer through every 
 keras-test: ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
 simulate: ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, planted mistakes; or SIMULATE="--help"
 model-check: ## how ranks agree on who goes on, by Spin
+preemption: ## 100 drawn lives of a job on preemptible hosts; root; PREEMPTION="--help" says what it takes
 faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, drawn by a seed; FAULTS="--help" says what it takes
 
 # ---- The recipes of these targets are in make/benchmarks.mk.

@@ -164,5 +164,8 @@ model-check:
 	tools/model_check.sh
 
 FAULTS ?= --transport shm network 2x4-tcp 2x4-mpi
+preemption: $(addprefix $(OPENMPI)/,demo test)
+	cd tests && ../.venv/bin/python -m faults.preemption $(PREEMPTION)
+
 faults: $(OPENMPI)/build $(OPENMPI)/test
 	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)

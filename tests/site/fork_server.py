@@ -162,7 +162,7 @@ def main():
     before, imported = set(sys.modules), []
     # atexit drops its handlers in the order of their registration, and pycoll may leave only when its own is dropped.
     atexit.register(lambda: atexit.register(id, Spared(imported)))
-    for name in MODULES[server]:
+    for name in (*MODULES[server], *sys.argv[3:]):
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
     assert SERVERS.keys() & sys.modules.keys() == {server}
@@ -177,8 +177,8 @@ def main():
 
 
 @contextlib.contextmanager
-def running(server):
-    """For programs that are started meanwhile. It listens at once, and answers when it has imported all."""
+def running(server, *more):
+    """For programs that are started meanwhile. It listens at once, and answers when it has imported all and `more`."""
     import subprocess
     import tempfile
 
@@ -189,7 +189,7 @@ def running(server):
         command = [sys.executable, "-c", "import fork_server; fork_server.main()", str(listener.fileno()), server]
         env = {name: value for name, value in os.environ.items() if name not in SERVERS.values()} | {MARK: "-" * 32}
         options = {"cwd": os.path.dirname(__file__), "pass_fds": [listener.fileno()], "start_new_session": True}
-        process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options)
+        process = subprocess.Popen([*command, *more], env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options)
         listener.close()
         os.environ[SERVERS[server]] = address
         try:
