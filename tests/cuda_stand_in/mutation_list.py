@@ -65,7 +65,7 @@ MUTATIONS = [
     Mutation(
         "csrc/comm/communicator.cc",
         "the streams of a queued blocking call do not follow it",
-        "    if (call.ordering) call.ordering->rejoin();\n",
+        "  if (call.ordering) call.ordering->rejoin();\n",
     ),
     # ---- Collectives
     Mutation(COLLECTIVES, "arrays under way are not kept", "under_way_.push_back(call.ordering);", "{\n  }"),
