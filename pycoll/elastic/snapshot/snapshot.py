@@ -121,7 +121,9 @@ class Snapshot:
         self._keywords = {what: thing for what, thing in others.items() if thing is not None}
         self._path, self._keep = Path(directory).absolute(), keep
         self._writers = Writers(comm, optimizer, timeout)
-        self._begin_with(self._writers.comm)
+        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
+        self._saves = 0  # on the present communicator
+        self._has_warned = False  # of a rank that this communicator has lost
         self._saved = self._has_loaded = False
         self._damaged: set[str] = set()  # the snapshots that load() has passed over
         self._met = threading.Event()  # all ranks have called save() for the latest snapshot
@@ -298,7 +300,7 @@ class Snapshot:
         before, own = self._comm, self._writers.duplicate(comm)
         if confirmed:
             confirm(comm)
-        self._begin_with(own)
+        self._writers.comm, self._folders, self._saves, self._has_warned = own, None, 0, False
         before.close()
 
     # Inside.
@@ -306,12 +308,6 @@ class Snapshot:
     @property
     def _comm(self) -> Communicator:
         return self._writers.comm
-
-    def _begin_with(self, comm: Communicator) -> None:
-        self._writers.comm = comm
-        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
-        self._saves: int = 0  # on this communicator
-        self._has_warned = False  # of a rank that this communicator has lost
 
     def _follow(self) -> None:
         if not self._comm.closed and (comm := self._writers.changed()):
