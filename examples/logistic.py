@@ -1,10 +1,10 @@
-"""Logistic regression on a sparse libsvm file with two or more classes, of which every rank reads a part.
+"""Logistic regression with two or more classes, on a libsvm or CSV file of which every rank reads a part.
 
     pycoll run -n 2 examples/logistic.py --save out/model.txt --verify
     python examples/logistic.py --model out/model.txt --predictions out/labels.txt
 
---file names a file that all ranks can read; without it, scikit-learn's breast cancer data are written to one. A rank
-reads the lines that begin in its range of bytes, by `mapreduce.libsvm`, which needs fsspec.
+--file names a file or a folder that all ranks can read; without it, scikit-learn's breast cancer data are written to
+one. A rank reads the lines that begin in its range of bytes. logistic_files.py does that, and needs fsspec.
 
 The objective is the sum of all lines' losses plus l2 / 2 times the squared coefficients, without the intercepts. As in
 Spark, the penalty is on the coefficients of standardized features, unless you pass --no-standardize. Rank 0 runs
@@ -14,11 +14,10 @@ adds up the ranks' results.
 The saved model is a table for `numpy.loadtxt`: a row for each feature, and the intercepts last. It applies to the raw
 features: the scores are `x @ w[:-1] + w[-1]`. Two classes have one column, and a positive score means the larger label.
 More have a column each, and the highest score wins. The first line, a comment, lists the labels.
+docs/examples.md describes the forms of input, and the table of a model with very many features.
 """
 
 import argparse
-import gzip
-import json
 import sys
 import time
 from pathlib import Path
@@ -29,10 +28,10 @@ from scipy import optimize, sparse, special
 import pycoll
 from pycoll import mapreduce
 
+sys.path.insert(0, str(Path(__file__).parent))  # runpy does not.
+from logistic_files import Model, first_bad_line, load, read, save
+
 SAMPLE = Path("out/breast_cancer.libsvm")
-VERSION = 2  # Version 1 has no first line, and its coefficients are those of standardized features.
-MOST_FEATURES = 2**31 - 1
-BLOCKS = {"block": 1 << 20, "most": 1 << 28}
 GRADIENT, HESSIAN, STOP = range(3)
 
 
@@ -47,62 +46,53 @@ def write(path):
 # ---- The data
 
 
-def read(path, part, parts):
-    """The labels and sparse features of the lines whose first byte is in range `part` of `parts` of the file."""
-    source, blocks = mapreduce.libsvm(path), [([], [], np.empty(0, int), [])]
-    nbytes = sum(split.nbytes for split in source.splits())
-    for split in source.splits(-(-nbytes // parts))[part::parts]:  # a compressed file is one split
-        for samples in filter(None, map(list, source.read(split, **BLOCKS))):
-            labels, indices, values = zip(*samples, strict=True)
-            blocks.append((labels, list(map(len, indices)), np.concatenate(indices), np.concatenate(values)))
-    labels, lengths, indices, values = map(np.concatenate, zip(*blocks, strict=True))
-    if flaw_of(labels, indices, values):
-        raise first_bad_line(path, flaw_of)
-    shape = len(labels), indices.max(initial=0)
-    x = sparse.csr_array((values, indices - 1, np.append(0, np.cumsum(lengths, dtype=int))), shape)
-    if not x.has_canonical_format:  # Of a feature that a line has twice, the last value holds.
-        places = np.stack([np.repeat(np.arange(len(labels)), lengths.astype(int)), x.indices])[:, ::-1]
-        places, last = np.unique(places, axis=1, return_index=True)
-        x = sparse.csr_array((values[::-1][last], tuple(places)), shape)
-    return labels, x
-
-
-def flaw_of(label, indices, values):
-    if not (np.isfinite(label).all() and np.isfinite(values).all()):
-        return "has a NaN or an infinity, wanted finite numbers"
-    if indices.min(initial=1) < 1 or indices.max(initial=1) > MOST_FEATURES:
-        return f"has a column out of range: columns must count from 1, up to {MOST_FEATURES}"
-    return ""
-
-
-def first_bad_line(path, flaw_of):
-    """Reads the file again, since a rank does not know how many lines come before its own."""
-    samples, text = mapreduce.libsvm(path), mapreduce.text(path)
-    for split in samples.splits(sys.maxsize):
-        lines = enumerate((line for block in text.read(split, **BLOCKS) for line in block), 1)
-        numbers = (number for number, line in lines if line.partition("#")[0].split())
-        for number, sample in zip(numbers, (s for block in samples.read(split, **BLOCKS) for s in block), strict=True):
-            if flaw := flaw_of(*sample):
-                return ValueError(f"{split.url}: line {number} {flaw}")
-    return ValueError(f"{path}: it has changed while it was read")
-
-
 def union(comm, values):
     return np.unique(np.concatenate(comm.allgather_object(np.unique(values))))
 
 
-def classes_of(comm, path, labels):
+def as_numbers(comm, labels):
+    """A CSV file's labels stay text unless all are numbers."""
+    try:
+        numbers = labels.astype(float)
+    except ValueError:
+        numbers = None
+    return numbers if all(comm.allgather_object(numbers is not None)) else labels.astype(str)
+
+
+def count_from(comm, path, x, given, model):
+    """Makes the first index of a libsvm file the column 0, and returns that index with the matrix."""
+    has_zero = any(comm.allgather_object(bool((x.indices == 0).any())))
+    base = given if given is not None else model.about.get("index_base", 1) if model else int(not has_zero)
+    if base and has_zero:
+        why = "but --index-base is 1" if given else "but the model's file counted from 1"
+        advice = "" if given else "; pass --index-base 0, and if that file counts from 0 too, first train again with it"
+        raise first_bad_line(path, lambda _, indices, __: 0 in indices and f"has the index 0, {why}{advice}")
+    return base, sparse.csr_array((x.data, x.indices - base, x.indptr), (x.shape[0], x.shape[1] - base))
+
+
+def classes_of(comm, path, labels, table):
     classes = union(comm, labels)
     if len(classes) == 1:
-        raise ValueError(f"{path}: all labels are {classes[0]:g}, wanted two different ones")
-    if len(classes) > 2 and (classes % 1).any():
+        raise ValueError(f"{path}: all labels are {text_of(classes[0])}, wanted two different ones")
+    if len(classes) > 2 and classes.dtype.kind == "f" and (odd := classes[classes % 1 != 0]).size:
+        if table:
+            raise ValueError(f"{path} has the label {odd[0]:g}, wanted a class; --target names the labels' column")
         raise first_bad_line(path, lambda label, *_: label % 1 and f"has the label {label:g}, wanted a class number")
     return classes
 
 
+def text_of(label):
+    return label if isinstance(label, str) else f"{label:.17g}"
+
+
 def with_columns(x, columns):
-    """Only these columns, which include all that have a value. Features that no line has then take no memory."""
-    return sparse.csr_array((x.data, np.searchsorted(columns, x.indices), x.indptr), (x.shape[0], len(columns)))
+    """Only these columns. Features that no line has then take no memory."""
+    places = np.searchsorted(columns, x.indices)
+    is_kept = np.append(columns, -1)[places] == x.indices
+    if is_kept.all():
+        return sparse.csr_array((x.data, places, x.indptr), (x.shape[0], len(columns)))
+    ends = np.append(0, np.cumsum(is_kept))[x.indptr]
+    return sparse.csr_array((x.data[is_kept], places[is_kept], ends), (x.shape[0], len(columns)))
 
 
 def moments(comm, x, count):
@@ -192,7 +182,7 @@ def fit(loss, count, mean, deviation, penalty):
 
 
 def train(comm, x, labels, classes, count, arguments):
-    """The table of coefficients, on all ranks."""
+    """The model, on all ranks."""
     columns = union(comm, x.indices)
     used, begin = with_columns(x, columns), time.perf_counter()
     loss, (mean, deviation) = (
@@ -207,60 +197,64 @@ def train(comm, x, labels, classes, count, arguments):
     else:
         loss.serve()
         w = np.empty(loss.shape)
-    table = np.zeros((x.shape[1] + 1, loss.shape[1]))
-    table[np.append(columns, -1)] = comm.broadcast(w)
-    return table
+    return Model(columns, comm.broadcast(w), x.shape[1], classes)
 
 
 # ---- The model
 
 
-def save(path, w, classes):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    np.savetxt(path, w, "%.17g", header=json.dumps({"version": VERSION, "labels": classes.tolist()}))
+def convert(comm, path, model, x, labels, count):
+    """A model of version 1 gets its classes, and coefficients for the raw features."""
+    model.classes = union(comm, labels)
+    if len(model.classes) != max(model.w.shape[1], 2):
+        raise ValueError(f"{path}: wanted a file of --save for {len(model.classes)} labels")
+    if comm.rank == 0:
+        print(f"{path} is of an earlier release, and is right only if --file is the file that it was trained on")
+    mean, deviation = moments(comm, with_columns(x, model.columns), count)
+    model.w[:-1] /= deviation[:, None]
+    model.w[-1] -= mean @ model.w[:-1]
 
 
-def load(comm, path, x, labels, count):
-    """The coefficients and the classes."""
-    try:
-        with (gzip.open if path.suffix == ".gz" else open)(path, "rt") as file:  # savetxt compresses by the name.
-            first = file.readline()
-        about = json.loads(first[1:]) if first.startswith("#") else {"version": 1, "labels": union(comm, labels)}
-        if about["version"] > VERSION:
-            raise ValueError(f"it has version {about['version']}, wanted at most {VERSION}")
-        w, classes = np.loadtxt(path, ndmin=2), np.array(about["labels"], float)
-        if len(classes) != max(w.shape[1], 2) or not (w.size and np.isfinite(w).all()):
-            raise ValueError(f"it has {w.shape} coefficients for {len(classes)} labels")
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: wanted a file of --save: {error}") from None
-    x.resize(x.shape[0], len(w) - 1)  # A feature that training has not seen has no effect.
-    if about["version"] == 1:
-        if comm.rank == 0:
-            print(f"{path} is of an earlier release, and is right only if --file is the file that it was trained on")
-        mean, deviation = moments(comm, x, count)
-        w[:-1] /= deviation[:, None]
-        w[-1] -= mean @ w[:-1]
-    return w, classes
+def check_columns(path, table, model):
+    """Of a CSV file."""
+    names = [table.names[i] for i in table.features]
+    wanted = model.about.get("features", names) if table.has_header else names
+    if "features" in model.about and len(names) != model.width:
+        raise ValueError(f"{path} has {len(names)} features beside its labels, but the model {model.width}")
+    for name, own in zip(names, wanted, strict=False):
+        if name != own:
+            raise ValueError(f"{path} has the column {name!r} where the model has {own!r}")
 
 
-def predict(x, w, classes):
-    scores = x @ w[:-1] + w[-1]
-    return classes[scores.argmax(1) if len(classes) > 2 else (scores[:, 0] > 0).astype(int)]
+def probabilities(scores):
+    """A column for each class."""
+    return special.softmax(scores, 1) if scores.shape[1] > 1 else special.expit(np.hstack([-scores, scores]))
 
 
 def verify(path, l2, w, standardize=True):
-    """The largest difference from scikit-learn's coefficients, fitted by another method to what it reads itself.
+    """As difference(), for a saved table and a libsvm file that scikit-learn reads itself."""
+    return difference(*read_by_scikit_learn(path, "auto"), l2, w, standardize)
+
+
+def read_by_scikit_learn(path, zero_based):
+    from sklearn.datasets import load_svmlight_files
+
+    try:
+        files = [split.path for split in mapreduce.libsvm(path).splits(sys.maxsize)]
+        parts = load_svmlight_files(files, zero_based=zero_based)
+    except ValueError as error:
+        raise ValueError(f"{path}: scikit-learn cannot read it for --verify: {error}") from None
+    return sparse.vstack(parts[::2], "csr"), np.concatenate(parts[1::2])
+
+
+def difference(x, y, l2, w, standardize):
+    """The largest difference from scikit-learn's coefficients, which another method fits.
 
     With `standardize`, they are those of the standardized features.
     """
-    from sklearn.datasets import load_svmlight_file
     from sklearn.linear_model import LogisticRegression
     from sklearn.preprocessing import StandardScaler
 
-    try:
-        x, y = load_svmlight_file(str(path), zero_based=False)
-    except ValueError as error:
-        raise ValueError(f"{path}: scikit-learn cannot read it for --verify: {error}") from None
     is_small = np.prod(x.shape) < 1e7
     scaler = StandardScaler(with_mean=is_small, with_std=standardize)
     x = scaler.fit_transform(x.toarray() if is_small else x)
@@ -273,14 +267,18 @@ def verify(path, l2, w, standardize=True):
 
 
 def main():
-    parser = argparse.ArgumentParser(description="Logistic regression on a libsvm file, partitioned over ranks.")
+    parser = argparse.ArgumentParser(description="Logistic regression on a libsvm or CSV file, partitioned over ranks.")
     add = parser.add_argument
-    add("--file", type=Path, help=f"two or more labels; columns from 1 (default: {SAMPLE})")
+    add("--file", type=Path, help=f"libsvm or CSV, or a folder of such files (default: {SAMPLE})")
+    add("--target", metavar="COLUMN", help="a CSV file's labels (default: label, target, class or y, or else the last)")
+    add("--index-base", type=int, choices=(0, 1), help="a libsvm file's first index (default: 0 if it has that, or 1)")
     add("--l2", type=float, default=1.0, help="weight of the squared coefficients: 1 / C of scikit-learn (1)")
     add("--no-standardize", dest="standardize", action="store_false", help="penalize the raw features' coefficients")
     add("--save", type=Path, metavar="FILE", help="write the raw features' coefficients, the intercept last")
     add("--model", type=Path, metavar="FILE", help="apply this saved model to --file, instead of training")
     add("--predictions", type=Path, metavar="FILE", help="write the predicted label of each sample")
+    add("--p", "--pr", dest="predictions", type=Path, help=argparse.SUPPRESS)  # These abbreviate it.
+    add("--probabilities", type=Path, metavar="FILE", help="write each sample's probabilities, a column for each label")
     add("--verify", action="store_true", help="compare with scikit-learn; fails beyond 1e-4")
     arguments = parser.parse_args()
     if not 0 <= arguments.l2 < np.inf or (arguments.verify and not arguments.l2):
@@ -299,31 +297,49 @@ def run(path, arguments):
         if comm.rank == 0 and not arguments.file and not path.exists():
             write(path)
         comm.barrier()
-        labels, x = read(path, comm.rank, comm.size)
+        samples, model = read(path, comm.rank, comm.size, arguments.target), arguments.model and load(arguments.model)
+        x, table, labels = samples.x, samples.table, as_numbers(comm, samples.labels)
         shares, widths = np.array(comm.allgather_object(x.shape)).T
         if not (count := shares.sum()):
             raise ValueError(f"{path}: it has no samples")
         x.resize(x.shape[0], widths.max())
+        base, x = (0, x) if table else count_from(comm, path, x, arguments.index_base, model)
         if comm.rank == 0:
             print(f"{count} lines, {x.shape[1]} features over {comm.size} ranks: {' '.join(map(str, shares))} lines")
-        if arguments.model:
-            w, classes = load(comm, arguments.model, x, labels, count)
-        else:
-            classes = classes_of(comm, path, labels)
-            w = train(comm, x, labels, classes, count, arguments)
-        predicted = predict(x, w, classes)
+            print(f"the labels are column {table.names[table.label]!r}" if table else f"indices count from {base}")
+        if not model:
+            model = train(comm, x, labels, classes_of(comm, path, labels, table), count, arguments)
+            if table and table.has_header:
+                model.about["features"] = [table.names[i] for i in table.features]
+            elif not (table or base):
+                model.about["index_base"] = 0
+        elif model.classes is None:
+            convert(comm, arguments.model, model, x, labels, count)
+        elif table:
+            check_columns(path, table, model)
+        scores = with_columns(x, model.columns) @ model.w[:-1] + model.w[-1]
+        predicted = model.classes[scores.argmax(1) if len(model.classes) > 2 else (scores[:, 0] > 0).astype(int)]
         right = comm.allreduce(np.array([np.sum(predicted == labels)]))[0]
-        predictions, rank = comm.gather_object(predicted if arguments.predictions else None), comm.rank
+        wanted = (predicted, arguments.predictions), (scores, arguments.probabilities)
+        predicted, scores = (comm.gather_object(own if file else None) for own, file in wanted)
+        whole, rank = comm.gather_object((x, labels) if table and arguments.verify else None), comm.rank
     if rank == 0:
         print(f"{right} of {count} lines on the right side, {right / count:.2%}")
         if arguments.save:
-            save(arguments.save, w, classes)
+            save(arguments.save, model)
         if arguments.predictions:
-            np.savetxt(arguments.predictions, np.concatenate(predictions), "%.17g")
+            np.savetxt(arguments.predictions, list(map(text_of, np.concatenate(predicted))), "%s")
+        if arguments.probabilities:
+            header = " ".join(map(text_of, model.classes))
+            np.savetxt(arguments.probabilities, probabilities(np.concatenate(scores)), "%.17g", header=header)
         if arguments.verify:
-            difference = verify(path, arguments.l2, w, arguments.standardize)
-            print(f"largest difference from scikit-learn's coefficients: {difference:.1e}")
-            sys.exit(bool(difference >= 1e-4))
+            if table:
+                x, y = sparse.vstack([x for x, _ in whole], "csr"), np.concatenate([y for _, y in whole])
+            else:
+                x, y = read_by_scikit_learn(path, not base)
+            found = difference(with_columns(x, model.columns), y, arguments.l2, model.w, arguments.standardize)
+            print(f"largest difference from scikit-learn's coefficients: {found:.1e}")
+            sys.exit(bool(found >= 1e-4))
 
 
 if __name__ == "__main__":

@@ -118,6 +118,9 @@ def test_every_json_value_is_a_record(saved):
         '"sep=:"\r\n\r\nname:n\r\nZoë:1\r\nBob:2\r\n',
         "\n \n,\nname,n\nZoë,1\n   \nBob,2\n",
         "name,,n,,\nZoë,,1,,\nBob,,2,,\n",
+        "name,n,\nZoë,1,\nBob,2,\n",
+        "name;n\nZoë;1;\nBob;2;\n",
+        "name,n,\nZoë,1\nBob,2\n",
     ],
 )
 def test_csv_as_spreadsheets_save_it(text, saved):

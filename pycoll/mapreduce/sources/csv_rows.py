@@ -28,7 +28,7 @@ class Rows:
         self._line = 1  # in which the row under way begins; a quoted field may have ends of lines in it
         self._text: list[str] = []  # the lines of that row
         self._first_row = True  # below the header
-        self._guessed = self._doubtful_quotes = False
+        self._guessed = self._doubtful_quotes = self._has_trailing_separator = False
 
     def __iter__(self) -> Iterator[dict[str, str]]:
         try:
@@ -96,8 +96,14 @@ class Rows:
         for row in rows:
             if self._doubtful_quotes and len(self._text) > 1:
                 self._check_joined(len(names or row))
+            if names and len(row) != len(names) and any(map(str.strip, map(str, row))):
+                row = _without_trailing_separator(row, names)
             if names and len(row) == len(names):
                 record = dict(zip(names, row, strict=True))
+                if self._first_row and len(names) > 1 and not (unnamed or names[-1]):
+                    self._note_last_column(row, names)
+                if self._has_trailing_separator and not record[""]:
+                    del record[""]
                 if unnamed:
                     self._check_empty(row, unnamed)
                     del record[""]
@@ -120,6 +126,12 @@ class Rows:
                 raise InvalidArgument(f"csv: {self._url}: two columns have the same name, {name!r} (line {self._line})")
             seen.add(name)
         return names
+
+    def _note_last_column(self, row: list[str], names: list[str]) -> None:
+        """It alone has no name, so either the lines end with a separator, or a spreadsheet has padded a title."""
+        self._has_trailing_separator = not row[-1]
+        if len(names) == 2 and row[-1]:
+            log.warning("csv: %s: its second column has no name%s", self._url, _TITLE)
 
     def _check_empty(self, row: list[str], unnamed: list[int]) -> None:
         for place in unnamed:
@@ -155,11 +167,19 @@ class Rows:
         return InvalidArgument(f"csv: {self._url}, line {self._line}: {cause}")
 
 
+def _without_trailing_separator(row: list[str], names: list[str]) -> list[str]:
+    """Some programs end the header with a separator and not the rows, or the other way round."""
+    if row[len(names) :] == [""]:
+        return row[:-1]
+    return [*row, ""] if names[len(row) :] == [""] and len(names) > 2 else row
+
+
 def _columns(sample: list[str], options: dict[str, Any]) -> int:
     """Of the header, if it is alone or some row has as many; else 0."""
-    counts = []
+    counts, filled = [], []
     with contextlib.suppress(csv.Error, ValueError):  # the sample may end within a row
         for row in csv.reader(sample, **options | {"strict": False}):
             if any(map(str.strip, map(str, row))):
                 counts.append(len(row))
-    return counts[0] if counts and counts[0] in (counts[1:] or counts) else 0
+                filled.append(len(row) - (not row[-1]))  # without a trailing separator
+    return counts[0] if any(each and each[0] in (each[1:] or each) for each in (counts, filled)) else 0
