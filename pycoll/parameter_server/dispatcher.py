@@ -201,7 +201,9 @@ class Dispatcher:
         # No mean can follow rank 0's last one, so it need not wait until the others close.
         if not (rank == 0 and rank in bound.left and rank in bound.slowest()):
             reply.working = sorted(self.present())
-        reply.buffers = None if request.final or request.release else self._buffers[1]
+        (moment, _), buffers = self._buffers
+        are_current = all(self._pushed_at.get(worker, -1) <= moment for worker in reply.working)
+        reply.buffers = buffers if are_current and not (request.final or request.release) else None
         return reply
 
     def _answer(self, waiting: _Waiting, reply: Reply) -> None:

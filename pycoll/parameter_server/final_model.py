@@ -52,13 +52,23 @@ class FinalModel:
         with error_context(f"{call}: rank {self._client.rank}"):
             ends = self._await_end(call, timeout, limit)
             has_missed_updates = any(10 * self._cache.versions.get(s, 0) < 9 * end.version for s, end in ends.items())
-            for batch in _batches(self._stale_pieces(call, ends), self._named):
+            first = ends[self._client.servers[0]]
+            # A worker sends its buffers only when it closes, and later parameters would not go with any others.
+            keeps_own = first.buffers is None and any(each.is_floating_point() for each in self._buffers or ())
+            keeps_own = keeps_own and bool(first.working)
+            for batch in () if keeps_own else _batches(self._stale_pieces(call, ends), self._named):
                 requests = {piece.server: Request(final=[]) for piece in batch}
                 for piece in batch:
                     requests[piece.server].final.append(piece.index)  # type: ignore[union-attr]
                 self._cache.show(self._ask(requests))
             self._ask({server: Request(final=[], release=True) for server in self._client.servers})
-        if (values := ends[self._client.servers[0]].buffers) is not None:
+        if keeps_own:
+            log.warning(
+                "%s: rank %d keeps the model of its last pull, since workers %s have not closed, and so have not sent "
+                "the buffers that go with their updates",
+                *(call, self._client.rank, first.working),
+            )
+        elif (values := first.buffers) is not None:
             for buffer, value in zip(self._buffers or (), values, strict=True):
                 buffer.detach().copy_(value)
         elif has_missed_updates and self._client.rank == 0 and any(map(_may_normalize, self._named)):

@@ -190,6 +190,34 @@ def test_a_dedicated_server_gets_buffers_or_says_that_it_lacks_them(is_given):
     run_group(2, body)
 
 
+@pytest.mark.parametrize("pushes_later", [False, True])
+def test_rank_0_takes_no_weights_whose_buffers_it_cannot_get(pushes_later):
+    """Worker 2 is still there when rank 0 closes, and worker 3 has left."""
+    done = Flags()
+
+    def body(comm):
+        statistic, said = torch.full((1,), float(comm.rank)), log_lines()
+        weight, _, server = serve(comm, mode="async", servers=[1], workers=[0, 2, 3], buffers=[statistic])
+        order = [0, 3, 2] if pushes_later else [0, 2, 3]
+        with server:
+            if comm.rank == 1:
+                return server.serve()
+            done.wait(*order[: order.index(comm.rank)])
+            server.push_pull(dict.fromkeys(("weight", "table"), -torch.ones(8, 4)))
+            if comm.rank == 3:
+                server.close()
+            done.set(comm.rank)
+            done.wait(*([2, 3] if comm.rank == 0 else [1]))
+            server.close(wait=False)
+            done.set(1)
+        if comm.rank == 0:
+            assert (weight[0, 0], statistic) == ((1, 0) if pushes_later else (3, 3))
+            assert ("keeps the model of its last pull" in said()) == pushes_later
+        return None
+
+    run_group(4, body)
+
+
 @pytest.mark.parametrize("closes", [True, False])
 def test_a_finished_schedule_gives_way_or_is_reported(closes):
     reached = Flags()
