@@ -62,7 +62,7 @@ LAYERS: dict[str, set[str]] = {
     "torchft": {"torch", "torch_versions"},
     "transformers": TRAIN | {"optim", "torch"},
     "parameter_server": SYSTEM | {"torch_internals"},
-    "federated": SYSTEM | {"control", "environment"},
+    "federated": SYSTEM | {"control", "environment", "keras"},
     "gossip": SYSTEM,
     "mapreduce": SYSTEM,
     "pool": SYSTEM,

@@ -51,16 +51,18 @@ class Clients(Protocol):
 class TorchClients:
     """SGD over each client's samples, `epochs` times, in batches of `batch`; with `proximal` above 0, FedProx.
 
-    data[client]: (inputs, targets), a dict of tensors such as a tokenizer's, a Dataset, or batches of these forms in a
-    DataLoader or a list. A rank needs the data of the clients that it hosts, and a party may give its own alone, as a
-    list of one entry. Batches are moved to the model's device. loss: f(model(inputs), targets), the mean over a batch;
-    None if the model returns its loss. proximal: mu of `mu/2 |w - w_received|^2` added to the loss (Li et al. 2020).
+    data[client]: (inputs, targets), dict(x=, y=), a dict of tensors such as a tokenizer's, a Dataset, or batches of
+    these forms in a DataLoader or a list. A rank needs the data of the clients that it hosts, and a party may give its
+    own alone, as a list of one entry. Batches are moved to the model's device.
+    loss: f(model(inputs), targets), the mean over a batch; None if the model returns its loss.
+    proximal: mu of `mu/2 |w - w_received|^2` added to the loss (Li et al. 2020).
     Unless the data is batched already, batches are cut, for each epoch in turn, from a permutation of
     ``numpy.random.default_rng([seed, round, client])``; these three also seed torch, NumPy and `random` meanwhile.
 
     balance: for targets that are class numbers. "logits" adds the logarithm of the client's class frequencies to the
     model's outputs in training (Menon et al. 2021); "sampling" draws each of its classes equally often.
-    augment: f(inputs, targets) gives the batch to train on. test: like `data`, for Method(evaluate_every=).
+    augment: f(inputs, targets) gives the batch to train on. test: for Method(evaluate_every=): like `data`, or one
+    tuple, dict, Dataset or DataLoader for the server to evaluate.
     metrics: by name, f(model(inputs), targets) as the mean over a batch; by default the loss and the accuracy.
     optimizer: replaces SGD, and is called as ``optimizer(parameters, lr=lr)`` for each client and round.
 
@@ -82,7 +84,7 @@ class TorchClients:
     _: KW_ONLY
     balance: str | None = None
     augment: Callable[[Any, Any], tuple[Any, Any]] | None = None
-    test: Data | None = None
+    test: Any = None
     metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None
     optimizer: Callable[..., torch.optim.Optimizer] | None = None
     buffers: Mapping[str, str] | None = None
@@ -97,7 +99,7 @@ class TorchClients:
         for pattern, role in (self.buffers or {}).items():
             check_name("TorchClients", f"buffers[{pattern!r}]", role, ("average", "local"))
         bind_layout(self, "average")
-        for name, data in (("data", self.data), ("test", self.test)):
+        for name, data in (("data", self.data), ("test", None if self._has_central_test else self.test)):
             has_columns = isinstance(data, Mapping) and str in map(type, data)
             if data is not None and (has_columns or not hasattr(data, "__getitem__")):
                 raise InvalidArgument(
@@ -119,7 +121,7 @@ class TorchClients:
             check_name("TorchClients", "balance", self.balance, ("logits", "sampling"))
         if self.augment is not None and not callable(self.augment):
             raise InvalidArgument(f"TorchClients: augment is {self.augment!r}, wanted a function of inputs and targets")
-        if self.test and len(self.test) != len(self.data):
+        if not self._has_central_test and self.test and len(self.test) != len(self.data):
             raise InvalidArgument(
                 f"TorchClients: test has {len(self.test)} entries, wanted (inputs, targets) for each of the "
                 f"{len(self.data)} in data"
@@ -140,10 +142,32 @@ class TorchClients:
 
     def _of(self, client: int, data: Data) -> Samples:
         """A party that has only its own data learns its number from the server."""
+        is_own = len(data) == 1 and self.count is None and not isinstance(data, Mapping)
+        return self._samples_of(data[0 if is_own else client])
+
+    def _samples_of(self, entry: Any) -> Samples:
+        from .model.forward import takes_argument
         from .model.samples import Samples
 
-        is_own = len(data) == 1 and self.count is None and not isinstance(data, Mapping)
-        return Samples(data[0 if is_own else client], self.batch)
+        is_pair = isinstance(entry, Mapping) and entry.keys() == {"x", "y"} and self.loss is not None
+        if is_pair and not takes_argument(self.model, "y"):
+            entry = entry["x"], entry["y"]
+        return Samples(entry, self.batch)
+
+    @property
+    def _has_central_test(self) -> bool:
+        """Whether `test` is one data set, and not an entry for each client."""
+        import torch
+        from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+        test = self.test
+        if isinstance(test, Mapping):
+            return str in map(type, test)
+        if isinstance(test, tuple) and test and torch.is_tensor(test[-1]):  # Without a loss, an entry may be a tensor.
+            return len(test) != len(self.data) or (self.loss is not None and not _are_alike(test))
+        if isinstance(test, (DataLoader, IterableDataset)):
+            return True
+        return isinstance(test, Dataset) and len(test) != len(self.data)  # type: ignore[arg-type]
 
     def samples(self, client: int) -> int:
         """How many samples the client has."""
@@ -192,11 +216,13 @@ class TorchClients:
     def _losses(self, client: int, generator: np.random.Generator) -> Iterator[Any]:
         """Of each batch of each epoch."""
         from .model.forward import logits_of, own_loss
+        from .model.samples import rows_of
 
         samples, device, offsets = self._of(client, self.data), next(self.model.parameters()).device, None
         calls = self._calls(samples)
         self._layout.buffers.start_training(self.model, None if samples.is_batched else len(samples))
         for _ in range(self.epochs):
+            total, count = 0.0, 0
             for batch in self._epoch(samples, generator):
                 x, y = samples.on_device(batch, device)
                 if self.augment:
@@ -209,7 +235,9 @@ class TorchClients:
                         outputs["logits"] = logits + offsets
                     else:
                         outputs = logits + offsets
-                yield calls.score(self.loss or own_loss, outputs, x, y)
+                yield (loss := calls.score(self.loss or own_loss, outputs, x, y))
+                total, count = loss.detach().double() * (rows := rows_of(batch)) + total, count + rows
+            self._trained = client, {"loss": float(total) / count} if count else {}
 
     def _calls(self, samples: Samples) -> Calls:
         from .model.forward import Calls
@@ -256,6 +284,15 @@ class TorchClients:
 
     def evaluate(self, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
         """The number of the client's test samples, and the mean of each metric over them."""
+        if not self._has_central_test:
+            return self._evaluate(self._of(client, self.test or {client: []}), client, parameters)
+        return self._evaluate(self._samples_of(self.test if len(self) == 1 else []), client, parameters)
+
+    def _evaluate_centrally(self, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
+        """No client has this number, so the model keeps its own local buffers."""
+        return self._evaluate(self._samples_of(self.test), len(self), parameters)
+
+    def _evaluate(self, samples: Samples, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
         import torch
 
         from .model.samples import rows_of
@@ -264,7 +301,6 @@ class TorchClients:
         sums, count = dict.fromkeys(self.metrics, 0.0), 0
         with self._as_client(client, parameters, 0, client, 2), torch.no_grad():
             self.model.eval()
-            samples = self._of(client, self.test or {client: []})
             calls = self._calls(samples)
             # A language model's logits for a large batch may not fit into memory.
             for batch in samples.in_order(_TEST_BATCH if samples.is_plain and self.loss else self.batch):
@@ -303,6 +339,11 @@ class TorchClients:
                     squares[name].addcmul_(dense, dense, value=1 / len(rows))
         layout = self._layout
         return layout.flat(squares, layout.with_frozen if len(parameters) > layout.count else layout.names)
+
+
+def _are_alike(entries: Sequence[Any]) -> bool:
+    """Whether they could be the inputs of several clients, which are their own targets."""
+    return len({(getattr(each, "dtype", None), getattr(each, "shape", (0,))[1:]) for each in entries}) == 1
 
 
 def is_customized(clients: Any) -> bool:

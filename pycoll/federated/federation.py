@@ -36,7 +36,7 @@ from .host import Host
 from .ledger import Ledger, counts_in
 from .links import HostLink, Link, LocalLink, RemoteLink
 from .method import Method
-from .rounds import Cohort, Report
+from .rounds import Cohort, Report, Round
 from .schema import Schema
 from .shared_model import HOW_TO_AVERAGE, SharedModel
 from .state_file import read_state, write_state
@@ -101,6 +101,7 @@ class Federation:
                 layout = f"{initial.dtype}[{max({initial.size, *self._model.lengths()})}] of {count} clients"
                 facts.update(self.method.facts(), parameters=layout, metrics=self._schema.metrics, server=server)
                 facts.update(frozen=frozen)
+            self._has_summaries = comm.size == 1 or len(set(comm.allgather_object(self._schema.summaries))) == 1
             self._model.compare(comm, server, self.method)
             self._rank, self._size, self._server = comm.rank, comm.size, server
             self.is_server = self._rank == server
@@ -128,6 +129,8 @@ class Federation:
         self._steering = Steering(clients, self._model, is_remote=bool(deployment) or self._size > 1)
         self._config: Config | Callable[[int], Config] | None = None  # of the present run
         self._runs, self._is_stopping = 0, False
+        self._has_central_test = getattr(clients, "_has_central_test", False)
+        self._rounded_evaluation: Round | None = None  # the last round, if its clients evaluated a rounded model
         self._checked: Method | None = None
         self._check_method()
         self._model.note_weights()
@@ -344,7 +347,9 @@ class Federation:
 
     def _serve_ranks(self, rounds: int, on_round: Callable[[Report], Any] | None) -> list[Report]:
         hosts = [rank for rank in range(self._size) if rank != self._server]
-        link: Link = RemoteLink(self._comm, hosts) if hosts else LocalLink(self._host.answer)
+        link: Link = LocalLink(self._host.answer)
+        if hosts:
+            link = RemoteLink(self._comm, hosts, has_summaries=self._has_summaries)
         reports = []
         for left in reversed(range(rounds)):
             reports.append(report := self._one_round(link, is_last=not left))
@@ -355,6 +360,7 @@ class Federation:
                 self._call(on_round, report)
             self._follow_program(has_model=not hosts and on_round is not None)
             if self._is_stopping:
+                self._evaluate_exactly()
                 break
         link.stop(self.round, self._global.rounded)
         return reports
@@ -397,10 +403,17 @@ class Federation:
                 reports += journal.announce(on_round)
             self._follow_program(has_model=False)
             if self.round < goal:
+                self._evaluate_exactly()
                 journal.note_stop(self._state(is_long=False), self._runs, goal)
                 self._goal = self.round
             gateway.stop(self.round, self._global.rounded)
         return reports
+
+    def _evaluate_exactly(self) -> None:
+        """After stop(), the last report is to be of the model that run() returns."""
+        if round := self._rounded_evaluation:
+            self._rounded_evaluation = None
+            round.evaluate(self._global.rounded, is_last=True)
 
     def _one_round(self, link: Link, await_missing: Callable[[], list[int]] = list, *, is_last: bool) -> Report:
         begin, sent, received = time.monotonic(), link.sent, link.received
@@ -411,8 +424,13 @@ class Federation:
         if self.method.count_labels and self.round == 0:
             round.count_labels()
         self.round += 1
+        self._rounded_evaluation = None
         if self.method.evaluate_every and self.round % self.method.evaluate_every == 0:
-            round.evaluate(self._global.rounded, is_last=is_last or self._is_stopping)
+            if self._has_central_test:
+                report.metrics = self._host.evaluate_centrally(self._global.rounded)
+            else:
+                round.evaluate(self._global.rounded, is_last=(is_last := is_last or self._is_stopping))
+                self._rounded_evaluation = round if self.method.downlink and not is_last else None
         report.sent, report.received = link.sent - sent, link.received - received
         report.seconds = time.monotonic() - begin
         return report

@@ -90,7 +90,7 @@ class Host:
                 return
             weight = 1 if self._method.privacy else self._clients.samples(client)
         elif request.topic == Topic.METRICS:
-            vector, weight = self._metrics(schema.parameters_in(request.common), client)
+            vector, weight = self._metrics(schema, schema.parameters_in(request.common), client)
         else:
             classes = self._method.count_labels
             vector, weight = shaped(client, "counted labels", self._clients.label_counts(client, classes), classes), 1
@@ -110,8 +110,9 @@ class Host:
                 reply.samples = 1 + error.sender
         elif request.topic == Topic.UPDATE:
             reply.samples, reply.body = weight, self._encoded(schema, request.round, client, vector[: schema.count])
-            if vector.size > self._schema.count:
-                reply.body = np.concatenate([vector[self._schema.count :].view(np.uint8), reply.body])
+            before = [self._training_metrics(schema, client, weight), vector[schema.count :]]
+            if any(each.size for each in before):
+                reply.body = np.concatenate([*(each.view(np.uint8) for each in before), reply.body])
         else:
             reply.samples, reply.body = weight, vector.view(np.uint8)
 
@@ -139,17 +140,31 @@ class Host:
             return np.concatenate([update, shaped(client, "has Fisher information", fisher, update.size, self._dtype)])
         return update
 
-    def _metrics(self, parameters: np.ndarray, client: int) -> tuple[np.ndarray | None, int]:
+    def _training_metrics(self, schema: Schema, client: int, samples: int) -> np.ndarray:
+        """They are NaN if a subclass has trained in its own way, or the result is one of an earlier attempt."""
+        if not schema.trained.length:
+            return np.empty(0)
+        whose, values = getattr(self._clients, "_trained", (None, {}))
+        self._clients._trained = None, {}
+        return schema.trained.vector(values if whose == client else {}, samples)
+
+    def _metrics(self, schema: Schema, parameters: np.ndarray, client: int) -> tuple[np.ndarray | None, int]:
         """In the schema's order, and the number of samples; None for those that a secure sum cannot take."""
         with self._training.lent(parameters) as own:
             samples, means = self._clients.evaluate(client, own)
-        if set(means) != set(self._schema.metrics):
+        if set(means).difference(getattr(self._clients, "_optional_metrics", ())) != set(schema.metrics):
             raise InvalidArgument(
-                f"federated: client {client} evaluated {list(means)}, wanted its metrics {list(self._schema.metrics)}"
+                f"federated: client {client} evaluated {list(means)}, wanted its metrics {list(schema.metrics)}"
             )
-        vector = np.array([means[name] if samples else 0 for name in self._schema.metrics], np.float64)
-        secure = self._schema.secure(Topic.METRICS)
+        secure = schema.secure(Topic.METRICS)
+        vector = schema.evaluated.vector(means, samples, is_secure=bool(secure))
         return vector if not secure or (np.abs(vector) * samples < secure.range).all() else None, samples
+
+    def evaluate_centrally(self, parameters: np.ndarray) -> dict[str, float]:
+        """On the server, with the one test set that its clients object has."""
+        with self._training.lent(parameters) as own:
+            samples, means = self._clients._evaluate_centrally(own)
+        return dict(means) if samples else {}
 
     def _encoded(self, schema: Schema, round: int, client: int, update: np.ndarray) -> np.ndarray:
         codec = self._method.codec

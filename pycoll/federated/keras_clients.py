@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
 from ..arguments import check_number, check_whole
 from ..errors import InvalidArgument
-from .seeds import seeded
+from ..logger import log
+
+if TYPE_CHECKING:
+    from .keras_metrics import MetricStates
 
 Data = Sequence[Any] | Mapping[int, Any]
 
 _WHO = "KerasClients"
 _STATISTICS = ("moving_mean", "moving_variance")
+_FIELDS = ("x", "y", "sample_weight")
 _TEST_BATCH = 256  # samples
 
 
@@ -27,10 +30,10 @@ class KerasClients:
     """``model.fit`` over each client's samples, `epochs` times, in batches of `batch`.
 
     model: built and compiled. Its optimizer starts anew for each client and round; `lr` replaces its learning rate.
-    data[client]: (inputs, targets) or (inputs, targets, sample weights), each an array, or a list or dict of arrays. A
-    party may give its own alone, as a list of one entry. Batches are cut as those of TorchClients are.
-    test: like `data`, for Method(evaluate_every=). metrics: names in the result of ``model.evaluate``; by default the
-    loss, and the metrics of a model with one output.
+    data[client]: (x, y), (x, y, sample_weight) or a dict with these keys; each is an array, or a list or dict of
+    arrays. A party may give its own alone, as a list of one entry. Batches are cut as those of TorchClients are.
+    test: for Method(evaluate_every=): like `data`, or one such entry for the server to evaluate. metrics: names in the
+    result of ``model.evaluate``; by default the loss, and all scalar metrics and weighted metrics of compile().
 
     Trainable weights are exchanged, as float32, or as float64 if any is, and BatchNormalization's statistics are
     averaged with them. Other weights are not exchanged, and must be equal everywhere.
@@ -44,10 +47,11 @@ class KerasClients:
     epochs: int = 1
     batch: int = 10
     seed: int = 0
-    test: Data | None = None
+    test: Any = None
     metrics: Sequence[str] | None = None
 
     _round_settings: ClassVar = ("lr", "epochs", "batch")
+    _optional_metrics = frozenset[str]()  # Release 0.6.0 did not report these, and a subclass may not know them.
 
     def __post_init__(self) -> None:
         model = self.model
@@ -59,14 +63,18 @@ class KerasClients:
         for name, data in ("data", self.data), ("test", self.test):
             if data is not None and not isinstance(data, (list, tuple, Mapping)):
                 raise InvalidArgument(f"{_WHO}: {name} is a {type(data).__name__}, wanted an entry for each client")
-        if self.test and len(self.test) != len(self.data):
+        if self.test and not self._has_central_test and len(self.test) != len(self.data):
             raise InvalidArgument(f"{_WHO}: test has {len(self.test)} entries, wanted {len(self.data)} as data has")
         check_whole(_WHO, "epochs", self.epochs, 1)
         check_whole(_WHO, "batch", self.batch, 1)
         check_whole(_WHO, "seed", self.seed, 0)
         if self.lr is not None:
             check_number(_WHO, "lr", self.lr, above=0)
-        self.metrics = _metric_names(model) if self.metrics is None else list(self.metrics)
+        if self.metrics is None:
+            names, states = _metric_names(model), self._metric_states()
+            self.metrics = list(dict.fromkeys([*names, *(states.compiled if states else ())]))
+            self._optional_metrics = frozenset(self.metrics).difference(names)
+        self.metrics = list(self.metrics)
         statistics = _statistics_of(model)
         self._weights = [*model.trainable_weights, *statistics]
         self._statistics = sum(math.prod(each.shape) for each in statistics)
@@ -88,15 +96,18 @@ class KerasClients:
 
     def assign(self, parameters: np.ndarray) -> None:
         """Copies a flat array into the model's weights. Raises InvalidArgument if its length does not fit."""
-        for variable, values in zip(self._weights, self._split(parameters), strict=True):
+        for variable, values in zip(self._weights, self._split(self._completed(parameters)), strict=True):
             variable.assign(values.reshape(variable.shape).copy())
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
         """The flat parameters after the client's epochs of training."""
         import keras
 
+        from .keras_passes import train_epoch
+
         model, (arrays, count) = self.model, self._of(client, self.data)
         self.assign(parameters)
+        others = "" if hasattr(self, "_trained") or not count else self._digest_of_other_weights()
         for variable, value in zip(model.optimizer.variables, self._optimizer_start, strict=True):
             variable.assign(value.copy())
         if self.lr is not None:
@@ -111,26 +122,68 @@ class KerasClients:
             numbers = np.random.SeedSequence([self.seed, round, client, i]).generate_state(1) >> 1
             state.assign(np.array([numbers[0], 0], state.dtype))  # Dropout draws from these.
         generator = np.random.default_rng([self.seed, round, client])
+        logs: Mapping[str, Any] = {}
         for epoch in range(self.epochs if count else 0):
             order = generator.permutation(count)
-            x, y, *rest = keras.tree.map_structure(lambda array, order=order: array[order], arrays)
-            with _seeding_torch(model, self.seed, round, client, epoch) as callbacks:
-                options = {"sample_weight": next(iter(rest), None), "callbacks": callbacks}
-                model.fit(x, y, self.batch, shuffle=False, verbose=0, **options)
+            shuffled = keras.tree.map_structure(lambda array, order=order: array[order], arrays)
+            logs = train_epoch(model, shuffled, self.batch, self.seed, round, client, epoch)
+        self._trained = client, {name: float(x) for name, value in logs.items() if not (x := _numpy(value)).shape}
+        if others and others != self._digest_of_other_weights():
+            log.warning(
+                "federation: training changes weights that are neither trainable nor BatchNormalization's statistics; "
+                "they are not exchanged, so the server's model lacks their values"
+            )
         return self.parameters()
 
     def evaluate(self, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
         """The number of the client's test samples, and each metric over them."""
+        if not self._has_central_test:
+            return self._evaluate(*self._of(client, self.test) if self.test else ((), 0), parameters)
+        # A party may give its own test set alone.
+        return self._evaluate_centrally(parameters) if len(self) == 1 else self._evaluate((), 0, parameters)
+
+    @property
+    def _has_central_test(self) -> bool:
+        """An entry of a client is never an array."""
+        if isinstance(self.test, Mapping):
+            return "x" in self.test
+        return isinstance(self.test, (list, tuple)) and any(hasattr(each, "shape") for each in self.test[:2])
+
+    def _evaluate_centrally(self, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
+        return self._evaluate(*_arrays_of(self.test, "test"), parameters)
+
+    def _evaluate(self, arrays: tuple[Any, ...], count: int, parameters: np.ndarray) -> tuple[int, dict[str, float]]:
+        from .keras_passes import evaluate
+
         assert self.metrics is not None
-        arrays, count = self._of(client, self.test) if self.test else ((), 0)
         if not count:
             return 0, dict.fromkeys(self.metrics, 0.0)
         self.assign(parameters)
-        x, y, *rest = arrays
-        found = self.model.evaluate(x, y, _TEST_BATCH, 0, next(iter(rest), None), return_dict=True)
-        if not all(name in found and np.ndim(found[name]) == 0 for name in self.metrics):
+        found = {name: _numpy(value) for name, value in evaluate(self.model, arrays, _TEST_BATCH).items()}
+        names = [name for name in self.metrics if name in found or name not in self._optional_metrics]
+        if not all(name in found and found[name].ndim == 0 for name in names):
             raise InvalidArgument(f"{_WHO}: metrics is {self.metrics}, wanted scalars among {list(found)}")
-        return count, {name: float(found[name]) for name in self.metrics}
+        return count, {name: float(found[name]) for name in names}
+
+    def _metric_states(self) -> MetricStates | None:
+        """None if the metrics cannot be built in this process."""
+        import keras
+
+        from .keras_metrics import MetricStates
+
+        def predict() -> Any:
+            for entry in self.data.values() if isinstance(self.data, Mapping) else self.data:
+                if entry is not None and (found := _arrays_of(entry, "a client"))[1]:
+                    x = keras.tree.map_structure(lambda array: keras.ops.convert_to_tensor(array[:1]), found[0][0])
+                    return self.model(x)
+            return None
+
+        is_custom = type(self) is not KerasClients or not vars(self).keys().isdisjoint(("train", "evaluate"))
+        try:
+            return MetricStates(self.model, predict, is_custom=is_custom)
+        except Exception as error:  # Metrics are the user's code, and their means over clients still work.
+            log.debug("federation: the metrics cannot be built without a batch: %s", error)
+            return None
 
     def label_counts(self, client: int, classes: int) -> np.ndarray:
         """How many of the client's samples each class has. Targets are class numbers, or one-hot."""
@@ -139,17 +192,28 @@ class KerasClients:
 
     def _of(self, client: int, data: Data) -> tuple[tuple[Any, ...], int]:
         """Its arrays, and their length. A party that has only its own learns its number from the server."""
-        import keras
+        is_own = len(data) == 1 and self.count is None and not isinstance(data, Mapping)
+        return _arrays_of(data[0 if is_own else client], f"client {client}")
 
-        entry = data[0 if len(data) == 1 and self.count is None and not isinstance(data, Mapping) else client]
-        arrays = keras.tree.map_structure(_numpy, tuple(entry)) if isinstance(entry, (list, tuple)) else ()
-        lengths = {array.shape[:1] for array in keras.tree.flatten(arrays)}
-        if len(arrays) not in (2, 3) or len(lengths) != 1 or () in lengths:
-            came = f"arrays of the lengths {sorted(lengths)}" if len(arrays) in (2, 3) else f"a {type(entry).__name__}"
-            raise InvalidArgument(
-                f"{_WHO}: client {client} has {came}, wanted (inputs, targets) as equally long arrays"
-            )
-        return arrays, lengths.pop()[0]
+    def _completed(self, array: np.ndarray, *, with_zeros: bool = False) -> np.ndarray:
+        """Fills an array of release 0.6.0 up with the model's statistics, if it lacks some.
+
+        That release took a layer for frozen if a frozen one had the same name.
+        """
+        sizes = [math.prod(each.shape) for each in self._weights]
+        if np.shape(array) == (sum(sizes),):
+            return array
+        paths = [each.path.rpartition("/") for each in self.model.non_trainable_weights]
+        frozen, trained = {layer for layer, _, name in paths if name in ("gamma", "beta")}, self.model.trainable_weights
+        is_there = [
+            i < len(trained) or each.path.rpartition("/")[0] not in frozen for i, each in enumerate(self._weights)
+        ]
+        if np.shape(array) != ((places := np.repeat(is_there, sizes)).sum(),):
+            return array
+        whole = np.zeros(places.size) if with_zeros else self.parameters()
+        whole = whole.astype(np.asarray(array).dtype)
+        whole[places] = array
+        return whole
 
     def _split(self, parameters: np.ndarray) -> list[np.ndarray]:
         *ends, count = np.cumsum([math.prod(each.shape) for each in self._weights]).tolist()
@@ -166,14 +230,33 @@ class KerasClients:
 
     def _facts(self) -> dict[str, str]:
         """What all processes must share. Keras numbers its layers' names by their order of creation, so none counts."""
-        exchanged, frozen = set(map(id, self._weights)), hashlib.sha256()
-        for variable in self.model.weights:
-            frozen.update(b"" if id(variable) in exchanged else _numpy(variable).tobytes())
         shapes = hashlib.sha256(repr([list(each.shape) for each in self._weights]).encode())
         return {
             "digest of the weights' shapes": shapes.hexdigest()[:32],
-            "digest of other weights": frozen.hexdigest()[:32],
+            "digest of other weights": self._digest_of_other_weights(),
         }
+
+    def _digest_of_other_weights(self) -> str:
+        exchanged, digest = set(map(id, self._weights)), hashlib.sha256()
+        for variable in self.model.weights:
+            digest.update(b"" if id(variable) in exchanged else _numpy(variable).tobytes())
+        return digest.hexdigest()[:32]
+
+
+def _arrays_of(entry: Any, whose: str) -> tuple[tuple[Any, ...], int]:
+    """Its inputs, targets and sample weights, and their length."""
+    import keras
+
+    came = f"a {type(entry).__name__}"
+    if isinstance(entry, Mapping):
+        came, fields = f"the keys {list(entry)}", _FIELDS[: len(entry)]
+        entry = [entry[name] for name in fields] if set(entry) == set(fields) else None
+    arrays = keras.tree.map_structure(_numpy, tuple(entry)) if isinstance(entry, (list, tuple)) else ()
+    lengths = {array.shape[:1] for array in keras.tree.flatten(arrays)}
+    if len(arrays) not in (2, 3) or len(lengths) != 1 or () in lengths:
+        came = f"arrays of the lengths {sorted(lengths)}" if len(arrays) in (2, 3) else came
+        raise InvalidArgument(f"{_WHO}: {whose} has {came}, wanted (x, y) or dict(x=, y=) with equally long arrays")
+    return arrays, lengths.pop()[0]
 
 
 def _numpy(x: Any) -> np.ndarray:
@@ -183,25 +266,19 @@ def _numpy(x: Any) -> np.ndarray:
     return np.asarray(keras.ops.convert_to_numpy(x) if is_keras else x)
 
 
-@contextmanager
-def _seeding_torch(model: Any, *numbers: int) -> Iterator[list[Any]]:
-    """Callbacks for fit(). On torch, Dropout draws from torch's own generator, and so does the first fit()'s set-up."""
-    import keras
-
-    with ExitStack() as stack:
-        seeding = keras.callbacks.LambdaCallback(on_train_begin=lambda _: stack.enter_context(seeded(model, *numbers)))
-        yield [seeding] if keras.backend.backend() == "torch" else []
-
-
 def _statistics_of(model: Any) -> list[Any]:
-    """Those of BatchNormalization. A layer that is not trainable keeps its own."""
-    others = [(*each.path.rpartition("/")[::2], each) for each in model.non_trainable_weights]
-    frozen = {layer for layer, name, _ in others if name in ("gamma", "beta")}
-    return [each for layer, name, each in others if name in _STATISTICS and layer not in frozen]
+    """Those of BatchNormalization. A frozen layer keeps its own. Names do not tell layers apart, since a loaded model
+    brings its own."""
+    constant: set[int] = set()
+    for layer in model._flatten_layers():
+        own = {each.name: each for each in (*layer._trainable_variables, *layer._non_trainable_variables)}
+        if not layer.trainable and own.keys() & {"gamma", "beta"}:
+            constant.update(map(id, own.values()))
+    return [each for each in model.non_trainable_weights if each.name in _STATISTICS and id(each) not in constant]
 
 
 def _metric_names(model: Any) -> list[str]:
-    """Keras knows them only after a first batch, which a server never has."""
+    """Those that the configuration of compile() lists."""
     given = (model.get_compile_config() or {}).get("metrics")
     listed = given if isinstance(given, list) else []
     names = [each.get("config") if isinstance(each, dict) else each for each in listed]

@@ -35,6 +35,10 @@ class Link(Protocol):
     def knows_forms(self) -> bool:
         """False if a party runs a release that knows no Form."""
 
+    @property
+    def has_summaries(self) -> bool:
+        """False unless all processes have the same Schema.summaries."""
+
     def post(self, request: Request, record: Record) -> set[int]:
         """Sends it to all ranks that host one of its clients; the clients it goes to. Does not wait."""
 
@@ -49,7 +53,7 @@ class LocalLink:
     """To clients of this very rank. A reply is computed when it is asked for."""
 
     sent = received = 0
-    knows_forms = True
+    knows_forms = has_summaries = True
 
     def __init__(self, answer: Callable[[Request], Iterator[Reply]]) -> None:
         self._answer = answer
@@ -73,8 +77,8 @@ class RemoteLink:
 
     knows_forms = True
 
-    def __init__(self, comm: Communicator, hosts: list[int]) -> None:
-        self._comm, self._hosts = comm, hosts
+    def __init__(self, comm: Communicator, hosts: list[int], *, has_summaries: bool) -> None:
+        self._comm, self._hosts, self.has_summaries = comm, hosts, has_summaries
         self._messages = Requester(comm)
 
     @property

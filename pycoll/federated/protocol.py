@@ -51,6 +51,7 @@ class Form(IntFlag):
 
     STATISTICS_APART = 8  # They come before a codec's payload, as they are. In it they would round weights to zero.
     UNROUNDED = 16  # The parameters bypass the method's downlink.
+    SUMMARIES = 32  # Metrics come with their states, and the metrics of its training precede an update.
 
 
 class FrozenChanged(Exception):

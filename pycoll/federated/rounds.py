@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -35,6 +36,7 @@ from .protocol import (
     Topic,
 )
 from .schema import Schema
+from .summary import Summary, Totals
 
 _NOT_FINITE = "sent an update that is not finite"
 
@@ -55,9 +57,10 @@ class Report:
     seconds: float = 0.0
     missing: dict[int, str] = field(default_factory=dict)  # a sentence for each client that was at fault or absent
     evaluated: list[int] = field(default_factory=list)  # the clients that have evaluated the round's result
-    metrics: dict[str, float] = field(default_factory=dict)  # the means over all their test samples
+    metrics: dict[str, float] = field(default_factory=dict)  # over all their test samples, or the central ones
     client_metrics: dict[int, dict[str, float]] = field(default_factory=dict)  # none under secure aggregation
     labels: list[int] | None = None  # the samples of each class, in round 0 with count_labels
+    train_metrics: dict[str, float] = field(default_factory=dict)  # over the last epoch of the updates that count
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(vars(Report(0, [])) | state)  # A pickle of an earlier release lacks some fields.
@@ -81,7 +84,10 @@ class Round:
         self.report, self._config = report, config
         if schema.model.statistics and (schema.method.codec or schema.method.downlink) and link.knows_forms:
             schema = schema.with_form(Form.STATISTICS_APART)
+        if link.has_summaries and (schema.training.length or schema.evaluation != Summary(schema.metrics)):
+            schema = schema.with_form(schema.form | Form.SUMMARIES)
         self._link, self._schema, self._method = link, schema, schema.method
+        self._trained = Totals(schema.trained)
         self._cohort, self._clients, self._parties, self._record = cohort, cohort.count, cohort.parties, record
 
     def update(self, parameters: np.ndarray) -> np.ndarray | None:
@@ -90,6 +96,7 @@ class Round:
         mean, weight = self._secure_mean(common) if self._method.secure else self._aggregate(common)
         report.refused = sorted(set(report.refused) - set(report.reported))
         report.missing = {client: report.missing[client] for client in sorted(report.missing.keys() - report.reported)}
+        report.train_metrics = {name: x for name, x in self._trained.results()[0].items() if math.isfinite(x)}
         if report.void:
             return None
         if isinstance(self._method.privacy, Central):
@@ -112,35 +119,47 @@ class Round:
 
     def evaluate(self, parameters: np.ndarray, *, is_last: bool) -> None:
         """is_last: the run ends with these parameters, so its report is to be of them, and not of their rounding."""
-        report, names = self.report, self._schema.metrics
+        report = self.report
         if is_last and self._method.downlink and self._link.knows_forms:
-            self._schema = self._schema.with_form(Form.UNROUNDED)
+            self._schema = self._schema.with_form(self._schema.form | Form.UNROUNDED)
         common, everyone = self._schema.for_clients(parameters, report.round), list(range(self._clients))
-        total, weights = np.zeros(len(names)), np.zeros(len(names))
+        totals, report.client_metrics = Totals(self._schema.evaluated), {}
         if self._method.secure:
-            total, weights[:], report.evaluated = self._secure_sum(Topic.METRICS, everyone, common) or (total, 0, [])
+            summed = self._secure_sum(Topic.METRICS, everyone, common)
+            totals.sums, totals.weights[:], report.evaluated = summed or (totals.sums, 0, [])
         else:
             for reply in self._ask(Topic.METRICS, Kind.PLAIN, dict.fromkeys(everyone, NOTHING), common):
-                if reply.samples and reply.body.size == total.nbytes:
-                    self._add_metrics(reply, total, weights)
+                if reply.samples and reply.body.size == totals.sums.nbytes:
+                    self._add_metrics(reply, totals)
             report.evaluated = list(report.client_metrics)
-        if weights.any():
-            means = np.divide(total, weights, out=np.full_like(total, np.nan), where=weights > 0)
-            report.metrics = dict(zip(names, means.tolist(), strict=True))
+        report.metrics, inexact = totals.results()
+        if report.metrics:
+            self._warn_if_inexact(inexact)
 
-    def _add_metrics(self, reply: Reply, total: np.ndarray, weights: np.ndarray) -> None:
+    def _add_metrics(self, reply: Reply, totals: Totals) -> None:
         """A metric may be undefined at a client, as a recall is without positive cases. Its others still count."""
-        names, means = self._schema.metrics, reply.body.view(float)
-        with np.errstate(over="ignore"):
-            is_defined = np.isfinite(sums := reply.samples * means)
-        total += np.where(is_defined, sums, 0)
-        weights += reply.samples * is_defined
-        if is_defined.any():
-            self.report.client_metrics[reply.client] = dict(zip(names, means.tolist(), strict=True))
-        if lacking := ", ".join(repr(name) for name, has in zip(names, is_defined, strict=True) if not has):
-            self._schema.model.warn_once(
-                f"{self._name(reply.client)} has no finite {lacking}, and is left out of that mean"
+        names, vector, warn = totals.summary.names, reply.body.view(float), self._schema.model.warn_once
+        if len(lacking := totals.add(vector, reply.samples)) < len(names):
+            self.report.client_metrics[reply.client] = dict(zip(names, vector.tolist(), strict=False))
+        if listed := ", ".join(map(repr, lacking)):
+            warn(f"{self._name(reply.client)} has no finite {listed}, and is left out of that mean")
+        if reply.samples == self._method.max_samples:
+            warn("max_samples caps a client's weight in the metrics too, so they are not those of all test samples")
+
+    def _warn_if_inexact(self, names: list[str]) -> None:
+        model = self._schema.model
+        if names:
+            why = (
+                "privacy keeps their states with the clients"
+                if self._method.privacy
+                else "their states cannot be summed"
             )
+            model.warn_once(
+                f"{', '.join(map(repr, names))} in Report.metrics: these are means of the clients' values, and not the "
+                f"metrics of all test samples, since {why}"
+            )
+        if model.layout and any(name.endswith("running_var") for name in model.layout.buffers.named("local")):
+            model.warn_once("clients evaluate with their own BatchNorm statistics, which the server's model lacks")
 
     def count_labels(self) -> None:
         if summed := self._secure_sum(Topic.LABELS, list(range(self._clients)), NOTHING):
@@ -174,7 +193,10 @@ class Round:
     def _add(self, accumulator: Accumulator, reply: Reply) -> str:
         """Why the update is refused; "" if it was added."""
         schema, body, fisher = self._schema, reply.body, []
-        nbytes = schema.count * schema.dtype.itemsize
+        nbytes, first = schema.count * schema.dtype.itemsize, 8 * schema.trained.length
+        if body.size < first:
+            return f"sent {body.size} bytes, wanted {first} of training metrics and an update"
+        trained, body = body[:first].view(float), body[first:]
         if isinstance(self._method.aggregate, Fisher):
             if body.size < nbytes:
                 return f"sent {body.size} bytes, wanted {nbytes} of Fisher information and an update"
@@ -195,6 +217,7 @@ class Round:
         if self._method.privacy and reply.samples != 1:
             return f"sent the weight {reply.samples}, wanted 1 as all have with privacy"
         accumulator.add(bounded_update(self._method, update), reply.samples, *fisher)
+        self._trained.add(trained, reply.samples)
         return ""
 
     def _secure_mean(self, common: np.ndarray) -> tuple[np.ndarray | None, int]:
@@ -238,6 +261,8 @@ class Round:
         elif topic == Topic.METRICS and is_refused:
             why = "has one that is not finite, or too large for a secure sum" if why == _NOT_FINITE else why
             self._schema.model.warn_once(f"{self._name(client)} is left out of all metrics, since it {why}")
+        elif topic == Topic.METRICS:
+            self._schema.model.warn_once("some clients do not evaluate, so metrics cover only Report.evaluated")
 
     def _name(self, client: int) -> str:
         return f"party {self._parties[client]!r}" if self._parties else f"client {client}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -11,10 +11,13 @@ from .. import codec as codecs
 from ..codec import Codec
 from ..errors import InvalidArgument, TransportError
 from ..messages.fingerprint import fingerprint
+from .clients import TorchClients
 from .fusion import Fisher
+from .keras_clients import KerasClients
 from .method import Method, Secure
 from .protocol import Form, Kind, Topic
 from .shared_model import SharedModel
+from .summary import Summary
 
 _FIGURES = 2.0**32  # the largest count, or metric times samples, in a secure sum
 _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry in a table, take fewer.
@@ -22,7 +25,10 @@ _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry
 
 @dataclass(frozen=True)
 class Schema:
-    """dtype, initial_count: of the flat parameters. model: where they lie in a torch model. form: of one request."""
+    """dtype, initial_count: of the flat parameters. model: where they lie in a torch model. form: of one request.
+
+    metrics: the names that parties of all releases report. evaluation, training: what they do with Form.SUMMARIES.
+    """
 
     method: Method
     dtype: np.dtype
@@ -30,6 +36,25 @@ class Schema:
     model: SharedModel
     metrics: tuple[str, ...] = ()
     form: Form = Form(0)  # noqa: RUF009
+    evaluation: Summary | None = None
+    training: Summary = field(default_factory=Summary)
+
+    @property
+    def evaluated(self) -> Summary:
+        """What a client reports of its test data in this form."""
+        if self.evaluation and Form.SUMMARIES in self.form:
+            return self.evaluation
+        return Summary(self.metrics, None, self.evaluation.not_means if self.evaluation else frozenset())
+
+    @property
+    def trained(self) -> Summary:
+        """What a client reports of its training in this form."""
+        return self.training if Form.SUMMARIES in self.form else Summary()
+
+    @property
+    def summaries(self) -> str:
+        """Form.SUMMARIES is used only if all processes have the same."""
+        return fingerprint([(each.names, each.length) for each in (self.evaluation or Summary(), self.training)])
 
     @property
     def count(self) -> int:
@@ -64,8 +89,19 @@ class Schema:
                 raise InvalidArgument(
                     f"Federation: {type(clients).__name__} has no {name!r}, wanted it as in TorchClients for {option}"
                 )
-        metrics = tuple(clients.metrics) if method.evaluate_every else ()
-        return Schema(method, parameters.dtype, parameters.size, model or SharedModel(clients, method), metrics)
+        names = tuple(clients.metrics) if method.evaluate_every else ()
+        metrics = tuple(name for name in names if name not in getattr(clients, "_optional_metrics", ()))
+        evaluation, training = Summary(names), Summary(("loss",) if isinstance(clients, TorchClients) else ())
+        if isinstance(clients, KerasClients):
+            states, every = clients._metric_states(), tuple(clients.metrics or ())
+            not_means = states.not_means if states else frozenset(every) - {"loss", "accuracy"}
+            # States say more about a client's data than their results do, and get no noise either.
+            evaluation = Summary(names, states if names and not method.privacy else None, not_means)
+            training = Summary(every, states)
+        if method.privacy or method.secure:  # Nothing but the update may leave a client.
+            training = Summary()
+        model = model or SharedModel(clients, method)
+        return Schema(method, parameters.dtype, parameters.size, model, metrics, Form(0), evaluation, training)
 
     def facts(self) -> dict[str, str]:
         """What a party must share with its server. The rest of a method is the server's own business."""
@@ -89,7 +125,7 @@ class Schema:
 
     def length(self, topic: Topic) -> int:
         """The elements of a client's vector; 0 if the method has none of that topic."""
-        return (self.count, len(self.metrics), self.method.count_labels)[topic]
+        return (self.count, self.evaluated.length, self.method.count_labels)[topic]
 
     def secure(self, topic: Topic) -> Secure | None:
         """None if vectors of that topic are sent plain. Label counts never are."""
@@ -152,4 +188,5 @@ class Schema:
             return 8 * self.length(topic)
         codec, plain = self.method.codec, self.count * self.dtype.itemsize
         fisher = plain * isinstance(self.method.aggregate, Fisher)
-        return fisher + (self._statistics_bytes + codecs.most_bytes(codec.at(round), self.encoded) if codec else plain)
+        update = self._statistics_bytes + codecs.most_bytes(codec.at(round), self.encoded) if codec else plain
+        return 8 * self.trained.length + fisher + update

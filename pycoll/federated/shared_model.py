@@ -84,6 +84,10 @@ class SharedModel:
         self._facts, self.outline = layout.facts(), {OUTLINE: layout.outline()} if self.is_shared else {}
 
     @property
+    def _is_keras(self) -> bool:
+        return isinstance(self._clients, KerasClients)
+
+    @property
     def has_frozen(self) -> bool:
         """Whether frozen weights travel in every round."""
         return bool(self.layout and self.layout.has_frozen)
@@ -98,7 +102,7 @@ class SharedModel:
         """How many elements at the array's end are running statistics, and so far larger than weights may be."""
         if self.layout:
             return self.layout.statistics
-        return self._clients._statistics if isinstance(self._clients, KerasClients) else 0
+        return self._clients._statistics if self._is_keras else 0
 
     def note_weights(self) -> None:
         """Remembers how a federation leaves the clients' model. The clients keep it, since several may share them."""
@@ -117,7 +121,7 @@ class SharedModel:
     def _sample(self, parameters: np.ndarray | None = None) -> dict[str, bytes]:
         if self.layout:
             return self.layout.sample(parameters)
-        return self._clients._sample(parameters) if isinstance(self._clients, KerasClients) else {}
+        return self._clients._sample(parameters) if self._is_keras else {}
 
     def warn_once(self, sentence: str) -> None:
         if sentence not in self._warnings:
@@ -138,7 +142,7 @@ class SharedModel:
     def padded(self, array: np.ndarray, sizes: Sizes = None) -> np.ndarray:
         """A residual or an optimizer's moment in the present layout. sizes: of its tensors, if a state names them."""
         if not self.layout:
-            return array
+            return self._clients._completed(array, with_zeros=True) if self._is_keras else array
         if sizes:
             return self.layout.converted(array, sizes)
         return self.layout.widened(array) if self.has_frozen else self.layout.exchanged(array)
@@ -146,7 +150,7 @@ class SharedModel:
     def completed(self, parameters: np.ndarray, sizes: Sizes = None) -> np.ndarray:
         """The parameters in the present layout, with this process's values for the tensors that they lack."""
         if not self.layout:
-            return parameters
+            return self._clients._completed(parameters) if self._is_keras else parameters
         if sizes:
             own = self.completed(self.layout.read(self.layout.at_start))
             return self.layout.converted(parameters, sizes, own.astype(parameters.dtype, copy=False))

@@ -27,7 +27,7 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     own, checksums = _results(model), comm.allgather_object(zlib.crc32(flat.data))
     if flat.size and not (may_be_same and len(set(checksums)) == 1):
         sums = np.split(comm.allreduce(flat), np.cumsum([x.size for x in values])[:-1])
-        overwritten = {id(x): metric for metric in _overwriting(model.metrics) for x in metric.variables}
+        overwritten = {id(x): metric for metric in overwriting(model.metrics) for x in metric.variables}
         for variable, value, total in zip(variables, values, sums, strict=True):
             total = total if variable.aggregation == "sum" and id(variable) not in overwritten else total / comm.size
             if id(variable) in overwritten and variable.aggregation == "sum" and not np.allclose(total, value):
@@ -36,10 +36,10 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     return {name: (own[name], value) for name, value in _results(model).items()}
 
 
-def _overwriting(held: Any) -> list[Any]:
+def overwriting(held: Any) -> list[Any]:
     """Those that assign and never add, such as a maximum or a last value. Keras declares their variables sums, too."""
     metrics = [each for each in keras.tree.flatten(held) if isinstance(each, keras.Metric)]
-    found = [inner for metric in metrics for inner in _overwriting(getattr(metric, "metrics", []))]
+    found = [inner for metric in metrics for inner in overwriting(getattr(metric, "metrics", []))]
     for metric in metrics:
         code = dis.get_instructions(inspect.unwrap(type(metric).update_state))
         words = {word for each in code for word in (each.opname, each.argrepr, str(each.argval))}

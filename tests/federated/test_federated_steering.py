@@ -1,6 +1,7 @@
 """What a server's program changes between rounds takes effect, or is reported."""
 
 import json
+import pickle
 import shutil
 from functools import partial
 
@@ -243,3 +244,60 @@ def test_a_party_of_an_earlier_release_takes_part_and_is_named(keys, tmp_path, m
     with Deployment(keys, tmp_path, Method(downlink="int8", evaluate_every=1)) as site:
         results, ends = outcomes(site)
     assert results == [[3, 3]] * 6 and "party 'a' trains without the config" in ends[0].stderr
+
+
+# ---- What is reported
+
+
+def losses_of(clients, x, y):
+    torch = pytest.importorskip("torch")
+    with torch.no_grad():
+        return torch.nn.functional.cross_entropy(clients.model(x), y).item()
+
+
+@pytest.mark.parametrize("form", ["tuple", "dict", "dataset", "loader"])
+def test_the_server_evaluates_one_central_test_set(form):
+    torch, plain = pytest.importorskip("torch"), torch_clients()
+    x, y = map(torch.cat, zip(*plain.data, strict=True))
+    dataset = torch.utils.data.TensorDataset(x, y)
+    test = {"tuple": (x, y), "dict": {"x": x, "y": y}, "dataset": dataset}.get(form) or torch.utils.data.DataLoader(
+        dataset, 7
+    )
+    clients = federated.TorchClients(plain.model, plain.loss, [{"x": x, "y": y} for x, y in plain.data], test=test)
+    federation = Federation(clients, Method(evaluate_every=1, downlink="int4"), Alone())
+    report = federation.run(2)[-1]
+    clients.assign(federation.parameters)
+    assert report.metrics["loss"] == pytest.approx(losses_of(clients, x, y)) and not report.evaluated
+
+
+def test_the_training_loss_is_that_of_all_samples():
+    torch, clients = pytest.importorskip("torch"), torch_clients(lr=1e-12, batch=7)
+    clients.data[0] = tuple(each[:3] for each in clients.data[0])
+    wanted = losses_of(clients, *map(torch.cat, zip(*clients.data, strict=True)))
+    assert Federation(clients, Method(codec="int8"), Alone()).run(1)[0].train_metrics == {"loss": pytest.approx(wanted)}
+    assert not Federation(clients, Method(privacy=federated.Local(1.0, 1.0)), Alone()).run(1)[0].train_metrics
+
+
+def test_the_last_report_of_a_stopped_run_is_of_its_result():
+    torch, clients = pytest.importorskip("torch"), torch_clients()
+    federation = Federation(clients, Method(evaluate_every=1, downlink="int4"), Alone())
+    (report,) = federation.run(5, lambda _: federation.stop())
+    clients.assign(federation.parameters)
+    assert report.metrics["loss"] == pytest.approx(losses_of(clients, *map(torch.cat, zip(*clients.data, strict=True))))
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_restarted_server_reports_the_training_loss_that_on_round_has_missed(keys, tmp_path, is_stored):
+    """The stored sample is the state that the other case writes."""
+    wanted = Federation(torch_clients(), comm=Alone()).run(1)[0].train_metrics
+    if is_stored:
+        shutil.copy(HERE / "training-1" / "state", tmp_path)
+    for _ in range(1 if is_stored else 2):
+        for name in "state.reported", "reports":
+            (tmp_path / name).unlink(missing_ok=True)
+        with Deployment(keys, tmp_path, rounds=1, clients=torch_clients, state=tmp_path / "state") as site:
+            site.serve()
+            site.join(*NAMES)
+            well([site.end(name) for name in ("server", *NAMES)])
+        report = pickle.loads(bytes.fromhex((tmp_path / "reports").read_text()))
+        assert report.train_metrics == pytest.approx(wanted) and wanted["loss"] > 0

@@ -116,10 +116,13 @@ def test_drawn_programs_equal_one_process(backend, ranks, tmp_path):
     assert f"{count} of {count} programs agree" in output
 
 
-@pytest.mark.parametrize("backend", BACKENDS[1:] if IS_QUICK else BACKENDS)
-def test_a_federation_saves_what_it_reports(backend, tmp_path):
+FEDERATIONS = [*itertools.product(BACKENDS, ("federation.py", "federation_metrics.py"))]
+
+
+@pytest.mark.parametrize(("backend", "program"), [FEDERATIONS[i] for i in (1, 2, 4)] if IS_QUICK else FEDERATIONS)
+def test_a_federation_saves_what_it_reports(backend, program, tmp_path):
     tests = os.pathsep.join(filter(None, [str(RANKS.parents[1]), os.environ.get("PYTHONPATH")]))
-    assert "federated" in run(backend, 3, RANKS.with_name("federation.py"), tmp_path, PYTHONPATH=tests)
+    assert "federated" in run(backend, 3, RANKS.with_name(program), tmp_path, PYTHONPATH=tests)
 
 
 @pytest.mark.skipif(IS_QUICK, reason="five processes compile the model")

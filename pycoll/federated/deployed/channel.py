@@ -25,6 +25,8 @@ FROZEN_WEIGHTS = 254
 CONFIG = 253
 #: The key in a hello by which a party says that it takes CONFIG and the flags of Form. Those up to 0.5.0 do not.
 EXTENSIONS = "extensions"
+#: The key in a hello for Schema.summaries. Parties up to 0.6.0 lack it.
+SUMMARIES = "summaries"
 MOST_TEXT = 1000  # bytes of a notice
 PIECE = 1 << 20  # bytes of an array in one message
 

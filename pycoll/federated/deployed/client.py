@@ -27,7 +27,19 @@ from ..schema import Schema
 from ..shared_model import WITH_FROZEN
 from ..steering import MOST_BYTES
 from .budget import Budget
-from .channel import CONFIG, EXTENSIONS, FROZEN_WEIGHTS, MOST_TEXT, NOTICE, SERVICE, VERSION, Channel, Header, printable
+from .channel import (
+    CONFIG,
+    EXTENSIONS,
+    FROZEN_WEIGHTS,
+    MOST_TEXT,
+    NOTICE,
+    SERVICE,
+    SUMMARIES,
+    VERSION,
+    Channel,
+    Header,
+    printable,
+)
 from .deployment import Party, guard_of, key_of
 from .party_state import PartyState
 
@@ -98,7 +110,8 @@ class Client:
         assert isinstance(connection, SecureConnection)
         try:
             connection.most_bytes = most_bytes(SERVICE)
-            hello = {"protocol": VERSION, EXTENSIONS: 1, **self._schema.facts(), **self._schema.model.outline}
+            hello = {"protocol": VERSION, EXTENSIONS: 1, SUMMARIES: self._schema.summaries}
+            hello |= {**self._schema.facts(), **self._schema.model.outline}
             connection.request("hello", json.dumps(hello).encode(), seconds)
             return Channel(connection, self._welcome(parse_json(connection.receive(seconds).decode())))
         except BaseException:

@@ -25,7 +25,7 @@ from ..links import Record
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
 from ..schema import Schema
 from ..shared_model import OUTLINE, WITH_FROZEN
-from .channel import EXTENSIONS, SERVICE, VERSION, Channel, printable
+from .channel import EXTENSIONS, SERVICE, SUMMARIES, VERSION, Channel, printable
 from .deployment import Server, key_of
 from .reply_store import ReplyStore
 from .session import Session
@@ -61,6 +61,7 @@ class Gateway:
         self._warn_at = 0.0  # when the log next names those who have not answered
         self._sent = self._received = 0  # bytes of sessions that have ended
         self.knows_forms = True  # until a party of an earlier release has come
+        self.has_summaries = True
 
     def __enter__(self) -> Gateway:
         host, port, parties = self.settings.host, self.settings.port, len(self._numbers)
@@ -255,6 +256,7 @@ class Gateway:
             client, silence = self._numbers[party], self.settings.silence
             session = Session(self, Channel(connection, silence), client, has_extensions=EXTENSIONS in theirs)
             self.knows_forms &= session.has_extensions
+            self.has_summaries &= theirs.get(SUMMARIES) == self.schema.summaries
             if (
                 not session.has_extensions
                 and model.statistics

@@ -77,6 +77,10 @@ def _forward(model: torch.nn.Module, inputs: Any, labels: Any = None) -> Any:
     return model(*args, **kwargs)
 
 
+def takes_argument(model: torch.nn.Module, name: str) -> bool:
+    return name in _signature(model)[0]
+
+
 def _signature(model: Any) -> tuple[list[str], list[str], set[Any]]:
     """The names of the arguments of forward(), those without a default, and the kinds of all."""
     if isinstance(model, torch.jit.ScriptModule):

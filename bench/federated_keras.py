@@ -1,0 +1,3 @@
+from federations.keras_rounds import main
+
+raise SystemExit(main())

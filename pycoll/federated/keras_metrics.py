@@ -1,0 +1,113 @@
+"""The variables of a Keras model's metrics. Their sum over clients gives an AUC or a recall over all samples."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import keras
+import numpy as np
+
+from ..keras.metrics import overwriting
+
+_COMPILED = "compile_metrics"  # Keras's container of the metrics that compile() was given
+
+
+class MetricStates:
+    """Keras builds a model's metrics on the first batch, which a server never has. So this builds a second container.
+
+    predict: returns the outputs for a batch, or None; it is called only for a model that does not declare its outputs.
+    is_custom: the program's own code stands between the model and the values that a client reports.
+    Raises what Keras raises if that does not suffice to build the metrics.
+    """
+
+    def __init__(self, model: Any, predict: Callable[[], Any], *, is_custom: bool = False) -> None:
+        self._model, self._container, self._is_custom = model, None, is_custom
+        named: dict[str, Any] = {}
+        weighted: list[str] = []
+        if own := next((each for each in model.metrics if each.name == _COMPILED), None):
+            self._container = container = _built_like(own, _outputs_of(model, predict))
+            named = dict(zip(container.result(), container.metrics, strict=True))
+            weighted = list(named)[len(named) - len(keras.tree.flatten(own._user_weighted_metrics or [])) :]
+        #: The names that compile() gives to scalars.
+        self.compiled = [name for name, metric in named.items() if _is_scalar(metric.result())]
+        # A loss is a mean by samples already, and those of several outputs appear only with the first batch.
+        self._others = [each for each in model.metrics if each is not own and not each.name.endswith("loss")]
+        named |= {each.name: each for each in self._others}
+        odd = list(map(id, overwriting(list(named.values()))))
+        self._summed = {name for name, metric in named.items() if id(metric) not in odd and _adds_up(metric)}
+        self.not_means = frozenset(name for name, each in named.items() if name in weighted or not _is_mean(each))
+        self._variables = _variables_of([self._container, *self._others])
+        self.count = sum(math.prod(each.shape) for each in self._variables)
+
+    def read(self, values: Mapping[str, float]) -> tuple[np.ndarray, set[str]]:
+        """The model's states after a client's pass, and the names among its `values` that follow from them."""
+        own = [each for each in self._model.metrics if each.name == _COMPILED]
+        parts = [keras.ops.convert_to_numpy(each).ravel() for each in _variables_of([*own, *self._others])]
+        states = np.concatenate([np.empty(0), *parts])
+        if states.size != self.count:  # A custom step does not use them, or the model was compiled again.
+            return np.zeros(self.count), set()
+        explained = self._summed & values.keys()
+        if self._is_custom or _has_own_step(self._model):
+            results = _scalars(self._model.get_metrics_result())
+            explained = {n for n in explained & results.keys() if np.isclose(results[n], values[n], equal_nan=True)}
+        if not (is_finite := np.isfinite(states)).all():
+            return np.where(is_finite, states, 0), {name for name in explained if math.isfinite(values[name])}
+        return states, explained
+
+    def results(self, sums: np.ndarray) -> dict[str, float]:
+        """Of the sums of what read() gave."""
+        ends = np.cumsum([math.prod(each.shape) for each in self._variables])
+        for variable, values in zip(self._variables, np.split(sums, ends), strict=False):
+            whole = values if "float" in variable.dtype else values.round()
+            variable.assign(whole.reshape(variable.shape).astype(variable.dtype))
+        results = dict(self._container.result()) if self._container else {}
+        found = _scalars(results | {each.name: each.result() for each in self._others})
+        for metric in filter(None, [self._container, *self._others]):
+            metric.reset_state()
+        return found
+
+
+def _outputs_of(model: Any, predict: Callable[[], Any]) -> Any:
+    if not (outputs := getattr(model, "outputs", None)):
+        return predict()
+    declared = outputs[0] if len(outputs) == 1 else model.output
+    return keras.tree.map_structure(lambda each: keras.ops.zeros([n or 1 for n in each.shape], each.dtype), declared)
+
+
+def _built_like(own: Any, outputs: Any) -> Any:
+    """It shares the user's metric objects. The targets only decide which kind of mean a name such as "accuracy" is."""
+    container = type(own)(own._user_metrics, own._user_weighted_metrics, output_names=own.output_names)
+    stand_in = keras.ops.zeros((1, 1)) if outputs is None else outputs
+    container.build(stand_in, stand_in)
+    if outputs is not None and not all(each.variables for each in container.metrics):  # as F1Score, by its classes
+        container.update_state(outputs, outputs)
+        container.reset_state()
+    return container
+
+
+def _variables_of(metrics: list[Any]) -> list[Any]:
+    return list({id(each): each for metric in metrics if metric is not None for each in metric.variables}.values())
+
+
+def _adds_up(metric: Any) -> bool:
+    return bool(metric.variables) and all(each.aggregation == "sum" for each in metric.variables)
+
+
+def _is_mean(metric: Any) -> bool:
+    return type(metric).result is keras.metrics.Mean.result
+
+
+def _has_own_step(model: Any) -> bool:
+    """Whether the program's own code may report other values than those of the metrics."""
+    names = ("fit", "evaluate", "train_step", "test_step", "compute_metrics")
+    return any(name in vars(model) or getattr(type(model), name) is not getattr(keras.Model, name) for name in names)
+
+
+def _is_scalar(value: Any) -> bool:
+    return not isinstance(value, dict) and len(getattr(value, "shape", ())) == 0
+
+
+def _scalars(results: Mapping[str, Any]) -> dict[str, float]:
+    return {name: float(keras.ops.convert_to_numpy(value)) for name, value in results.items() if _is_scalar(value)}
