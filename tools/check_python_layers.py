@@ -47,7 +47,7 @@ LAYERS: dict[str, set[str]] = {
     "codec": GROUND | {"messages", "trace"},
     "trace": GROUND | {"messages", "control", "environment", "torch_internals"},
     "bootstrap": GROUND | {"environment", "control", "trace"},
-    "membership": GROUND | START | {"control", "messages"},
+    "membership": GROUND | START | {"control", "messages", "trace"},
     "comm": TALK | START,
     "loopback": TALK | START,
     "weights": TALK,

@@ -164,7 +164,7 @@ class TorchClients:
         if isinstance(test, Mapping):
             return str in map(type, test)
         if isinstance(test, tuple) and test and torch.is_tensor(test[-1]):  # Without a loss, an entry may be a tensor.
-            return len(test) != len(self.data) or (self.loss is not None and not _are_alike(test))
+            return len(test) != len(self.data) or (self.loss is not None and not _have_one_type(test))
         if isinstance(test, (DataLoader, IterableDataset)):
             return True
         return isinstance(test, Dataset) and len(test) != len(self.data)  # type: ignore[arg-type]
@@ -341,7 +341,7 @@ class TorchClients:
         return layout.flat(squares, layout.with_frozen if len(parameters) > layout.count else layout.names)
 
 
-def _are_alike(entries: Sequence[Any]) -> bool:
+def _have_one_type(entries: Sequence[Any]) -> bool:
     """Whether they could be the inputs of several clients, which are their own targets."""
     return len({(getattr(each, "dtype", None), getattr(each, "shape", (0,))[1:]) for each in entries}) == 1
 

@@ -55,11 +55,11 @@ def _run_steps(model: Any, function: Any, arrays: Arrays, batch: int) -> Mapping
 
     structure, floatx = keras.tree.lists_to_tuples(arrays), keras.config.floatx()
     columns = [x.astype(floatx, copy=False) if x.dtype.kind == "f" else x for x in keras.tree.flatten(structure)]
-    starts, together = range(0, len(columns[0]), batch), model.steps_per_execution
+    starts, steps = range(0, len(columns[0]), batch), model.steps_per_execution
     model.reset_metrics()
     logs = {}
-    for first in range(0, len(starts), together):
-        parts = ([tf.constant(x[start : start + batch]) for x in columns] for start in starts[first : first + together])
+    for first in range(0, len(starts), steps):
+        parts = ([tf.constant(x[start : start + batch]) for x in columns] for start in starts[first : first + steps])
         logs = function(keras.tree.pack_sequence_as(structure, part) for part in parts)
     return logs
 

@@ -113,8 +113,8 @@ if comm.rank == 0:
     assert Federation(clients, comm=Alone()).run(1)[0].train_metrics == pytest.approx(wanted, abs=1e-4)
 
     # The steps are those of fit(), also with a last short batch and an average of the weights.
-    model, together = binary(), 1 if keras.backend.backend() == "torch" else 3
-    model.compile(keras.optimizers.SGD(0.1, 0.5, use_ema=True), "binary_crossentropy", steps_per_execution=together)
+    model, steps = binary(), 1 if keras.backend.backend() == "torch" else 3
+    model.compile(keras.optimizers.SGD(0.1, 0.5, use_ema=True), "binary_crossentropy", steps_per_execution=steps)
     clients = KerasClients(model, [(x[:30], y[:30])], batch=7)
     first = clients.parameters()
     ours = clients.train(0, first, 0)

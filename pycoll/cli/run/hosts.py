@@ -270,7 +270,7 @@ def follow_connection(job: Job, feeder: Feeder | None) -> None:
                 elif word == "input" and feeder:
                     feeder.put(rest)
                 elif word == "lost":
-                    job.told.put((word, int(rest)))
+                    job.reports.put((word, int(rest)))
                 elif word == "end":
                     job.give_up = 0
                 elif word == "suspend":

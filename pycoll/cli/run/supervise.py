@@ -68,7 +68,7 @@ class Job:
     first: Collection[int] = ()  # the ranks that were started at the beginning
     is_part: bool = False  # Other hosts have ranks too.
     tell: Callable[[Report], None] | None = None
-    told: queue.SimpleQueue[Report] = field(default_factory=queue.SimpleQueue)  # what other hosts have reported
+    reports: queue.SimpleQueue[Report] = field(default_factory=queue.SimpleQueue)  # what other hosts have reported
     hung: dict[int, float] = field(default_factory=dict)  # rank -> when it was sent SIGTERM
     history: History = field(default_factory=History)
     number: Callable[[int], int] = int  # of the rank that is a process
@@ -122,8 +122,8 @@ class Job:
 
     def follow_members(self, roster: Roster, ended: dict[int, int]) -> None:
         """Reads what the ranks have written down. Their exit codes were read before, so none is newer than that."""
-        while not self.told.empty():
-            roster.hear(self.told.get())
+        while not self.reports.empty():
+            roster.hear(self.reports.get())
         running = roster.running()
         exits = [("exit", rank, ended[rank]) for rank in running if rank in ended]
         for report in (*reports_of(self.folder, running, self.first), *exits):

@@ -61,8 +61,6 @@ def on_snapshot(_result, _self, model, optimizer, *_, schedule):
 
 def obey(model, _inputs):
     time.sleep(PACE)
-    if (FOLDER / "finish").exists():
-        seen["arguments"].steps = int((FOLDER / "finish").read_text())
     if (FOLDER / f"hang.{os.getpid()}").exists():
         time.sleep(3600)
     if (FOLDER / "raise").exists():
@@ -103,6 +101,8 @@ def on_grow(step, handover, _given):
     comm = handover.comm
     member = comm.members[comm.rank]
     check_metrics(member)
+    if (FOLDER / "finish").exists():  # A rank that joins at the last step must know it too, as it would from --steps.
+        seen["arguments"].steps = int((FOLDER / "finish").read_text())
     facts = {"counted": comm.metrics()["steps"], "local": os.environ.get("LOCAL_RANK"), "address": comm.join_address}
     log("step", step=step, member=member, members=comm.members, **facts, **state())
 
