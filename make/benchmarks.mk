@@ -43,6 +43,10 @@ bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup
 	mkdir -p out
 	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
 
+MANY_HOSTS := $(foreach delay,20mbit 20mbit:20ms,$(foreach hosts,2 4 8 16,$(hosts):$(delay))) 4x2:20mbit:20ms
+bench-many-hosts: $(OPENMPI)/build $(OPENMPI)/demo
+	.venv/bin/python bench/many_hosts.py --networks $(MANY_HOSTS) --methods auto ddp=auto gloo gloo-powersgd --json out/many-hosts.json
+
 bench-federated: $(OPENMPI)/build $(OPENMPI)/demo .venvs/flower/.stamps/setup
 	mkdir -p out
 	.venv/bin/python bench/federated_rounds.py --json out/federated-rounds.json

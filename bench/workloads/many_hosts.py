@@ -3,14 +3,15 @@
     sudo .venv/bin/python bench/many_hosts.py --networks 8:20mbit:20ms 4x2:20mbit --methods auto ddp=elias:2 gloo
 
 A network is HOSTS[xRANKS]:RATE[:DELAY], with the delay one way. A method is a codec of DistributedOptimizer, the same
-after "ddp=" for an unchanged DDP script under PYCOLL_CODEC, or "gloo" for that script without pycoll.
+after "ddp=" for an unchanged DDP script under PYCOLL_CODEC, "gloo" for that script without pycoll, or "gloo-powersgd"
+for Gloo with torch's PowerSGD hook of rank 4.
 
 Two cores cannot compute for so many ranks. So each layer sleeps, as a host does beside its GPU, and returns a stored
 random gradient. Lossless compression is off, so that dense bytes are the nominal ones. Everything else is real.
 All ranks must end with the same weights, close to those of exact means.
 
     bound   the forward pass, then the longer of the backward pass and of the nominal bytes on one link, and one delay.
-            The nominal bytes are those of the codec in a ring, and of two bits for "auto".
+            The nominal bytes are those of the codec or of PowerSGD's factors in a ring, and of two bits for "auto".
     sent    what the first host's interface carried, over those bytes.
 
 Steps are medians of the last four. The exit code is 1 if a step of pycoll takes over --most times its bound.
@@ -43,6 +44,7 @@ from pycoll.quantities import parse_seconds
 
 PAYLOAD = 1448 / 1514  # of a full Ethernet frame
 TIMED_STEPS, GLOO_STEPS = 4, 3  # DDP makes its buckets in the first two.
+POWER_SGD, POWER_SGD_RANK = "gloo-powersgd", 4
 BITS = {"auto": 2, "gloo": 32, "int8": 8.125, "int4": 4.25}  # Other codecs have them in their names.
 
 
@@ -81,7 +83,7 @@ def main() -> None:
             results.append(row := measure(network, method, args))
             ratios = f"over the bound {row['step'] / row['bound']:.2f}  sent {row['sent']:.2f}"
             say(f"{network:17} {method:16} step {row['step']:5.2f} s  {ratios}")
-    worst = max((row["step"] / row["bound"] for row in results if row["method"] != "gloo"), default=0)
+    worst = max((row["step"] / row["bound"] for row in results if not row["method"].startswith("gloo")), default=0)
     targets.check("worst step over its bound", worst, most=args.most)
     save(args.json, "pycoll-many-hosts/1", {"torch": torch.__version__}, settings=settings_of(args), results=results)
     targets.exit()
@@ -93,7 +95,8 @@ def measure(network: str, method: str, args: argparse.Namespace) -> dict[str, An
     places = [host for host in range(hosts) for _ in range(each)]
     found = training.agreed(training.run(places, partial(train, method, len(places), args), 900, rate, *delay))
     codec = method.removeprefix("ddp=")
-    per_element = BITS.get(codec) or float(codec.partition(":")[2])
+    factors = {POWER_SGD: 32 * 2 * POWER_SGD_RANK / args.width}
+    per_element = (BITS | factors).get(codec) or float(codec.partition(":")[2])
     nominal = args.layers * args.width * (args.width * per_element / 8 + 4) * 2 * (hosts - 1) / hosts
     sending = 8 * nominal / (bits(rate) * PAYLOAD)
     bound = args.compute / 3 + max(args.compute * 2 / 3, sending) + sum(map(parse_seconds, delay))
@@ -132,9 +135,11 @@ def distribute(method: str, net: nn.Module) -> tuple[nn.Module, Any]:
     if method.startswith("ddp="):
         os.environ["PYCOLL_CODEC"] = method.removeprefix("ddp=")
         _pycoll_torch.register()  # torch was imported before the variable was set.
-    elif method != "gloo":
+    elif not method.startswith("gloo"):
         return net, pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec=method)
     training.start_process_group("gloo")
+    if method == POWER_SGD:
+        return training.ddp(net, "powersgd", POWER_SGD_RANK), optimizer
     return nn.parallel.DistributedDataParallel(net), optimizer
 
 
