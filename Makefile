@@ -59,7 +59,7 @@ help-all: ## this list
 	@$(call describe,[a-z-]+,20s)
 
 # The first result comes before torch is installed, which may take longer than all the rest.
-demo: demo-build ## ring, tree and codecs beside mpi4py; torch's calls beside Gloo; training on real digits; out/*.png
+demo: demo-build ## ring, tree and codecs compared with mpi4py; torch's calls compared with Gloo; training on real digits; out/*.png
 	@echo
 	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py
 	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py --transport mpi --no-codecs
@@ -97,7 +97,7 @@ CHANGED = $(shell { git diff --name-only --diff-filter=d $(BASE) -- 2>/dev/null 
   git ls-files -o --exclude-standard; } | sort -u)
 CHANGED_PYTHON = $(filter %.py %.pyi,$(CHANGED))
 CHANGED_CXX = $(filter %.h %.cc %.cu,$(CHANGED))
-check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/lint stand-in ## in two minutes: a test a subject, linters on what changed
+check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/lint stand-in ## in two minutes: one test per subject, linters on what changed
 	$(call cpp_tests,cpp,,PYCOLL_TEST_QUICK=1,-j $(JOBS))
 	$(if $(CHANGED_PYTHON),.venv/bin/ruff check $(CHANGED_PYTHON) && .venv/bin/ruff format --check $(CHANGED_PYTHON))
 	$(if $(CHANGED_CXX),.venv/bin/clang-format --dry-run -Werror $(CHANGED_CXX))
@@ -165,7 +165,7 @@ $(OPENMPI)/proxy: | $(OPENMPI)/setup
 	  else echo "no tinyproxy: its tests are skipped"; fi
 
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
-stand-in: $(OPENMPI)/build ## what the tests of CUDA run on where there is no GPU
+stand-in: $(OPENMPI)/build ## the CUDA mock, on which the tests run without a GPU
 	@test ! -e build/openmpi/libpycoll_cuda_kernels.a || { \
 	  $(call step,mock,Compiling for the CUDA mock,$(CMAKE) --build build/openmpi -j $$(($(JOBS) + 1)) --target cuda_module); }
 
@@ -204,7 +204,7 @@ cpp-test: build/core ## the C++ tests
 	$(call cpp_tests,cpp,,,-j $(JOBS))
 
 comma := ,
-bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 8 minutes; out/ordinary.json and .png
+bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, compared with mpi4py and Gloo; 8 minutes; out/ordinary.json and .png
 	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
 
 # These modules only have to be right, and compile in half the time without optimization.
@@ -347,9 +347,9 @@ release-checks: ## the whole of each stage that .ci/run shortens, and the random
 message-programs: ## 2,000 random programs of messages, none of which may stall; root
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
 device-differential: ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
-mutations: ## what the tests of CUDA find if it is taken away; ONLY="staging lead" for some
+mutations: ## mutation tests of the CUDA code; ONLY="staging lead" for some
 mpich-test: ## the tests that start ranks by MPI or send over it, under MPICH
-mpi-test: ## Open MPI 4 and 5, MPICH 3 to 5, MVAPICH, Intel MPI and a build for it, and beside PETSc; needs micromamba
+mpi-test: ## Open MPI 4 and 5, MPICH 3 to 5, MVAPICH, Intel MPI and a build for it, and together with PETSc; needs micromamba
 slurm-test: ## sbatch, salloc and srun on a real Slurm of two nodes; root, Debian or Ubuntu
 pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
 tcp-test: ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
@@ -357,35 +357,36 @@ asan: ## the C++ tests under the address and undefined-behaviour sanitizers
 tsan: ## the C++ tests under the thread sanitizer
 arm-test: ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
 torch-suite: ## PyTorch's own distributed tests over pycoll, and over Gloo
-released-test: ## each release's own examples, snippets and tests against this build; RELEASED="--help" says what it takes
+released-test: ## each release's own examples, snippets and tests against this build; RELEASED="--help" lists the options
 differential: ## 30,000 random torch.distributed programs over pycoll and Gloo
-option-differential: ## 300 drawn scripts of DDP and FSDP2, on plain Gloo and under --codec; root
+option-differential: ## 300 random scripts of DDP and FSDP2, on plain Gloo and under --codec; root
 apps-test: ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
 ignite-suite: ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
 optimizers-test: ## every optimizer of timm and pytorch-optimizer through every wrapper; 3 minutes
 keras-test: ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
-simulate: ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, planted mistakes; or SIMULATE="--help"
-model-check: ## how ranks agree on who goes on, by Spin
-preemption: ## 100 drawn lives of a job on preemptible hosts; root; PREEMPTION="--help" says what it takes
-faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, drawn by a seed; FAULTS="--help" says what it takes
+simulate: ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, mutations; or SIMULATE="--help"
+model-check: ## the membership protocol, checked by Spin
+preemption: ## 100 random fault sequences of a job on preemptible hosts; root; PREEMPTION="--help" lists the options
+faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, chosen by a seed; FAULTS="--help" lists the options
 
 # ---- The recipes of these targets are in make/benchmarks.mk.
 bench-readme: ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
-bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, beside Gloo, its hooks and one machine; root, 20 GB, two hours
-bench-apps: ## whole workloads beside Gloo and two bounds; 22 minutes; out/apps.json and .png
-bench-peers: ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
-bench-codec: ## codecs beside memory bandwidth and torch; allreduce with each of them
-bench-accuracy: ## seconds to 97 % test accuracy over slow links, beside DDP on Gloo; root, an hour
-bench-language: ## a small GPT's loss against bytes and seconds, beside DDP on Gloo; root, an hour
-bench-training: ## quantizers, error reset and SparseLoCo on small tasks, beside three baselines; root, several hours
-bench-auto: ## --codec auto in 18 unchanged scripts, and beside the best fixed codec in 40 conditions; root, 40 minutes
-bench-hosts: ## allreduce between hosts beside Open MPI and MPICH; root
-bench-federated: ## deployed rounds and Fashion-MNIST beside Flower; root, half an hour
-bench-mapreduce: ## word count and index of 2 GiB beside PySpark; Java, half an hour
-bench-pool: ## tiny tasks a second by TaskPool, beside mpi4py.futures
-bench-trace: ## what events and pycoll top cost, clocks, 500 culprits; root, 20 minutes
-gpu: ## on a machine with a GPU: build, tests, speeds beside targets and peers, in 8 minutes on 16 cores; bench/results/DATE-gpu.md
-gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" says what it takes
-simgrid: ## the predictions of pycoll advise beside SimGrid at 1,024 ranks; needs Debian's python3-simgrid
+bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, compared with Gloo, its hooks and one machine; root, 20 GB, two hours
+bench-apps: ## whole workloads compared with Gloo and two bounds; 22 minutes; out/apps.json and .png
+bench-peers: ## repeated calls compared with tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
+bench-codec: ## codecs compared with memory bandwidth and torch; allreduce with each of them
+bench-accuracy: ## seconds to 97 % test accuracy over slow links, compared with DDP on Gloo; root, an hour
+bench-language: ## a small GPT's loss against bytes and seconds, compared with DDP on Gloo; root, an hour
+bench-training: ## quantizers, error reset and SparseLoCo on small tasks, compared with three baselines; root, several hours
+bench-auto: ## --codec auto in 18 unchanged scripts, and compared with the best fixed codec in 40 conditions; root, 40 minutes
+bench-hosts: ## allreduce between hosts compared with Open MPI and MPICH; root
+bench-many-hosts: ## a training step on 2 to 16 near and distant hosts, compared with Gloo and its PowerSGD hook; root, 15 minutes
+bench-federated: ## deployed rounds and Fashion-MNIST compared with Flower; root, half an hour
+bench-mapreduce: ## word count and index of 2 GiB compared with PySpark; Java, half an hour
+bench-pool: ## tiny tasks a second by TaskPool, compared with mpi4py.futures
+bench-trace: ## overhead of events and pycoll top, clock alignment, diagnosis of 500 faults; root, 20 minutes
+gpu: ## on a machine with a GPU: build, tests, speeds compared with targets and peers, in 8 minutes on 16 cores; bench/results/DATE-gpu.md
+gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" lists the options
+simgrid: ## the predictions of pycoll advise compared with SimGrid at 1,024 ranks; needs Debian's python3-simgrid
 
 include $(wildcard make/*.mk)

@@ -16,9 +16,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from collectives import defaults
 from collectives.everyday.plan import PEERS
 from collectives.everyday.results import comparisons_of, faults_of
-from harness import BENCH, ROOT, machine
+from harness import BENCH, ROOT, index, machine
 from harness.command import fail, parser_of
 from harness.document import write
 from harness.hosts import bits, require_hosts
@@ -26,6 +27,7 @@ from training.finetune import report, steps
 from training.finetune.results import GLOBAL_BATCH, POWER_SGD, Results, name_of, rate_name
 from training.suite.report import Report
 from training.suite.tasks import ORDINARY_TASKS
+from workloads import scaling
 from workloads.results import cells_by_setting
 
 RESULTS, IMAGES = BENCH / "results" / "readme", ROOT / "docs" / "images"
@@ -45,10 +47,11 @@ CALLS = {
     "2x4-mpi": ("All calls over MPI", "2 hosts of 4 ranks, 200 Mbit/s"),
     "10gbit": ("All calls over MPI", "2 hosts, 10 Gbit/s"),
 }
-SUITE = BENCH / "results" / "2027-01-02-training-suite.json"
-SMALL_BATCH_TRAINING = BENCH / "results" / "2027-01-02-finetune-small-batch.json"  # RUNS times only its steps.
+SUITE = BENCH / "results" / "training-suite.json"
+SMALL_BATCH_TRAINING = BENCH / "results" / "finetune-small-batch.json"  # RUNS times only its steps.
 README, TRAINING_PAGE = ROOT / "README.md", ROOT / "docs" / "performance" / "training.md"
 OVERVIEW = ROOT / "docs" / "performance.md"
+MANY_HOSTS, RANKS = BENCH / "results" / "many-hosts.json", BENCH / "results" / "ranks.json"
 TOKENS = 128  # of a sequence
 
 
@@ -104,9 +107,12 @@ def tables() -> dict[tuple[Path, str], str]:
         (README, "headline"): headline(finetuning()),
         (README, "other results"): other_results(),
         (TRAINING_PAGE, "times"): finetuning().table(),
-        (TRAINING_PAGE, "steps"): steps.table(finetuning()),
+        (TRAINING_PAGE, "steps"): steps.table(finetuning(), ["20mbit"]),
         (TRAINING_PAGE, "steps of the small batch"): steps.table(finetuning("small-batch")),
         (OVERVIEW, "conditions"): conditions(),
+        (TRAINING_PAGE.with_name("hosts.md"), "many hosts"): scaling.table(json.loads(MANY_HOSTS.read_text())),
+        (ROOT / "docs" / "algorithms.md", "defaults"): defaults.table(),
+        (index.RESULTS / "README.md", "index"): index.table(),
     }
 
 
@@ -161,7 +167,7 @@ def conditions() -> str:
     mpi = re.findall(r"\d+\.\d+\.\d+", found["calls"]["versions"]["openmpi"])
     commits = list(dict.fromkeys(document["environment"]["commit"][:7] for document in found.values()))
     return (
-        f"The README's speeds were measured at commit{'s' * (len(commits) > 1)} {', '.join(commits)} "
+        f"The README's tables were measured at commit{'s' * (len(commits) > 1)} {', '.join(commits)} "
         f"on {place['cores']} cores of an {place['machine']}, "
         f"with torch {torch.partition('+')[0]}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
     )
@@ -186,6 +192,8 @@ def main() -> None:
     names = "finetune", "small-batch"
     batches = {TOKENS * stored(name)["settings"]["sequences"]: finetuning(name) for name in names}
     report.plot_gains(batches, dict(zip(batches, break_evens(), strict=True)), IMAGES / "second-machine.png")
+    losses = Report(json.loads(RANKS.read_text())["runs"])
+    scaling.plot(json.loads(MANY_HOSTS.read_text()), losses, IMAGES / "many-hosts.png")
     print(headline(finetuning()), other_results(), sep="\n\n")
 
 

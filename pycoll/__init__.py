@@ -1,4 +1,4 @@
-"""pycoll: collective communication with a C++/CUDA core and a thin Python API.
+"""pycoll: collective communication for training on slow links, with a C++/CUDA core.
 
     import numpy as np, pycoll
     comm = pycoll.init()                 # under mpirun, torchrun, or alone

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Who may import whom in pycoll/: the table of docs/architecture.md, checked; and that nothing is imported in a circle.
+"""Who may import whom in pycoll/: the layers of docs/architecture.md, checked; and that no imports form a cycle.
 
 Imports under `if TYPE_CHECKING:` and within functions count like any other.
 Four more rules: only control/ opens network sockets, only listed modules load a pickle, only comm/ uses a
@@ -70,6 +70,7 @@ LAYERS: dict[str, set[str]] = {
 }
 LAYERS["cli"] = set(LAYERS)
 LAYERS["__init__"] = set(LAYERS)
+LAYERS["__main__"] = {"cli"}
 # The packages of torch/, with the others of them that each may import. All may import the backend beside them.
 TORCH_PACKAGES = {"payloads": set(), "ddp": {"payloads"}, "fsdp": {"payloads"}}
 

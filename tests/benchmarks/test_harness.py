@@ -39,7 +39,7 @@ def test_a_result_file_is_resumed_only_with_its_schema_and_settings(tmp_path):
     document.save(args.json, "a/1", settings=document.settings_of(args), runs=[1 / 3])
     found = document.resume(args.json, "a/1", {"hosts": 4})
     assert list(found) == ["schema", "environment", "settings", "runs"] and found["runs"] == [0.333333]
-    stored = json.loads((BENCH / "results" / "2026-12-26-survivors.json").read_text())
+    stored = json.loads((BENCH / "results" / "survivors.json").read_text())
     assert found["environment"].keys() == {*stored["environment"], "changed"}
     with pytest.raises(ValueError, match="other settings"):
         document.resume(args.json, "a/1", {"hosts": 2})

@@ -24,7 +24,7 @@ import pycoll  # noqa: E402
 from pycoll.cli.advise import evidence  # noqa: E402
 from pycoll.gradients.candidates import EXTRA_STEPS  # noqa: E402
 
-STORED = ROOT / "bench/results/2027-01-02-language-model.json"
+STORED = ROOT / "bench/results/language-model.json"
 
 
 def test_a_text_has_two_parts_that_share_nothing(tmp_path):

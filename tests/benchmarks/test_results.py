@@ -17,6 +17,12 @@ def test_every_result_names_its_commit_and_processor():
     assert not [name for name, place in places.items() if place.get("machine") in (None, "x86_64", "aarch64")]
 
 
+def test_results_are_named_by_subject_and_no_page_only_points_elsewhere():
+    assert not [file.name for file in FILES if re.match(r"\d{4}-", file.name) and not file.stem.endswith("-gpu")]
+    pages = (BENCH.parent / "docs").rglob("*.md")
+    assert not [page.name for page in pages if re.search(r"^#+ Moved", page.read_text(), re.MULTILINE)]
+
+
 def test_the_pages_have_the_stored_results_of_clean_commits():
     for (page, name), text in readme.tables().items():
         assert readme.marked(name).search(page.read_text())[0] == text
@@ -25,9 +31,8 @@ def test_the_pages_have_the_stored_results_of_clean_commits():
 
 
 def test_the_sentences_of_the_readme_have_the_stored_results():
-    ordinary, small = readme.break_evens()
+    _, small = readme.break_evens()
     slowest, slow = (small / readme.finetuning("small-batch").gain("auto", rate) for rate in ("20mbit", "100mbit"))
     text = readme.README.read_text()
     assert f"`auto` itself takes {readme.finetuning().seconds('auto', '20mbit'):.0f} s" in text
-    assert f"at {small:.1f} to {ordinary:.1f} times" in text
     assert f"{100 * (slow - 1):.0f} % longer at 100 Mbit/s, and {slowest:.1f} times as long at 20 Mbit/s" in text

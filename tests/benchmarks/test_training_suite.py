@@ -20,7 +20,7 @@ from training.suite.tasks import SCALED
 from pycoll.cli.advise import evidence
 from pycoll.gradients.candidates import EXTRA_STEPS, HOST_FACTORS, MUON_EXTRA_STEPS
 
-STORED = BENCH / "results/2027-01-02-training-suite.json"
+STORED = BENCH / "results/training-suite.json"
 
 
 @pytest.mark.slow
@@ -51,7 +51,7 @@ def test_auto_counts_the_further_steps_that_were_measured():
 
 
 def test_auto_counts_the_hosts_as_was_measured():
-    report = Report(json.loads((BENCH / "results/2027-01-04-ranks.json").read_text())["runs"])
+    report = Report(json.loads((BENCH / "results/ranks.json").read_text())["runs"])
 
     def extra(ranks):
         return sum(report.extra_steps(f"{task}/{ranks}", "dense codec=elias:2") for task in SCALED)

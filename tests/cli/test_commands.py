@@ -40,6 +40,10 @@ def test_launch_raises_the_cause():
         pycoll.launch(print, 2, threading.Lock())
 
 
+def test_the_package_runs_the_command():
+    assert run_command([sys.executable, "-m", "pycoll", "--version"]).stdout == f"pycoll {pycoll.__version__}\n"
+
+
 def test_run_has_a_version():
     assert run("--version").stdout == f"pycoll {pycoll.__version__}\n"
 

@@ -27,7 +27,7 @@ def sent(*given, **named):
 
 
 def test_the_stored_timings_are_replayed_as_well_as_the_thresholds_of_0_6_0_chose():
-    files = ("2027-01-02-algorithms.json", "2027-01-02-algorithms-held-out.json")
+    files = ("algorithms.json", "algorithms-held-out.json")
     rows = [row for name in files for row in json.loads((RESULTS / name).read_text())["results"]]
     chosen = [schedule(row["hosts"], row["bytes"] // 4, parse_rate(row["rate"]) / MBIT).algo for row in rows]
     ratios = [row["us"][name] / min(row["us"].values()) for row, name in zip(rows, chosen, strict=True)]

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import statistics
+from collections.abc import Sequence
 
 from .results import ALONE, Results, is_alone, name_of, pace_of, rate_name
 
 HEADINGS = "link", "method", "gain", "step", "script's thread", "other threads", "idle", "MB sent", "peak MiB"
 
 
-def table(results: Results) -> str:
-    """The gain is tokens a second over one machine's. Times are medians of rank 0's seconds."""
+def table(results: Results, rates: Sequence[str] = ()) -> str:
+    """The gain is tokens a second over one machine's. Times are medians of rank 0's seconds. rates: by default all."""
     distributed = [method for method in results.methods if not is_alone(method)]
     lines = [list(HEADINGS), ["---"] * len(HEADINGS), _row(results, ALONE, "")]
-    lines += [_row(results, method, rate) for rate in results.rates for method in distributed]
+    lines += [_row(results, method, rate) for rate in rates or results.rates for method in distributed]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 

@@ -237,7 +237,7 @@ def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState
         timeout: deadline of every operation in seconds.
         on_failure: with "continue", when ranks are lost, the survivors average their gradients and continue. The
             process group does not recover, so the model must not use it: give DistributedDataParallel
-            broadcast_buffers=False.
+            forward_sync_buffers=False, or before torch 2.13 broadcast_buffers=False.
         on_members: called after each membership change with the survivors' numbers, in a thread.
     """
     return HookState(codec, **settings)

@@ -22,6 +22,7 @@ from ...gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, least_byt
 from ...gradients.link_probe import latency_of
 from ...rank_states.equal_tensors import EqualTensors, Send
 from ...torch_internals.codec_option import Option, stepped_optimizers
+from ...torch_versions import release_of
 from ..group import ProcessGroup
 from ..payloads import copies
 from ..payloads.link import GroupLink, is_capturing, is_known_on_one_host, on_any_rank, spans_hosts, timeout_of
@@ -138,10 +139,11 @@ class DefaultHook:
         self._sent = np.array([each.stats()["wire_bytes"] for each in counters])
         gradients, others = self._sent - before
         if self._passes == _COUNTED_PASSES[-1] and others > gradients > 0:
+            argument = "forward_sync_buffers" if release_of(torch.__version__) >= (2, 13) else "broadcast_buffers"
             self._option.say_of_dense_bytes(
                 self._group.rank(),
                 f"{others / (others + gradients):.0%} of a step's bytes are not DDP's gradients, and travel "
-                "uncompressed; pass broadcast_buffers=False if they are buffers, or call collectives less often",
+                f"uncompressed; pass {argument}=False if they are buffers, or call collectives less often",
             )
 
 

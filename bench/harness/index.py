@@ -1,0 +1,27 @@
+"""The index of bench/results, from the files' headers and the commands in commands.txt."""
+
+from __future__ import annotations
+
+import json
+
+from . import BENCH
+
+RESULTS = BENCH / "results"
+
+
+def table() -> str:
+    """Raises ValueError if a file has no command, or a command no file."""
+    lines = (RESULTS / "commands.txt").read_text().splitlines()
+    commands = dict(line.split(" | ") for line in lines if not line.startswith("#"))
+    files = {str(file.relative_to(RESULTS).with_suffix("")): file for file in RESULTS.rglob("*.json")}
+    files = {name: file for name, file in files.items() if not name.endswith("-gpu")}  # These bring their own report.
+    if odd := sorted(commands.keys() ^ files.keys()):
+        raise ValueError(
+            f"wanted one line of commands.txt for each result file, but these have only one of both: {odd}"
+        )
+    rows = ["| file | command | processor | commit |", "| --- " * 4 + "|"]
+    for name, file in sorted(files.items()):
+        place = json.loads(file.read_text())["environment"]
+        processor = place["machine"].replace("(R)", "").replace(" Processor @", ",")
+        rows.append(f"| [{name}]({name}.json) | {commands[name]} | {processor} | {place['commit'][:7]} |")
+    return "\n".join(rows)
