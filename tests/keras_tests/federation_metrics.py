@@ -130,7 +130,7 @@ if comm.rank == 0:
             self.value.assign(keras.ops.maximum(self.value, keras.ops.max(y_pred)))
 
         def result(self):
-            return self.value
+            return keras.ops.convert_to_tensor(self.value)
 
     for given, privacy, words in [
         (Largest(), None, "'largest' in Report.metrics: .* cannot be summed"),
