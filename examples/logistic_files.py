@@ -112,9 +112,12 @@ class Table:
         first = next((i for i, row in enumerate(rows) if _is_data(row) and lines[i] in plain), None)
         if first is None:
             raise ValueError(f"{split.url}: its first {len(rows)} rows have no numbers, wanted numeric features")
-        has_header = first > 0 and len(rows[first - 1]) >= max(len(rows[first]), 2)
-        names = rows[first - 1] if has_header else [str(i + 1) for i in range(max(map(len, rows[first:])))]
-        known = [i for i, name in enumerate(names) if name.lower() in ((target.lower(),) if target else LABEL_NAMES)]
+        wanted, width = (target.lower(),) if target else LABEL_NAMES, max(len(rows[first]), 2)
+        # A row of units may follow the header, so one that names the labels' column comes before the nearest one.
+        headers = [row for row in rows[:first] if any(name.lower() in wanted for name in row)][::-1] + rows[:first][-1:]
+        header = next((row for row in headers if len(row) >= width), None)
+        has_header, names = bool(header), header or [str(i + 1) for i in range(max(map(len, rows[first:])))]
+        known = [i for i, name in enumerate(names) if name.lower() in wanted]
         if target and not known:
             raise ValueError(f"{split.url} has no column {target!r}, only {', '.join(names[:20])}")
         label = min(
@@ -140,6 +143,8 @@ class Table:
 
     def _row(self, line):
         fields = fields_of(line, self.delimiter)
+        if len(fields) < len(self.names) <= line.count(self.delimiter) + 1:  # Its last cells are empty.
+            fields += [""] * (len(self.names) - len(fields))
         if len(fields) != len(self.names):
             raise ValueError(f"has {len(fields)} values, wanted {len(self.names)}")
         if not fields[self.label]:

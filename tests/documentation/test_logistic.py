@@ -156,6 +156,7 @@ FORMS = {
     "trailing separator": lambda lines: [f"{line}," for line in lines],
     "trailing separator below the header": lambda lines: [lines[0], *(f"{line}," for line in lines[1:])],
     "title": lambda lines: ["Measurements of 2024", "", *lines],
+    "units": lambda lines: FORMS["labels first"]([lines[0], "cm,cm,kg,-", *lines[1:]]),
     "padded title": lambda lines: ["Measurements,,,", ",,,", *lines, ",,,"],
     "decimal commas": lambda lines: ["sep=;", *(line.replace(",", ";").replace(".", ",") for line in lines)],
     "tabs": lambda lines: [line.replace(",", "\t") for line in lines],
@@ -180,7 +181,12 @@ def test_a_csv_file_gives_the_model_of_its_libsvm_file(tmp_path, main, form):
 
 @pytest.mark.parametrize(
     ("line", "words"),
-    [("1,,3,0", "'' in column 'b'"), ("1,n/a,3,0", "'n/a' in column 'b'"), ("1,2,3", "3 values, wanted 4")],
+    [
+        ("1,,3,0", "'' in column 'b'"),
+        ("1,2,3,", "no label"),
+        ("1,n/a,3,0", "'n/a' in column 'b'"),
+        ("1,2,3", "3 values, wanted 4"),
+    ],
 )
 @pytest.mark.parametrize("number", [2, 4])
 def test_a_bad_row_of_a_csv_file_is_named(tmp_path, main, line, words, number):
