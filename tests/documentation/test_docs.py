@@ -180,6 +180,6 @@ def test_a_release_has_absolute_links(tmp_path):
     assert run_command([*tool, "v0.0.0", tmp_path]).returncode == 1
     check_command([*tool, f"v{__version__}", tmp_path])
     links = re.findall(r"\]\(([^)]+)\)", (tmp_path / "README.md").read_text())
-    assert f"https://example.org/r/raw/v{__version__}/docs/images/second-machine.png" in links
+    assert f"https://example.org/r/raw/v{__version__}/docs/images/many-hosts.png" in links
     assert all(link.startswith("https://") for link in links)
     assert '[project.urls]\nSource = "https://example.org/r"' in (tmp_path / "pyproject.toml").read_text()
