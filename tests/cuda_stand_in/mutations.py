@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import cuda_stand_in
-from cuda_stand_in.mutation_list import MUTATIONS, Mutation
+from cuda_stand_in.mutation_list import BOUNCE, MUTATIONS, Mutation
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 COPY = ROOT / "build" / "mutations"
@@ -48,8 +48,8 @@ def on_ranks(ranks: int, *cases: str, transport: str = "shm") -> Check:
     return Check(f"{' '.join(cases)} over {transport}", command, transport=transport)
 
 
-def in_python(file: str) -> Check:
-    return Check(file, (str(BIN / "python"), "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", file))
+def in_python(tests: str) -> Check:
+    return Check(tests, (str(BIN / "python"), "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "-m", "", tests))
 
 
 CORE = [
@@ -60,13 +60,21 @@ CORE = [
     in_python("device/test_device_failures.py"),
     on_ranks(2, "device_graphs"),
 ]
+# These set up what the core's tests lack: a driver that blocks, one hardware queue, and ranks that share a device.
+LAUNCHES = [
+    in_python("device/test_device_driver.py"),
+    in_python("device/test_device_launch_order.py"),
+    in_python("device/test_device_collectives.py::test_ranks_that_take_turns_on_a_device"),
+]
 KERNELS = [in_python("device/test_cuda.py")]
 
 
 def checks_of(mutation: Mutation) -> list[Check]:
     if "meeting" in mutation.file:
         return [in_cpp("device_tests", "test_meeting"), on_ranks(2, "device_graphs"), *CORE]
-    return KERNELS if mutation.file.startswith("csrc/kernels") else CORE
+    if mutation.file == BOUNCE:
+        return [*LAUNCHES, *CORE]
+    return KERNELS if mutation.file.startswith("csrc/kernels") else [*CORE, *LAUNCHES]
 
 
 def run(
