@@ -162,7 +162,7 @@ bool has_even_nodes(std::span<const int> node_of);
 void reduce_scatter_inside(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
                            Scratch& scratch);
 void allgather_inside(Levels& levels, Buffer x, const Layout& layout, Scratch& scratch);
-// Whether so many bytes, in one chunk for each of `ranks` ranks of a level, take few rounds.
+// Whether this many bytes, in one chunk for each of `ranks` ranks of a level, take few rounds.
 bool takes_few_rounds(const Levels& levels, size_t bytes, int ranks);
 void hierarchical_allreduce(Levels& levels, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);
 // Of short chunks, on even nodes.

@@ -11,17 +11,17 @@ namespace {
 
 using pattern::are_many;
 
-// These four are fitted to the timings of bench/algorithms.py, which tests/comm/test_costs.py replays. Besides its
-// latency a round takes so many seconds, and so does each message. The part of a burst that does not fit a queue of so
-// many seconds takes longer by that share, because packets are lost.
+// These four are fitted to the timings of bench/algorithms.py, which tests/comm/test_costs.py replays. They are the
+// overhead of a round, that of a message, and the length of a queue. The part of a burst that does not fit the queue
+// takes longer by the penalty's share, because packets are lost.
 constexpr double kRoundSeconds = 100e-6, kMessageSeconds = 300e-6, kQueueSeconds = 2e-3, kOverflowPenalty = 0.5;
 // Above this rate, in bytes a second, faster links come with faster hosts and no longer queues. So all of them choose
 // alike, whatever their probe has read.
 constexpr double kFittedRate = 128e6;
-// At high latency a burst does no harm while the link carries it in so many round trips. If the link may be much faster
-// than it seems, only so many bytes for each peer are sure to be too many.
+// At high latency a burst does no harm while the link carries it in this many round trips. If the link may be much
+// faster than it seems, a burst is sure to do harm only above this many bytes for each peer.
 constexpr double kQueueTrips = 2, kMaxBytesPerPeer = 2 << 20;
-// At high latency the ring has so many bytes in flight.
+// At high latency the ring has this many bytes in flight.
 constexpr double kRingWindow = 4 << 20;
 // Two ranks that exchange more bytes than this gain from summing one segment while others travel.
 constexpr size_t kMaxUnsegmented = 1 << 20;
@@ -41,7 +41,7 @@ double folds(int ranks) {
 }
 
 bool is_far(LinkSpeed link) {
-  return link.round_trip >= kLongWay;
+  return link.round_trip >= kHighRoundTrip;
 }
 // A duration that was fitted on slower links, as it is on this one.
 double scaled(double seconds, LinkSpeed link) {

@@ -37,7 +37,7 @@ size_t tree_segment(Kind kind, size_t bytes, int ranks, LinkSpeed link);
 // Shorter arrays take only one of the two trees, since two messages of half the size would take longer than one.
 inline constexpr size_t kMinBytesForTwoTrees = 8 << 10;
 
-// Pairwise exchanges with so many peers at once.
+// Pairwise exchanges with this many peers at once.
 inline constexpr size_t kPeersAtOnce = 16;
 // Bytes of a chunk of an alltoall up to which other ranks may pass it on.
 inline constexpr size_t kMostRelayed = 16 << 10;

@@ -54,7 +54,7 @@ class AllPairsHandshake {
   int arrived_ = 0;  // The headers of all lower ranks are here.
 };
 
-// The handshake by doubling sums an array of at most so many bytes on its way.
+// The handshake by doubling sums an array of at most this many bytes on its way.
 inline constexpr size_t kMaxHandshakeSum = 16 << 10;
 
 // The handshake above kMaxAllPairsRanks is a barrier too. If the signatures match, `out` is the allreduce of `in`, with

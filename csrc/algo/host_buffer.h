@@ -28,13 +28,13 @@ std::optional<Net> devices_of_host(const Operands& operands);
 // nothing that shows, and they let calls overlap.
 inline bool shares_host_buffer(LinkSpeed link) {
   constexpr double kFastRate = 128e6;  // bytes a second
-  return link.round_trip < kLongWay || link.rate > kFastRate;
+  return link.round_trip < kHighRoundTrip || link.rate > kFastRate;
 }
 
 class HostBuffer {
  public:
   struct Room {
-    size_t blocks, stripes, longest;  // A block has so many stripes of at most so many elements.
+    size_t blocks, stripes, longest;  // A block has `stripes` stripes of at most `longest` elements.
   };
   HostBuffer(Kind kind, const Operands& operands, Room room, DType dtype);
 

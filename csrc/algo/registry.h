@@ -71,7 +71,7 @@ const Algorithm* row_by_tree(Kind kind);
 // Their entry points, in dense/hierarchical_sites.cc and dense/invariant.cc.
 void hierarchical_between_sites(Kind kind, const Operands& operands);
 void halving_by_tree(Kind kind, const Operands& operands);
-// dense/multilevel.cc. The second says how many ranks of a host carry an allreduce or allgather of so many bytes.
+// dense/multilevel.cc. The second says how many ranks of a host carry an allreduce or allgather of this size.
 void multilevel(Kind kind, const Operands& operands);
 size_t multilevel_rails(const pattern::Topology& topology, size_t bytes);
 // Its gather, scatter and alltoall.

@@ -12,13 +12,13 @@ namespace {
 constexpr size_t kShortBytes = 16 << 10;
 // In pairwise all ranks send to each one at once. More bytes than this can overflow a switch's queue.
 constexpr size_t kMostIncast = 256 << 10;
-// From so many bytes on, a slow link between sites costs more than the further rounds of halving.
+// From this size on, a slow link between sites costs more than the further rounds of halving.
 constexpr size_t kLongForSites = 64 << 10;
-// A leader sorts the arrays of an alltoall twice, which pays while they have at most so many bytes together.
+// A leader sorts the arrays of an alltoall twice, which pays while they have at most this many bytes together.
 constexpr size_t kMaxSortedByLeader = 128 << 10;
 // A longer chunk takes more time to copy than its own message does to send.
 constexpr size_t kMostOnRails = 32 << 10;
-// Chunks are combined between hosts as long as a leader holds at most so many bytes. Short ones gain the most, because
+// Chunks are combined between hosts while a leader holds at most this many bytes. Short ones gain the most, because
 // their messages cost more than their bytes.
 constexpr size_t most_combined(size_t chunk) {
   return chunk <= 4 << 10 ? 4 << 20 : chunk <= 16 << 10 ? 512 << 10 : 0;
@@ -82,8 +82,8 @@ bool is_usable(const Algorithm* row, const SelectionInput& q) {
 bool prefers_one_shot(const SelectionInput& q) {
   if (!is_one_shot(q) || (suits_multilevel(q) && !q.codec)) return false;
   if (q.codec) return one_shot_pays(*q.codec, q.count(), q.ranks, q.link, true);
-  if (q.is_hidden && q.ranks > 2 && q.link.round_trip >= kLongWay) return false;
-  if (needs_16_bit_sums(q) && q.link.round_trip < kLongWay) return false;
+  if (q.is_hidden && q.ranks > 2 && q.link.round_trip >= kHighRoundTrip) return false;
+  if (needs_16_bit_sums(q) && q.link.round_trip < kHighRoundTrip) return false;
   return q.ranks == 1 || cheapest(q, true) == Algo::direct;
 }
 
@@ -159,7 +159,7 @@ bool goes_through_leaders(const SelectionInput& q) {
   if (!has_one_receiver(q.kind)) return is_short_for_leaders(q);
   if (!q.shares_links() || q.on_device || q.codec) return false;
   if (q.bytes < kShortBytes) return true;
-  if (q.kind == Kind::alltoall && !q.has_counts && q.round_trip < kLongWay &&
+  if (q.kind == Kind::alltoall && !q.has_counts && q.round_trip < kHighRoundTrip &&
       q.bytes > kMaxSortedByLeader / size_t(q.largest_node) &&
       suits_rail_alltoall(q.bytes, q.ranks, q.nodes, q.largest_node))
     return false;

@@ -14,7 +14,7 @@ using pattern::kFewRanks;
 
 // Whether ranks compare their calls by recursive doubling, which completes a barrier or a short allreduce.
 bool uses_doubling_handshake(const SelectionInput& input);
-// Whether an alltoall of so many bytes saves more in messages on rails than it loses in copies.
+// Whether an alltoall of this size saves more in messages on rails than it loses in copies.
 bool suits_rail_alltoall(size_t bytes, int ranks, int hosts, int largest_host);
 // Whether "multilevel" lets the leaders of hosts or sites run the whole call.
 bool goes_through_leaders(const SelectionInput& input);

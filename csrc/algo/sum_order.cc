@@ -16,21 +16,21 @@ static_assert(kMaxAllPairsRanks == 8 && pattern::kFewRanks == 16, "released sums
 constexpr double kHighRoundTrip = 0.002;  // seconds
 // Sums are latency-bound below this size, and so are those of many ranks below this chunk.
 constexpr size_t kShortBytes = 16 << 10, kShortChunk = 256 << 10;
-// A rank may receive so many bytes in one shot, or as many as a round trip is worth.
+// A rank may receive this many bytes in one shot, or as many as a round trip is worth.
 constexpr size_t kMaxOneShotBytes = 32 << 10;
 // With a codec, longer arrays take two shots, which work on one segment while others travel.
 constexpr size_t kMaxEncodedOneShot = 16 << 20;
-// The ring sums a codec's dense arrays above so many bytes, or above twice as many on two ranks.
+// The ring sums a codec's dense arrays above this many bytes, or above twice as many on two ranks.
 constexpr size_t kMaxCirculantBytes = 512 << 10;
 // A longer star can overflow a switch's queue. At high latency its few rounds pay up to this chunk.
 constexpr size_t kMaxStarBytes = 256 << 10, kMinChainChunk = 2 << 20;
 // A leader copies each array once for each of its ranks. That takes less time than barriers and a further round trip if
-// all copies together have at most so many bytes.
+// all copies together have at most this many bytes.
 constexpr size_t kMaxLeaderCopies = 256 << 10;
-// Invariant and named sums go through leaders up to so many bytes on hosts of any size. So do all calls where ranks
+// Invariant and named sums go through leaders up to this many bytes on hosts of any size. So do all calls where ranks
 // share cores, since each of the pipeline's barriers then takes a switch to every rank.
 constexpr size_t kAlwaysForLeaders = 64 << 10;
-// So many bytes of 16-bit floats fit one packet even as float32.
+// This many bytes of 16-bit floats fit one packet even as float32.
 constexpr size_t kAlwaysWidened = 512;
 
 }  // namespace frozen

@@ -26,7 +26,7 @@ inline Range range_in(const Holdings& holdings, int rank) {
   return found == holdings.end() ? Range{0, 0} : found->range;
 }
 
-// In a pipeline, a block takes its next step so many ticks after the last one, so that links are busy while ranks wait.
+// In a pipeline, a block takes its next step this many ticks after the last one, which keeps links busy meanwhile.
 inline constexpr size_t kLag = 2;
 
 // Messages under way. In each call, an array has just this rank's range of its list.

@@ -10,7 +10,7 @@ namespace pycoll::elastic {
 
 using Ranks = std::set<int>;
 
-// Whom a rank does not hear. Only that rank changes its report, and the higher version counts.
+// The peers that a rank suspects. Only that rank changes its report, and the higher version counts.
 struct Report {
   uint32_t version = 0;
   RankBits silent;

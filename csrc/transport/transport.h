@@ -25,11 +25,11 @@ class Wakeup;
 enum class Traffic : uint8_t { collective, p2p, membership };
 inline constexpr int kTraffics = 3;
 
-// A group's collectives take so many tags in turn, and so many can be in flight at once.
+// A group's collectives cycle through this many tags, which also limits how many are in flight.
 inline constexpr uint32_t kTags = 16;
 
-// Seconds of a round trip from which on a way is long: then the number of rounds rules what an operation takes.
-inline constexpr double kLongWay = 0.002;
+// From this round-trip time on, in seconds, the number of rounds dominates the time of an operation.
+inline constexpr double kHighRoundTrip = 0.002;
 
 // The slowest link between a job's hosts, as init() has measured and rounded it. It is the same on all ranks.
 struct LinkSpeed {
@@ -54,7 +54,7 @@ struct Pipeline {
 class Transport {
  public:
   using Ticket = uint64_t;  // below 2^39
-  // A user's send of up to so many bytes is to complete without its receiver.
+  // A user's send of up to this many bytes is to complete without its receiver.
   static constexpr size_t kShortSend = 256 << 10;
 
   Transport(int rank, int size) : rank_(rank), size_(size) {}
@@ -94,7 +94,7 @@ class Transport {
   virtual Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
   // The same for one of many short messages: it may stay here until the next test() or wait, and travel with others.
   virtual Ticket post_batched(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
-  // Whether a header and so many bytes of a user's message would be sent without waiting. False if that is not known.
+  // Whether a header and a user's message of this size would be sent without waiting. False if that is not known.
   virtual bool has_room(int /*peer*/, size_t /*bytes*/) { return false; }
   virtual Ticket post_recv(int peer, Bytes bytes, Traffic traffic) = 0;
   // The peers that may have sent a user's message for which no receive is posted.

@@ -64,8 +64,8 @@ class Client:
     def _ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
         timeout = self._holders.comm.timeout + _GRACE
         end = time.monotonic() + timeout
-        local = set(self._holders.answers(self.rank)) & requests.keys()
-        missing = {shard: self._holders.of[shard][0] for shard in requests if shard not in local}
+        local = set(self._holders.primary_shards(self.rank)) & requests.keys()
+        missing = {shard: self._holders.replicas[shard][0] for shard in requests if shard not in local}
         for shard, server in missing.items():
             self._holders.send(self._requests, requests[shard], server)
         replies: dict[int, Reply] = {}

@@ -23,7 +23,7 @@ def first_shards(
 ) -> dict[int, Dispatcher]:
     """Of this rank, by the number of their first server: its own, and those that it has copies of."""
     found = {}
-    for shard in (shard for shard, its in holders.of.items() if holders.own in its):
+    for shard in (shard for shard, its in holders.replicas.items() if holders.own in its):
         mine = [piece for piece in pieces if piece.server == shard]
         store = Shard(mine, optimizer, parameters, settings.workers, settings.pull_codec)
         found[shard] = Dispatcher(shard, StalenessBound(settings.workers, settings.mode), store, settings.readers)

@@ -1,4 +1,4 @@
-"""Who has which shard."""
+"""The primary and the backup of each shard."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ..messages.requests import Requester
 
 
 class Holders:
-    """Of each shard, which has the number of its first server: who answers, and then who has a copy.
+    """Maps each shard to its primary and backup. A shard is numbered by the rank of its first server.
 
-    Ranks have here the numbers that they had at first, also when others are lost.
+    Ranks keep their original numbers here, also when others are lost.
 
-    copies: whether there are any.
+    copies: whether shards have backups.
     """
 
     def __init__(self, comm: Communicator, servers: Sequence[int], copies: bool) -> None:
@@ -26,18 +26,18 @@ class Holders:
         self._first = comm.members
         self._sending = threading.Lock()  # a message is two sends
         self.move(comm)
-        self.of = {server: [server] for server in servers}
+        self.replicas = {server: [server] for server in servers}
         if copies and len(servers) > 1:
             for server, keeper in zip(servers, keepers([node_of(comm)[server] for server in servers]), strict=True):
-                self.of[server].append(servers[keeper])
+                self.replicas[server].append(servers[keeper])
 
     def move(self, comm: Communicator) -> None:
-        """To the communicator of those that are left."""
+        """Switches to the survivors' communicator."""
         self.comm = comm
-        self.ranks = [self._first.index(member) for member in comm.members]  # who is there
+        self.ranks = [self._first.index(member) for member in comm.members]  # the survivors
 
     def place(self, rank: int) -> int:
-        """Its rank in the communicator of now."""
+        """Translates an original rank into one of the current communicator."""
         return self.ranks.index(rank)
 
     def send(self, requests: Requester, message: Any, to: int) -> None:
@@ -46,10 +46,10 @@ class Holders:
         with self._sending:
             requests.send(content, self.place(to))
 
-    def answers(self, rank: int) -> list[int]:
-        """The shards that it answers for."""
-        return [shard for shard, its in self.of.items() if its[0] == rank]
+    def primary_shards(self, rank: int) -> list[int]:
+        """The shards whose primary is this rank."""
+        return [shard for shard, its in self.replicas.items() if its[0] == rank]
 
     def copy_of(self, shard: int) -> int | None:
-        """Who has the copy."""
-        return self.of[shard][1] if len(self.of[shard]) > 1 else None
+        """The shard's backup, if it has one."""
+        return self.replicas[shard][1] if len(self.replicas[shard]) > 1 else None

@@ -181,7 +181,7 @@ class Server:
 
     def _mine(self) -> list[Dispatcher]:
         """Of the shards that this rank answers for."""
-        return [self.dispatchers[shard] for shard in self._holders.answers(self._holders.own)]
+        return [self.dispatchers[shard] for shard in self._holders.primary_shards(self._holders.own)]
 
     def _workers(self) -> set[int]:
         """Those that have not left one of the shards here."""
@@ -193,7 +193,7 @@ class Server:
 
     def _has_copies(self) -> bool:
         """Whether this rank has copies of others' shards, or others of its own."""
-        return any(len(its) > 1 and self._holders.own in its for its in self._holders.of.values())
+        return any(len(its) > 1 and self._holders.own in its for its in self._holders.replicas.values())
 
     def _next(self) -> Message:
         while True:

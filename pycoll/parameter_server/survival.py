@@ -48,7 +48,7 @@ class Survival:
             self._adopt(arranged)
 
     def _adopt(self, arranged: _Arrangement) -> None:
-        self._holders.of = arranged.of
+        self._holders.replicas = arranged.of
         if self.server:
             self.server.dispatchers.update(arranged.received)
             self.server.copies.forget()
@@ -57,7 +57,7 @@ class Survival:
         """Brings copies up to date, and makes those that are missing. Collective."""
         left = self._holders.ranks
         arranged = _Arrangement(self._holders.comm, {})
-        for shard, before in self._holders.of.items():
+        for shard, before in self._holders.replicas.items():
             its = [rank for rank in before if rank in left]
             if not its:
                 who = " and ".join(map(str, before))

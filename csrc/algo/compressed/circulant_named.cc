@@ -11,7 +11,7 @@
 namespace pycoll::algo {
 namespace {
 
-// Whether so many of all chunks, in f32, are more than a quarter of the whole array's payloads.
+// Whether this many of all chunks, in f32, are more than a quarter of the whole array's payloads.
 bool is_worth_encoding(const codec::Codec& codec, int chunks, int ranks) {
   constexpr size_t kSample = 1 << 16;
   return 4 * size_t(chunks) * kSample * sizeof(float) > size_t(ranks) * codec.most_bytes(kSample);

@@ -24,7 +24,7 @@ namespace pycoll::algo {
 namespace {
 
 constexpr size_t kWireAlignment = 4;
-constexpr size_t kMostHolders = 64;  // A rank exchanges payloads with so many ranks at most, itself included.
+constexpr size_t kMostHolders = 64;  // A rank exchanges payloads with at most this many ranks, itself included.
 constexpr size_t kMostInFlight = 32;
 
 double bytes_of_element(const codec::Codec& codec) {

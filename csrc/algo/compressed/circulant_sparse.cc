@@ -66,7 +66,7 @@ class CirculantSparse {
     return entries ? codec::sparse_most_bytes(range.count, entries, codec_.format()) : 0;
   }
 
-  // A dry run has no entries. It counts those that so many ranks, each choosing at random, would have in a range.
+  // A dry run has no entries. It counts those that these ranks, each choosing at random, would have in a range.
   size_t expected(Range range, double ranks) const {
     const double density = double(k_) / double(total_of(layout_));
     return size_t(std::round(double(range.count) * (1 - std::pow(1 - density, ranks))));

@@ -17,7 +17,7 @@
 namespace pycoll::algo {
 namespace {
 
-// A segment stays in the second-level cache. So many are in flight that two bits an element fill a long link.
+// A segment stays in the second-level cache. Enough are in flight to fill a long link at two bits an element.
 constexpr size_t kOneShotSegment = 64 << 10, kOneShotWindow = 128;
 // These fill a short link, and their float32 values still fit the last cache.
 constexpr size_t kNearWindow = 16;
@@ -72,7 +72,7 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
   const int peer = 1 - net.rank();
   // The encoder leaves this rank's own term in the result. Halves cannot hold it exactly, so it has a slot instead. On
   // a long link those would be too many, and the payload is decoded again.
-  const bool has_own_slots = is_half(out.dtype) && net.round_trip() < kLongWay;
+  const bool has_own_slots = is_half(out.dtype) && net.round_trip() < kHighRoundTrip;
   const size_t segments = (in.count + kOneShotSegment - 1) / kOneShotSegment;
   const size_t per_message = std::bit_floor(std::clamp<size_t>(segments / kLeastMessages, 1, kMostPerMessage));
   const size_t batch = kernels::round_up(std::min(how.payloads.batch_for(segments), kOneShotWindow / 2), per_message);

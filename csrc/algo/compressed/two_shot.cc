@@ -23,7 +23,7 @@ namespace {
 // and takes the chunks of all peers whole, in one kernel.
 constexpr size_t kHostSegment = 64 << 10, kDeviceSegment = 1 << 30;
 constexpr size_t kWindow = 16;
-// The second shot is at least so many segments behind the first, so that several threads can sum at once.
+// The second shot is at least this many segments behind the first, so that several threads can sum at once.
 constexpr size_t kLeastLag = 4;
 // Elements of a chunk of many ranks, at least: each has a header, and its own scales.
 constexpr size_t kLeastChunk = 1024;
@@ -145,7 +145,7 @@ class TwoShot {
     return sums;
   }
 
-  // Waits for the last payloads of so many segments, and writes their results.
+  // Waits for the last payloads of this many segments, and writes their results.
   void complete_until(size_t segments) {
     while (completed_ < segments) {
       const size_t first = completed_, end = completed_ = std::min(segments_, first + batch_);
@@ -225,7 +225,7 @@ class TwoShot {
   Buffer out_, own_, own_residual_;  // own_ is the result of this rank's chunk.
   Bytes memory_;
   Window window_{net_, on_host_ ? kWindow : width_};
-  std::vector<size_t> terms_end_, results_end_;  // By segment, so many exchanges had begun at the end of each shot.
+  std::vector<size_t> terms_end_, results_end_;  // By segment, the exchanges begun at the end of each shot.
   size_t encoded_terms_ = 0, own_elements_ = 0;
   std::vector<codec::Part> parts_;
   Stopwatch clock_;

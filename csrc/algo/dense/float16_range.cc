@@ -9,7 +9,7 @@ namespace {
 
 constexpr float kLargestFloat16Sum = 60000;  // The rest of the range is for the rounding at each hop.
 constexpr size_t kMaxima = 2048;             // Running maxima stay in the first-level cache.
-constexpr size_t kMostRows = 256;            // A GPU reduces so many arrays in one kernel.
+constexpr size_t kMostRows = 256;            // A GPU reduces this many arrays in one kernel.
 
 // Takes `x` as rows that are as long as `maxima`, which starts as zeros or is the first of them.
 void take_column_maxima(Buffer maxima, ConstBuffer x) {

@@ -32,8 +32,8 @@ static_assert((kManyBlocks + 2) * kLongestBlock <= SharedMemory::kHostBufferByte
 
 // `hops` is the length of the longest route from a single root, or 0.
 size_t block_bytes_for(const Topology& topology, size_t bytes, size_t hops, LinkSpeed link = {}) {
-  // Only so many blocks are in flight, and short ones would not fill a long link.
-  const size_t shortest = link.round_trip >= kLongWay ? kLeastMessage : link.least_segment();
+  // Only a few blocks are in flight, and short ones would not fill a long link.
+  const size_t shortest = link.round_trip >= kHighRoundTrip ? kLeastMessage : link.least_segment();
   if (hops > 1) return std::clamp(bytes / (32 * (hops - 1)), shortest, kLongestBlock);
   // Each host gets a message of a block, and each rank of a host sums a part of it between two barriers.
   const size_t parts = std::max(topology.hosts.size(), largest_of(topology.hosts));
@@ -105,7 +105,7 @@ class BlockPipeline {
         rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
         depth_(!whole.device.is_host()                                   ? kFewBlocks  // Its blocks are longer.
                : rooted(kind)                                            ? kManyBlocks
-               : topology_.has_sites() || o.net.round_trip() >= kLongWay ? kFarBlocks
+               : topology_.has_sites() || o.net.round_trip() >= kHighRoundTrip ? kFarBlocks
                                                                          : kFewBlocks),
         // The barrier that ends the next block shows that all ranks have emptied a slot, hence one more.
         slots_(std::min(blocks_, depth_ + 1)),
@@ -210,7 +210,7 @@ class BlockPipeline {
   // A site in the middle of a chain would fill its link's queue, and so delay TCP's acknowledgements for what it
   // receives. Confirming each block bounds that queue. On a long link, this would cost more than it saves.
   void confirm(size_t step) {
-    if (!rooted(kind_) || topology_.sites.size() <= 2 || o_.net.round_trip() >= kLongWay) return;
+    if (!rooted(kind_) || topology_.sites.size() <= 2 || o_.net.round_trip() >= kHighRoundTrip) return;
     Net& net = o_.net;
     std::vector<Transport::Ticket> tickets;
     for (const Hop& hop : step_at(step).hops)

@@ -66,7 +66,8 @@ SegmentCut segment_cut_of(const Net& net, const Layout& layout, DType dtype) {
 // TCP limits what one connection queues, but several together overflow a near link's queue, and one that loses all of
 // its packets stalls for 200 ms. So each half of an allreduce keeps half of a ring's bytes in flight.
 size_t depth_for_sums(const Net& net, const Layout& layout, ConstBuffer in) {
-  if (net.size() <= 2 || net.shared() || net.round_trip() >= kLongWay || !in.device.is_host()) return depth_of(net);
+  if (net.size() <= 2 || net.shared() || net.round_trip() >= kHighRoundTrip || !in.device.is_host())
+    return depth_of(net);
   const size_t segment = std::max<size_t>(segment_cut_of(net, layout, in.dtype).count * size_of(in.dtype), 1);
   return std::clamp<size_t>(net.pipeline().bytes * net.pipeline().depth / 2 / segment, 2, depth_of(net));
 }

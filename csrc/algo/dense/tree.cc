@@ -30,11 +30,11 @@ using pattern::Place;
 // Two ranks pass nothing on, so small segments would save no time and cost a system call each.
 constexpr size_t kPairSegment = 256 << 10;
 constexpr size_t kSlots = 4;  // segments of each child in scratch: landing, being summed, two on their way up
-// A broadcast's leaf passes nothing on, so it waits for a segment only so many rounds later. Otherwise each tree would
+// A broadcast's leaf passes nothing on, so it waits for a segment this many rounds later. Otherwise each tree would
 // hold up the other, and both would advance by one segment for each latency.
 constexpr ptrdiff_t kLeafLag = 256;
 // The root's two connections share a slow link unevenly, and the tree that is ahead cannot forward any faster. So below
-// this rate its children confirm each segment, and it stays at most so many ahead. A long link would idle meanwhile.
+// this rate its children confirm each segment, and it stays at most this many ahead. A long link would idle meanwhile.
 constexpr double kConfirmedRate = 100e6;
 constexpr ptrdiff_t kRootLead = 4;
 
@@ -223,7 +223,7 @@ void tree_broadcast(Net& net, Buffer x, int root) {
   const auto lag = [&](int t) { return place[t].is_leaf() && x.device.is_host() ? kLeafLag : 0; };
   TreeBroadcast broadcast[2] = {{net, place[0], part[0], lag(0)}, {net, place[1], part[1], lag(1)}};
   const bool is_confirmed =
-      x.device.is_host() && net.speed().rate < kConfirmedRate && net.speed().round_trip < kLongWay;
+      x.device.is_host() && net.speed().rate < kConfirmedRate && net.speed().round_trip < kHighRoundTrip;
   Tickets confirmations(net);
 
   for (ptrdiff_t round = 0; round < place[0].depth + part[0].segments; ++round)

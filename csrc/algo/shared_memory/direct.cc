@@ -84,7 +84,7 @@ constexpr size_t blocks_of(size_t count, size_t block) {
   return count == 0 ? 0 : (count + block - 1) / block;
 }
 
-// The bits of reduce_all, a few inputs at a time: a processor prefetches only so many streams. Halves cannot go that
+// The bits of reduce_all, a few inputs at a time: a processor prefetches only a few streams. Halves cannot go that
 // way, since they are rounded once. `out` is none of the inputs, which are changed.
 void reduce_in_passes(Buffer out, std::span<const std::byte*> inputs, Reduction reduction) {
   constexpr size_t kStreams = 5;

@@ -29,7 +29,7 @@ class Router {
   void receive_chunks(Buffer x, const Layout& layout) {
     for (int peer = 0; peer < net_.size(); ++peer) receive(peer, x[layout[size_t(peer)]]);
   }
-  // This rank reduces what it is sent by so many ranks from `first` on, and passes the result on to `receivers`.
+  // This rank reduces what it is sent by this many ranks from `first` on, and passes the result on to `receivers`.
   void reduce(const Layout& layout, Reduction reduction, int first, int sources, uint64_t receivers) {
     routing_.reduced = layout[size_t(net_.rank())].count * size_of(routing_.dtype);
     routing_.op = reduction.op, routing_.divisor = reduction.divisor;

@@ -18,7 +18,7 @@ size_t overlap_window(LinkSpeed link) {
   const double in_flight = link.rate * link.round_trip * (link.is_lower_bound ? kUnmeasuredFactor : 1);
   return size_t(std::max(kRoundTrips * in_flight, std::min(link.rate * kNearSeconds, kMostNearBytes)));
 }
-// A call that is longer than so many windows hardly gains.
+// A call that is longer than this many windows hardly gains.
 constexpr size_t kMostWindows = 2;
 
 size_t array_bytes_of(const Call& call) {

@@ -14,7 +14,7 @@ namespace pycoll {
 
 class Overlap {
  public:
-  // The arrays of the calls in flight have at most so many bytes together.
+  // The arrays of the calls in flight have at most this many bytes together.
   static constexpr size_t kMostArrayBytes = 64 << 20;
 
   // `planning` is that of the calls that run in turn, and stays valid. `routes` has a node only if that has several

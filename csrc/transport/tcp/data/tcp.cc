@@ -54,7 +54,7 @@ TcpTransport::~TcpTransport() {
 // Long segments take fewer calls of the system, and many short ones keep a longer line full.
 Pipeline TcpTransport::pipeline_for(double round_trip) {
   if (round_trip < kShortWay) return {256 << 10, 4};
-  return {64 << 10, round_trip >= kLongWay ? 64u : 16u};
+  return {64 << 10, round_trip >= kHighRoundTrip ? 64u : 16u};
 }
 
 Transport::Ticket TcpTransport::new_ticket(int peer, tcp::Incoming* from) {
@@ -77,7 +77,7 @@ Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffi
   const Ticket ticket = new_ticket(peer);
   Channel& channel = this->channel(peer, traffic);
   channel.bulk = bytes.size() >= kBulk;
-  if (round_trip_ >= kLongWay) window_.expect(speed().rate / sharers_, round_trip_, speed().is_lower_bound);
+  if (round_trip_ >= kHighRoundTrip) window_.expect(speed().rate / sharers_, round_trip_, speed().is_lower_bound);
   if (channel.offered) take_offer(peer, traffic);
   if (channel.outgoing.streams() == 0)
     connect(peer, traffic);

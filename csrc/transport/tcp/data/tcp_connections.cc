@@ -19,7 +19,7 @@ constexpr uint32_t kReadable = EPOLLIN | EPOLLRDHUP;
 // acknowledgements travel with data. The users' messages do not: who ends with one unread would reset the connection,
 // and lose what it has sent itself.
 void TcpTransport::connect(int peer, Traffic traffic) {
-  const bool near = round_trip_ < kLongWay;
+  const bool near = round_trip_ < kHighRoundTrip;
   const size_t routes = link_->rails(peers_.address(peer).rank);
   if (near && routes == 1) {
     add_stream(peer, traffic, traffic == Traffic::collective && rank() < peer ? Use::two_way : Use::one_way);
@@ -86,7 +86,7 @@ void TcpTransport::add_stream(int peer, Traffic traffic, Use use) {
   const LinkAddress& address = peers_.address(peer);
   const size_t place = channel.outgoing.streams();
   const tcp::SharedConnection connection = link_->open(address.rank, {address.inbox, uint16_t(place), traffic, use});
-  if (round_trip_ >= kLongWay) connection->make_far();
+  if (round_trip_ >= kHighRoundTrip) connection->make_far();
   const Name name{index_of(peer, traffic), use == Use::two_way ? channel.incoming.streams() : Name::kNone, place};
   connection->watch(visits_, use == Use::two_way ? kReadable | EPOLLOUT : uint32_t(EPOLLOUT), name.number());
   if (use == Use::two_way) channel.incoming.add_way_back(connection);
