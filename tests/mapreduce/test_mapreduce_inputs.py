@@ -118,14 +118,17 @@ def test_every_json_value_is_a_record(saved):
         '"sep=:"\r\n\r\nname:n\r\nZoë:1\r\nBob:2\r\n',
         "\n \n,\nname,n\nZoë,1\n   \nBob,2\n",
         "name,,n,,\nZoë,,1,,\nBob,,2,,\n",
-        "name,n,\nZoë,1,\nBob,2,\n",
         "name;n\nZoë;1;\nBob;2;\n",
-        "name,n,\nZoë,1\nBob,2\n",
     ],
 )
 def test_csv_as_spreadsheets_save_it(text, saved):
     for encoding in ENCODINGS:
         assert read(mapreduce.csv(saved(text.encode(encoding)))) == ROWS
+
+
+@pytest.mark.parametrize("text", ["name,n,\nZoë,1,\nBob,2,\n", "name,n,\nZoë,1\nBob,2\n"])
+def test_one_unnamed_column_has_the_empty_key(text, saved):
+    assert read(mapreduce.csv(saved(text))) == [row | {"": ""} for row in ROWS]
 
 
 def test_csv_that_python_writes_comes_back(saved):

@@ -28,7 +28,7 @@ class Rows:
         self._line = 1  # in which the row under way begins; a quoted field may have ends of lines in it
         self._text: list[str] = []  # the lines of that row
         self._first_row = True  # below the header
-        self._guessed = self._doubtful_quotes = self._has_trailing_separator = False
+        self._guessed = self._doubtful_quotes = False
 
     def __iter__(self) -> Iterator[dict[str, str]]:
         try:
@@ -100,10 +100,8 @@ class Rows:
                 row = _without_trailing_separator(row, names)
             if names and len(row) == len(names):
                 record = dict(zip(names, row, strict=True))
-                if self._first_row and len(names) > 1 and not (unnamed or names[-1]):
-                    self._note_last_column(row, names)
-                if self._has_trailing_separator and not record[""]:
-                    del record[""]
+                if self._first_row and len(names) == 2 and row[1] and not (unnamed or names[1]):  # A padded title.
+                    log.warning("csv: %s: its second column has no name%s", self._url, _TITLE)
                 if unnamed:
                     self._check_empty(row, unnamed)
                     del record[""]
@@ -126,12 +124,6 @@ class Rows:
                 raise InvalidArgument(f"csv: {self._url}: two columns have the same name, {name!r} (line {self._line})")
             seen.add(name)
         return names
-
-    def _note_last_column(self, row: list[str], names: list[str]) -> None:
-        """It alone has no name, so either the lines end with a separator, or a spreadsheet has padded a title."""
-        self._has_trailing_separator = not row[-1]
-        if len(names) == 2 and row[-1]:
-            log.warning("csv: %s: its second column has no name%s", self._url, _TITLE)
 
     def _check_empty(self, row: list[str], unnamed: list[int]) -> None:
         for place in unnamed:
