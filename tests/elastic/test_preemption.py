@@ -158,6 +158,30 @@ def test_weights_that_are_not_finite_displace_no_good_snapshot(tmp_path, bad):
     assert "loading 000002-step-2" in said and names_in(tmp_path) == ["000006-step-6"]
 
 
+def test_infinite_weights_that_a_model_begins_with_are_no_divergence(tmp_path):
+    def body(comm):
+        model = torch.nn.Linear(4, 4)
+        with_finite_weights = pycoll.Snapshot(model, directory=tmp_path)
+        with_finite_weights.save(1)
+        with_finite_weights.close()
+        model.weight.data[0, 0] = float("-inf")
+        taken = pycoll.Snapshot(model, directory=tmp_path)
+        taken.save(2)
+        model.bias.data[0] = float("nan")
+        taken.save(3)
+        assert taken.load() == 2
+        taken.close()
+
+    run_group(2, body)
+
+
+def test_a_snapshot_is_made_before_the_weights_have_values(tmp_path):
+    def body(comm):
+        pycoll.Snapshot(torch.nn.LazyLinear(4), directory=tmp_path).close()
+
+    run_group(1, body)
+
+
 def test_a_damaged_snapshot_displaces_no_good_one(tmp_path):
     def body(comm):
         taken = pycoll.Snapshot(torch.nn.Linear(4, 4), directory=tmp_path)
