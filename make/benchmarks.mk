@@ -3,6 +3,14 @@
 bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks jargon)
 	.venv/bin/python bench/readme.py
 
+SYSTEMS ?= survivors survivors-mpi survivors-ulfm survivors-torchft survivors-server hosts-survivors hosts-survivors-8 \
+  outages endurance newcomer newcomer-busy continuation-cost continuation-cost-long-steps parameter-server snapshots \
+  secure secure-aggregation trace-cost top-cost clocks culprits scale shared-core sum-order weights \
+  lossless lossless-4-hosts lossless-fast lossless-coders keras-steps jax-collectives mapreduce \
+  federated-codecs federated-sizes federated-lora federated-accuracy predictions-simgrid predictions-simgrid-64
+bench-systems: $(addprefix $(OPENMPI)/,build demo test frameworks proxy) $(addsuffix /.stamps/setup,.venv-keras .venv-spark .venvs/flower)
+	.venv/bin/python bench/remeasure.py $(SYSTEMS)
+
 BENCH_FINETUNE ?=
 bench-finetune: $(addprefix $(OPENMPI)/,build demo frameworks jargon)
 	.venv/bin/python bench/slow_link.py --model distilbert/distilgpt2 --json out/finetune.json --plot out/finetune.png $(BENCH_FINETUNE)

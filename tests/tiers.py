@@ -1,4 +1,4 @@
-"""A pytest plugin that adds the markers which decide what `make test` and CI run. CONTRIBUTING.md has their table."""
+"""A pytest plugin that adds the markers which decide what `make test` and CI run. README.md has their table."""
 
 import re
 from collections import defaultdict

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-PAGES = ("*.md", "docs/**/*.md", "bench/**/*.md")
+PAGES = ("*.md", "docs/**/*.md", "bench/**/*.md", "tests/README.md")
 FENCE = re.compile(r"^( *)```.*?^\1```", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"`[^`]*`")
 LINK = re.compile(r"\]\(([^()\s]+)\)")

@@ -1,0 +1,3 @@
+from harness.remeasure import main
+
+raise SystemExit(main())
