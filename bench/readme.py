@@ -148,17 +148,13 @@ def other_results() -> str:
         rows.append(("calls", what, where, PEERS[peer], f"**{score.mean:.2f}×**; worst call {score.worst.value:.2f}×"))
     lines = ["| what | where | closest peer | pycoll |", "| --- | --- | --- | --- |"]
     lines += [f"| [{what}](bench/results/readme/{name}.json) | {' | '.join(cells)} |" for name, what, *cells in rows]
-    return "\n".join([*lines, loss_row()])
+    return "\n".join(lines)
 
 
-def loss_row() -> str:
-    """From the training suite, which takes too long to run with the rest."""
+def two_bit_losses() -> dict[str, float]:
+    """Percent above dense training by task, from the training suite, which takes too long to run with the rest."""
     suite = Report(json.loads(SUITE.read_text())["runs"])
-    losses = {task: suite.loss(task, "dense codec=elias:2") for task in ORDINARY_TASKS}
-    worst = max(losses, key=losses.__getitem__)
-    span = f"**{round(min(losses.values()), 1) + 0:.1f} to {losses[worst]:.1f} % higher**; worst task: {worst}"
-    what = f"[Held-out loss at two bits, on {len(losses)} small tasks]({SUITE.relative_to(ROOT)})"
-    return f"| {what} | 2 or 4 hosts | dense training | {span} |"
+    return {task: suite.loss(task, "dense codec=elias:2") for task in ORDINARY_TASKS}
 
 
 def conditions() -> str:
