@@ -37,6 +37,7 @@ class Check(NamedTuple):
     command: tuple[str, ...]
     target: str = ""  # what has to be built for it, beside libpycoll
     transport: str = "shm"
+    checks_races: bool = True
 
 
 def in_cpp(program: str, name: str) -> Check:
@@ -64,7 +65,9 @@ CORE = [
 LAUNCHES = [
     in_python("device/test_device_driver.py"),
     in_python("device/test_device_launch_order.py"),
-    in_python("device/test_device_collectives.py::test_ranks_that_take_turns_on_a_device"),
+    in_python("device/test_device_collectives.py::test_ranks_that_take_turns_on_a_device")._replace(
+        checks_races=False  # That would take minutes, and does not see other processes.
+    ),
 ]
 KERNELS = [in_python("device/test_cuda.py")]
 
@@ -155,7 +158,7 @@ def build(checks: list[Check]) -> str:
 
 def environment() -> dict[str, str]:
     """The copy's libpycoll goes before the one that pycoll was installed with."""
-    ours = cuda_stand_in.environment({"races": 1, "seed": 1, "patience": 20})
+    ours = cuda_stand_in.environment({"seed": 1, "patience": 20})
     paths = ours["PYTHONPATH"].replace(str(ROOT / "tests"), str(COPY / "tests"))
     more = {"PYTHONPATH": paths, "LD_PRELOAD": str(BUILT / "libpycoll.so"), "ON_DEVICE": "1", "PYCOLL_TEST_QUICK": "1"}
     return os.environ | ours | more
@@ -172,7 +175,7 @@ def reason_in(said: str) -> str:
 def failing(checks: list[Check]) -> str:
     """The first check that fails, and why; empty if none does."""
     for check in checks:
-        env = environment() | {"PYCOLL_TRANSPORT": check.transport}
+        env = environment() | {"PYCOLL_TRANSPORT": check.transport, "STAND_IN_RACES": str(int(check.checks_races))}
         if "pytest" in check.command:
             del env["PYTHONPATH"]  # it finds the stand-in itself, and some of its tests want none
         status, said = run(check.command, COPY / "tests", env, TIMEOUT)
