@@ -5,7 +5,7 @@
 
 Each is applied to a copy of the tree in build/mutations, where what it changes is built and tested: first on the
 stand-in, where streams run late and STAND_IN_RACES reports what nothing orders, then in C++. A mutation that no test
-finds is a test to be written, or code that is not needed. It takes half a minute a mutation, so CI does not run it.
+finds is a test to be written, or code that is not needed. It takes a minute a mutation, so CI does not run it.
 """
 
 from __future__ import annotations
@@ -75,6 +75,8 @@ KERNELS = [in_python("device/test_cuda.py")]
 def checks_of(mutation: Mutation) -> list[Check]:
     if "meeting" in mutation.file:
         return [in_cpp("device_tests", "test_meeting"), on_ranks(2, "device_graphs"), *CORE]
+    if mutation.file.endswith("runtime_cuda.cu"):  # Collectives allocate on streams of their own.
+        return [in_python("device/test_streams_and_lifetimes.py::test_a_wait_for_a_stream_that_hangs_ends"), *CORE]
     if mutation.file == BOUNCE:
         return [*LAUNCHES, *CORE]
     return KERNELS if mutation.file.startswith("csrc/kernels") else [*CORE, *LAUNCHES]

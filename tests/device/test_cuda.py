@@ -161,9 +161,9 @@ def same_bits(array, x):
 
 
 def encoded(x, codec, **how):
-    """Into memory that pycoll allocates, where it knows the array's library."""
+    """Into memory that pycoll allocates, where it knows the array's library, or else into a used wire."""
     if not hasattr(x, "is_cuda"):
-        how["wire"] = to_device(np.zeros(most_bytes(codec, len(x)), np.uint8))
+        how["wire"] = to_device(np.full(most_bytes(codec, len(x)), 0xA5, np.uint8))
     return encode(x, codec, **how)
 
 
