@@ -40,7 +40,7 @@ def test_a_result_file_is_resumed_only_with_its_schema_and_settings(tmp_path):
     found = document.resume(args.json, "a/1", {"hosts": 4})
     assert list(found) == ["schema", "environment", "settings", "runs"] and found["runs"] == [0.333333]
     stored = json.loads((BENCH / "results" / "survivors.json").read_text())
-    assert found["environment"].keys() == {*stored["environment"], "changed"}
+    assert found["environment"].keys() == stored["environment"].keys()
     with pytest.raises(ValueError, match="other settings"):
         document.resume(args.json, "a/1", {"hosts": 2})
     with pytest.raises(ValueError, match="schema a/1, expected a/2"):

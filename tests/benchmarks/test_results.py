@@ -23,6 +23,11 @@ def test_results_are_named_by_subject_and_no_page_only_points_elsewhere():
     assert not [page.name for page in pages if re.search(r"^#+ Moved", page.read_text(), re.MULTILINE)]
 
 
+def test_no_result_is_older_than_release_0_5():
+    times = {file.name: json.loads(file.read_text())["environment"]["time"] for file in FILES}
+    assert not [name for name, time in times.items() if time < "2027"]
+
+
 def test_the_pages_have_the_stored_results_of_clean_commits():
     for (page, name), text in readme.tables().items():
         assert readme.marked(name).search(page.read_text())[0] == text
