@@ -103,10 +103,10 @@ class BlockPipeline {
                          : kLongestBlock * topology_.smallest_host()),
         blocks_(segments_of(whole.count, whole.dtype, block_bytes_)),
         rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
-        depth_(!whole.device.is_host()                                   ? kFewBlocks  // Its blocks are longer.
-               : rooted(kind)                                            ? kManyBlocks
+        depth_(!whole.device.is_host()                                         ? kFewBlocks  // Its blocks are longer.
+               : rooted(kind)                                                  ? kManyBlocks
                : topology_.has_sites() || o.net.round_trip() >= kHighRoundTrip ? kFarBlocks
-                                                                         : kFewBlocks),
+                                                                               : kFewBlocks),
         // The barrier that ends the next block shows that all ranks have emptied a slot, hence one more.
         slots_(std::min(blocks_, depth_ + 1)),
         buffer_(kind, o, {slots_.size(), rails_, longest_stripe({0, routes_.pieces.size()})}, whole.dtype) {
