@@ -25,6 +25,8 @@ from harness.turns import take_turns
 
 APART, TOGETHER, BOUND = PLACEMENTS = ("two cores", "one core", "bound to one core")
 CALLS = 7
+# Bound ranks look for an idle core less and less often. After this many seconds, that no longer delays the next turn.
+PAUSE = 0.012
 
 
 def main() -> None:
@@ -38,6 +40,7 @@ def main() -> None:
         fail(f"got {dist.get_world_size()} ranks with {len(cores)} cores each, wanted 2 ranks and --bind none")
 
     def sample(placement: str) -> float:
+        time.sleep(PAUSE)
         os.sched_setaffinity(0, {cores[rank if placement == APART else 0]})
         dist.barrier()
         if placement == TOGETHER:
