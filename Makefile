@@ -371,7 +371,7 @@ faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of
 
 # ---- The recipes of these targets are in make/benchmarks.mk.
 bench-readme: ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
-bench-systems: ## the manual's figures of recovery, security, tracing, scale and the other systems, on a clean commit; root, 20 GB, an hour; SYSTEMS="secure scale" for some
+bench-systems: ## the manual's figures of recovery, security, tracing, scale and the other systems, on a clean commit; root, 20 GB, 80 minutes; SYSTEMS="secure scale" for some
 bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, compared with Gloo, its hooks and one machine; root, 20 GB, two hours
 bench-apps: ## whole workloads compared with Gloo and two bounds; 22 minutes; out/apps.json and .png
 bench-peers: ## repeated calls compared with tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
