@@ -28,7 +28,7 @@ class State:
     share: Tensors  # this rank's share of that
     others: Tensors  # of which it is not known
     weights: Collection[str] = ()  # the names of the models' parameters
-    has_masks: bool = False  # whether infinities among those are meant
+    masks: Collection[str] = ()  # those of them whose infinities are intended
 
 
 def kept_equal(model: Any, optimizer: Any, size: int) -> tuple[set[int], bool]:

@@ -158,7 +158,8 @@ def test_weights_that_are_not_finite_displace_no_good_snapshot(tmp_path, bad):
     assert "loading 000002-step-2" in said and names_in(tmp_path) == ["000006-step-6"]
 
 
-def test_infinite_weights_that_a_model_begins_with_are_no_divergence(tmp_path):
+@pytest.mark.parametrize(("name", "bad"), [("bias", "nan"), ("bias", "inf"), ("weight", "nan")])
+def test_infinite_weights_that_a_model_begins_with_are_no_divergence(tmp_path, name, bad):
     def body(comm):
         model = torch.nn.Linear(4, 4)
         with_finite_weights = pycoll.Snapshot(model, directory=tmp_path)
@@ -167,10 +168,32 @@ def test_infinite_weights_that_a_model_begins_with_are_no_divergence(tmp_path):
         model.weight.data[0, 0] = float("-inf")
         taken = pycoll.Snapshot(model, directory=tmp_path)
         taken.save(2)
-        model.bias.data[0] = float("nan")
+        getattr(model, name).data[1] = float(bad)
         taken.save(3)
         assert taken.load() == 2
         taken.close()
+
+    run_group(2, body)
+
+
+@pytest.mark.parametrize("is_mask", [True, False])
+def test_loaded_infinities_are_masks_unless_their_run_had_diverged(tmp_path, is_mask):
+    def body(comm):
+        model = torch.nn.Linear(4, 4)
+        model.weight.data[0, 0] = float("-inf") if is_mask else 0
+        first = pycoll.Snapshot(model, directory=tmp_path)
+        model.weight.data[0, 0] = float("-inf")
+        first.save(1)
+        first.close()
+        model = torch.nn.Linear(4, 4)
+        resumed = pycoll.Snapshot(model, directory=tmp_path)
+        assert resumed.load() == 1
+        model.weight.data[0, 0] = 0
+        resumed.save(2)
+        model.weight.data[0, 0] = float("-inf")
+        resumed.save(3)
+        assert resumed.load() == (3 if is_mask else 2)
+        resumed.close()
 
     run_group(2, body)
 

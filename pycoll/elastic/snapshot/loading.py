@@ -61,6 +61,7 @@ class Found(Files):
     path: Path
     manifest: Manifest
     data_key: Cipher | None
+    has_diverged: bool
 
     def __init__(self, keys: Keys) -> None:
         super().__init__()
@@ -96,6 +97,7 @@ def recover(comm: Communicator, disk: Path, keys: Keys, passed_over: set[str], *
             found = failing.enter_context(Found(keys))
             if not (why := _open(comm, disk, memory_of(disk), name, found)):
                 failing.pop_all()
+                found.has_diverged = name in diverged
                 if warns and (newer := [each for each in names[: names.index(name)] if each in diverged]):
                     text = "Snapshot: loading %s in %s, because the weights are not finite in %s"
                     log.warning(text, name, disk, ", ".join(newer))

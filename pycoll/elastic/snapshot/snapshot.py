@@ -37,7 +37,7 @@ from .folder import Folder, Refusal
 from .loading import NoneIntact, recover
 from .peer_memory import memory_of, move_to_disk, peer_memory
 from .saved import Saved, state_for
-from .weights import has_infinite_weights, weights_among
+from .weights import infinite_weights, weights_among
 from .writers import Writers
 from .writing import write
 
@@ -114,7 +114,7 @@ class Snapshot:
             facts["the directory"] = str(_check_directory(Path(directory).absolute(), comm.rank))
             self._keys = Keys("Snapshot", encrypt)
             facts["encrypt"] = str(self._keys)
-        self._has_masks = has_infinite_weights(self._things)
+        self._masks = infinite_weights(self._things)
         self._gradients = None
         if isinstance(optimizer, torch.optim.Optimizer):
             self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(optimizer)
@@ -255,6 +255,8 @@ class Snapshot:
         with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
             for what, thing in things.items():
                 thing.load_state_dict(states.pop(what))
+        if not found.has_diverged:
+            self._masks |= infinite_weights(self._things)
         step = found.manifest.step
         if not is_joining:
             record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
@@ -349,7 +351,8 @@ class Snapshot:
         share = share_of(common, names, self._comm.rank, self._comm.size)
         copies = self._staging.copy({**share, **others})
         own, rest = ({name: copies[name] for name in part} for part in (share, others))
-        return State(step, names, own, rest, weights_among(copies, self._things), self._has_masks)
+        weights = weights_among(copies, self._things)
+        return State(step, names, own, rest, weights, weights_among(weights, self._things, self._masks))
 
     def _write(self, state: State) -> None:
         """In a thread of its own."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -14,32 +14,38 @@ from ..ownership import State
 _CHECKED = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
-def weights_among(names: Collection[str], things: Mapping[str, Any]) -> list[str]:
-    """Those that are parameters of modules. Buffers do not count, since masks and observers hold infinities."""
-    modules = {what: thing for what, thing in things.items() if isinstance(thing, torch.nn.Module)}
-    known = {
-        f"{what}.{name}"
-        for what, module in modules.items()
-        for name, _ in module.named_parameters(remove_duplicate=False)
-    }
-    shards = tuple(f"{what}.tensor " for what in modules)  # The shard of a DTensor has no name of its own.
-    return [name for name in names if name in known or name.startswith(shards)]
+def weights_among(names: Collection[str], things: Mapping[str, Any], only: Collection[str] | None = None) -> list[str]:
+    """The names that are of modules' parameters, or of `only` those parameters.
+
+    Buffers do not count, since masks and observers hold infinities.
+    """
+    chosen = {name: weight for name, weight in _parameters(things) if only is None or name in only}
+    # The shard of a DTensor has no name of its own, so all shards of its module stand for it.
+    sharded = {name.partition(".")[0] for name, weight in chosen.items() if type(weight) is not torch.nn.Parameter}
+    shards = tuple(f"{what}.tensor " for what in sharded)
+    return [name for name in names if name in chosen or name.startswith(shards)]
 
 
-def has_infinite_weights(things: Mapping[str, Any]) -> bool:
-    """Whether this rank's part of a module's parameters has an infinity. Before training, that is a mask."""
-    modules = [thing for thing in things.values() if isinstance(thing, torch.nn.Module)]
-    weights = (getattr(each, "_local_tensor", each) for module in modules for each in module.parameters())
-    return any(math.isinf(each) for weight in weights if not lacks_storage(weight) for each in _extremes(weight))
+def infinite_weights(things: Mapping[str, Any]) -> set[str]:
+    """The parameters of which this rank's part has an infinity. Before training, those are masks."""
+    parts = {name: getattr(weight, "_local_tensor", weight) for name, weight in _parameters(things)}
+    return {name for name, part in parts.items() if not lacks_storage(part) and any(map(math.isinf, _extremes(part)))}
 
 
 def first_not_finite(state: State) -> str:
     """The name of one of this rank's weights that has NaN, or an infinity that is no mask; "" if there is none."""
     tensors = state.share | state.others
     for name in state.weights:
-        if any(math.isnan(each) or (math.isinf(each) and not state.has_masks) for each in _extremes(tensors[name])):
+        extremes = _extremes(tensors[name])
+        if any(math.isnan(each) or (math.isinf(each) and name not in state.masks) for each in extremes):
             return name
     return ""
+
+
+def _parameters(things: Mapping[str, Any]) -> Iterator[tuple[str, torch.nn.Parameter]]:
+    for what, thing in things.items():
+        if isinstance(thing, torch.nn.Module):
+            yield from thing.named_parameters(what, remove_duplicate=False)
 
 
 def _extremes(tensor: torch.Tensor) -> list[float]:
