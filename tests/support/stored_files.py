@@ -150,7 +150,7 @@ def spooled_replies(comm, folder):
 
 def snapshot_files(comm, folder, pattern):
     def read(directory, keys):
-        with recover(comm, directory, None, keys) as found:
+        with recover(comm, directory, keys, set(), is_quiet=False) as found:
             contents = {}
             for name in found.manifest.files:
                 with found.content(name) as stream:
@@ -179,7 +179,7 @@ def trainer_checkpoints(comm, folder):
     from pycoll.transformers.checkpoint import _read
 
     for pattern in ("pycoll-*-of-*.pt", "optimizer.pt", "scheduler.pt"):
-        for number, path in enumerate(copies(f"**/{pattern}", folder)):
+        for number, path in enumerate(copies(f"*/trainer*/**/{pattern}", folder)):
             yield Stored(path, partial(_read, path, SimpleNamespace(comm=comm), mmap=number % 2 == 1))
 
 
