@@ -1,6 +1,7 @@
 """More ranks than tell each other directly: what one of them holds and sends, and how they go on after losses."""
 
 import os
+import resource
 import signal
 import socket
 import stat
@@ -36,7 +37,10 @@ def packets_sent():
 
 @pytest.mark.slow
 def test_a_rank_of_64_holds_and_sends_by_the_logarithm():
-    """Each of 6 distances has two neighbours. A descriptor or a message for each of 63 peers would not fit."""
+    """Each of 6 distances has two neighbours. A descriptor or a message for each of 63 peers would not fit.
+
+    The exception is a quantizer's default, which sends straight to the owners of chunks so that it encodes only twice.
+    """
     inherited = len(descriptors())
 
     def body(comm):
@@ -52,8 +56,25 @@ def test_a_rank_of_64_holds_and_sends_by_the_logarithm():
 
         assert 6 <= packets_of(2) <= 4 * 6
         assert 6 <= packets_of(1 << 13) <= 7 * 6
-        assert 6 <= packets_of(1 << 14, codec="int8") <= 7 * 6
-        assert len(descriptors()) - inherited < 63
+        assert 6 <= packets_of(1 << 14, codec="int8", algo="circulant") <= 7 * 6
+        assert (held := len(descriptors())) - inherited < 63
+        comm.barrier()
+        assert 16 <= packets_of(1 << 14, codec="int8") <= 7 * 6  # It has 16 chunks.
+        assert len(descriptors()) - held <= 2 * 63  # A peer takes a control connection and one for data.
+        comm.barrier()
+
+    run_group(64, body, timeout=240, op_timeout=120, transport="tcp")
+
+
+@pytest.mark.slow
+def test_a_quantizer_on_64_ranks_needs_no_descriptor_for_each_peer():
+    def body(comm):
+        room = max(descriptors()) + 48
+        resource.setrlimit(resource.RLIMIT_NOFILE, (room, room))
+        for _ in range(2):
+            x = np.ones(1 << 16, np.float32)
+            comm.allreduce(x, codec="int8")
+            assert abs(x - 64).max() < 0.5
         comm.barrier()
 
     run_group(64, body, timeout=240, op_timeout=120, transport="tcp")
