@@ -2,10 +2,9 @@
 // call's error suggests. So the codec encodes a rank's terms once and the result once, as on few ranks.
 //
 // A reduce-scatter has two levels. Each rank sends its payloads straight to at most 64 others, each of which adds up
-// the terms of W neighbouring chunks. These partial sums then meet in log2 W rounds, as bf16 or f32. Up to 64 ranks W
-// is
-// 1. Sums of sparse payloads would have to be selected again, so these are passed on as they are, and added by their
-// owners in rank order. An allgather passes payloads on as they are, and all ranks decode the same bytes.
+// the terms of W neighbouring chunks. These partial sums then meet in log2 W rounds, as bf16 or f32. W = 1 on up to
+// 64 ranks. Sums of sparse payloads would have to be selected again, so these are passed on as they are, and added by
+// their owners in rank order. An allgather passes payloads on as they are, and all ranks decode the same bytes.
 //
 // Cost of P ranks, S bytes encoded (a header of 32 bytes for each chunk that is not empty), q = ceil(log2 P):
 //   reduce_scatter  1 + log2 W rounds   less than 1.5 S sent by a rank if chunks are equal and the codec has at least
