@@ -191,7 +191,9 @@ def test_input_that_rank_0_has_not_read_stays_for_the_next_command(command, kind
     body = f"got = b''\nwhile rank == 0 and len(got) < {wanted}: got += os.read(0, {wanted} - len(got))\n"
     with holding(kind, data) as file:
         done = run(command(body + "time.sleep(0.2)\nnote('read', got.hex())", first=first), stdin=file)
-        assert done.returncode == 0 and not done.stderr, done
+        # Open MPI and its child both set the child's process group, and mpirun warns if the child has run ssh first.
+        errors = [line for line in done.stderr.splitlines() if b"plm:ssh: Warning: setpgid(" not in line]
+        assert done.returncode == 0 and not errors, done
         assert bytes.fromhex(notes("read")[0]) == data[:wanted] and file.readall() == data[wanted:]
 
 
