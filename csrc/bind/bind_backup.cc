@@ -3,6 +3,7 @@
 
 #include "bind/bind.h"
 #include "bind/device_array.h"
+#include "bind/gil.h"
 #include "core/error.h"
 
 namespace pycoll::bind {
@@ -37,7 +38,7 @@ class Backup {
 
  private:
   void copy(std::byte* to, const std::byte* from) const {
-    const py::gil_scoped_release unlocked;
+    const GilRelease unlocked;
     if (elements_.device.is_host()) return void(std::memcpy(to, from, elements_.bytes()));
     const OnDevice on(elements_.device);
     device_runtime().copy(to, from, elements_.bytes(), stream_);

@@ -5,6 +5,7 @@
 #include <unordered_map>
 
 #include "bind/device_array.h"
+#include "bind/gil.h"
 #include "bind/parse.h"
 #include "bind/py_feedback.h"
 #include "comm/plan.h"
@@ -81,7 +82,7 @@ Arrays PyCall::borrow(Object x, Access access) {
 void PyCall::run() {
   call_.site = call_site;
   const auto owner = share_with_mpi(communicator_, call_, borrowed_);
-  const py::gil_scoped_release unlocked;
+  const GilRelease unlocked;
   communicator_.run(call_);
 }
 
@@ -113,7 +114,7 @@ PyWork PyCall::submit(Object result) {
   std::optional<Footprint> memory;
   if (work.unheeded) memory.emplace(call_, communicator_.rank(), InFlight::kWatched);
   {
-    const py::gil_scoped_release unlocked;
+    const GilRelease unlocked;
     work.work = communicator_.submit(std::move(call_), kept);
   }
   if (memory) InFlight::add(work.work, std::move(*memory), work.signature, work.site);

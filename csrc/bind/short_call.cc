@@ -9,6 +9,7 @@
 
 #include "bind/borrow.h"
 #include "bind/errors.h"
+#include "bind/gil.h"
 #include "bind/parse.h"
 #include "bind/py_call.h"
 #include "comm/communicator.h"
@@ -114,7 +115,7 @@ PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
   call.site = call_site;
   InFlight::check(call, communicator);
   const auto owner = share_with_mpi(communicator, call, read, written);
-  const py::gil_scoped_release unlocked;
+  const GilRelease unlocked;
   communicator.run(call);
   return result;
 }
