@@ -7,6 +7,7 @@ on the layout of pybind11's and c10's objects, and is done only in the releases 
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import functools
 import os
@@ -23,9 +24,11 @@ from ..threads import start_thread
 
 _TESTED = ("2.8.0", "2.13.0")  # Try a further release with tests/torch_backend/test_group_life.py.
 _PAUSE = 0.02  # seconds between two looks at what is kept
+_LAST_SECONDS = 10.0  # that the exit waits for something to be freed
 
 _kept: dict[int, Any] = {}  # by id
 _watching: dict[int, threading.Lock] = {}  # by process; held while its thread runs
+_is_exiting = False
 
 
 def _references(thing: Any) -> int:
@@ -66,8 +69,16 @@ def _watch(lock: threading.Lock) -> None:
         for key in list(_kept):
             _release(key)
         lock.release()  # It is released first, so that whoever adds something now starts a thread or is seen here.
-        if not (_kept and lock.acquire(blocking=False)):
+        if _is_exiting or not (_kept and lock.acquire(blocking=False)):
             return
+
+
+@atexit.register
+def _stop_watching() -> None:
+    """torch's destructors release the GIL, and abort the process if their thread wants it back during finalization."""
+    global _is_exiting
+    _is_exiting = True
+    _watching.setdefault(os.getpid(), threading.Lock()).acquire(timeout=_LAST_SECONDS)  # No further thread starts.
 
 
 def _release(key: int) -> None:

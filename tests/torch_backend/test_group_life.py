@@ -288,3 +288,30 @@ def test_a_minimal_store_is_needed_only_to_make_groups(run):
         assert dist.all_reduce(x := torch.ones(1), group=group, async_op=True).wait(60.0) and x == 2
 
     run(body, lambda inner: stores.append(OwnStore(inner)) or stores[0])
+
+
+FREED_AT_EXIT = """
+import threading, time
+import torch.distributed as dist
+from pycoll.torch_internals.held_by_cpp import keep
+
+has_begun = threading.Event()
+
+class Group(dist.ProcessGroup):
+    def __del__(self):
+        has_begun.set()
+        time.sleep(0.5)
+        print("freed", flush=True)
+
+group = Group(0, 1)
+boxed = group.boxed()
+keep(group)
+del group, boxed
+assert has_begun.wait(30)
+"""
+
+
+@counted
+def test_the_exit_waits_for_a_group_that_is_being_freed():
+    done = run_command([sys.executable, "-c", FREED_AT_EXIT])
+    assert (done.returncode, done.stdout) == (0, "freed\n"), done
