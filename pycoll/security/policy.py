@@ -113,15 +113,13 @@ class Policy:
             doubts = list(_doubts_in(text, is_exact=given.get("exact_names") is True))
         except ValueError as error:
             raise InvalidArgument(f"{operation}: {path} {error}") from None
-        for doubt, _ in doubts:
+        for doubt in doubts:
             log.warning("%s: %s %s", operation, path, doubt)
         actions: dict[str, Any] = {action: tuple(given[action]) for action in _ACTIONS if action in given}
         actions["deny"] = tuple(_denied_in(json.loads(text, object_pairs_hook=tuple)))
         options = {name: given[name] for name in _OPTIONS if name in given}
         if options.get("exact_names"):
             return Policy(**actions, **options)
-        # Release 0.2.0 refused such a file, so it was written for 479b7b6, which matched names exactly.
-        options.setdefault("exact_names", any(is_older for _, is_older in doubts) or None)
         meant: dict[str, Any] = {
             action: tuple(_meant(action, name) for name in names) for action, names in actions.items()
         }
@@ -139,8 +137,8 @@ def _denied_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
         yield value if value in ROLES else _PARTY + value.removeprefix(_PARTY)
 
 
-def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
-    """The end of a sentence about each suspicious place, and whether 0.2.0 refused it. Raises ValueError."""
+def _doubts_in(text: str, *, is_exact: bool) -> Iterator[str]:
+    """Yields the end of a sentence about each suspicious place. Raises ValueError."""
 
     def has(token: re.Match[str], wanted: str) -> str:
         line = text.count("\n", 0, token.start()) + 1
@@ -151,7 +149,7 @@ def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
         if (name := json.loads(key[0])) not in (*_ACTIONS, *_OPTIONS):
             raise ValueError(has(key, f"one of {', '.join((*_ACTIONS, *_OPTIONS))}"))
         if name in members:
-            yield has(key, 'each key once; this one is repeated, and only the last counts, except for "deny"'), True
+            yield has(key, 'each key once; this one is repeated, and only the last counts, except for "deny"')
         members[name] = value
     for name, (first, *rest) in members.items():
         if name in _OPTIONS and first[0] not in ("true", "false"):
@@ -164,12 +162,12 @@ def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
             if not entry.startswith(_PARTY) or not (party := entry.removeprefix(_PARTY)):
                 raise ValueError(has(token, f'{", ".join(ROLES)} or "{_PARTY}NAME"'))
             if party != _trimmed(party):
-                yield has(token, "a name without surrounding spaces or invisible characters"), True
+                yield has(token, "a name without surrounding spaces or invisible characters")
             elif len(unquote(party)) > 64:
-                yield has(token, "a name of at most 64 characters"), True
+                yield has(token, "a name of at most 64 characters")
             elif (sign := _LIST_OR_PATTERN.search(party)) and not is_exact:
                 hint = f"if it is one name, write {sign[0]!r} as {quote(sign[0])}"
-                yield has(token, f"one whole name in each entry; {hint}"), name == "deny"
+                yield has(token, f"one whole name in each entry; {hint}")
 
 
 def _members_of(text: str) -> Iterator[list[re.Match[str]]]:

@@ -1,4 +1,4 @@
-"""A policy.json of each release starts, and means what it meant. A suspicious entry warns."""
+"""Whom a policy.json denies. A suspicious entry warns, and never changes what the others mean."""
 
 import json
 
@@ -27,11 +27,11 @@ def denied(policy):
     [
         (["Acme, Inc."], {"Acme, Inc.", "Acme"}, "line 1, wanted one whole name"),
         (["a,b"], {"a,b", "a", "A", "b"}, "denies party 'b'"),
-        (["x, party:b; Old Clinic,"], {"b", "Old Clinic"}, "wanted one whole name"),
+        (["x, party:b; Old Clinic,"], {"b", "Old Clinic", "Clinic"}, "wanted one whole name"),
         (["x," * 40 + "b"], {"b"}, "at most 64"),
         (["*"], {"*"}, "wanted one whole name"),
-        (["*", "A", "a b"], {"*", "A", "a b"}, "'party:A' in the policy does not deny party 'a'"),
-        ([" a"], {" a", "a"}, "surrounding spaces"),
+        (["*", "A", "a b"], {"*", "A", "a", "a b", "b"}, "denies party 'a'"),
+        ([" a"], {" a", "a", "A"}, "surrounding spaces"),
         (["b\u200b"], {"b"}, "invisible"),
         (["a" * 65], set(), "at most 64"),
         (["Old Clinic"], {"Old Clinic", "Clinic"}, "does not deny party 'clinic'"),
@@ -44,6 +44,21 @@ def test_whom_an_entry_denies(tmp_path, caplog, deny, wanted, warning):
     entries = [f"party:{name}" for name in deny]
     assert denied(read(tmp_path, {"deny": entries})) == wanted and warning in caplog.text
     assert denied(read(tmp_path, {"deny": entries, "exact_names": True})) == set(deny) & set(NAMES)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        '"watch": ["admin"], "watch": ["admin"]',
+        '"deny": []',
+        '"deny": ["party:x,y"]',
+        '"watch": ["party: x"]',
+        f'"evict": ["party:{"x" * 65}"]',
+    ],
+)
+def test_a_suspicious_entry_admits_nobody_whom_another_denies(tmp_path, other):
+    policy = read(tmp_path, f'{{"deny": ["party:Clinic", "party:a b"], {other}}}')
+    assert denied(policy) == {"Clinic", "clinic", "a b", "a", "A", "b"}
 
 
 def test_words_match_in_any_case_on_request(tmp_path):
@@ -81,7 +96,7 @@ def test_only_the_last_of_repeated_grants_counts(tmp_path):
 
 def test_a_repeated_key_warns(tmp_path, caplog):
     policy = read(tmp_path, '{"deny": {"x": [1]}, "deny": ["party:b"],\n"d\\u0065ny": ["party:A"]}')
-    assert denied(policy) == {"A", "b"} and "line 2, wanted each key once" in caplog.text
+    assert denied(policy) == {"A", "a", "b"} and "line 2, wanted each key once" in caplog.text
 
 
 def test_a_grant_is_not_widened(tmp_path):
