@@ -20,7 +20,7 @@ CMAKE := $(if $(CMAKE_IS_THERE),cmake,.venv/bin/cmake)
 CTEST := $(if $(CMAKE_IS_THERE),ctest,../../.venv/bin/ctest)
 
 # An editable installation finds what is in a Python file at once, but must be told of new ones.
-SOURCES := $(shell find csrc cmake pycoll _pycoll_torch _pycoll_jax _pycoll_lazy -type f -not -name '*.py' -not -name '*.pyc' 2>/dev/null) \
+SOURCES := $(shell find csrc cmake pycoll _pycoll_startup -type f -not -name '*.py' -not -name '*.pyc' 2>/dev/null) \
   CMakeLists.txt pyproject.toml build/modules
 PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 # Modules are compiled when they are first imported: most never are, and all of them would take a minute.
@@ -101,7 +101,7 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	$(call cpp_tests,cpp,,PYCOLL_TEST_QUICK=1,-j $(JOBS))
 	$(if $(CHANGED_PYTHON),.venv/bin/ruff check $(CHANGED_PYTHON) && .venv/bin/ruff format --check $(CHANGED_PYTHON))
 	$(if $(CHANGED_CXX),.venv/bin/clang-format --dry-run -Werror $(CHANGED_CXX))
-	$(if $(filter pycoll/%,$(CHANGED)),.venv/bin/mypy pycoll)
+	$(if $(filter pycoll/%,$(CHANGED)),.venv/bin/mypy)
 	.venv/bin/python tools/check_layers.py
 	.venv/bin/python tools/check_words.py
 	.venv/bin/python tools/check_python_layers.py
@@ -225,7 +225,7 @@ lint: $(OPENMPI)/build $(OPENMPI)/test $(OPENMPI)/lint ## formatting, ruff, mypy
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	.venv/bin/clang-format --dry-run -Werror $(CXX_FILES)
-	.venv/bin/mypy pycoll
+	.venv/bin/mypy
 	.venv/bin/python tools/check_layers.py
 	.venv/bin/python tools/check_words.py
 	.venv/bin/python tools/check_python_layers.py
@@ -249,7 +249,7 @@ build:
 	@mkdir -p build
 
 build/modules: always | build
-	@find pycoll _pycoll_torch _pycoll_jax _pycoll_lazy -name '*.py' | sort >$@.$$PPID
+	@find pycoll _pycoll_startup -name '*.py' | sort >$@.$$PPID
 	@cmp -s $@.$$PPID $@ && rm $@.$$PPID || mv $@.$$PPID $@
 .PHONY: always
 
@@ -342,7 +342,7 @@ $(addsuffix /.stamps/setup,.venv-mpich .venv-keras .venvs/apps .venvs/optimizers
 .venvs/apps/.stamps/setup: export DS_ACCELERATOR = cpu
 .venvs/optimizers/.stamps/setup: requirements/optimizers-no-deps.txt | $(OPENMPI)/demo
 
-# ---- The recipes of these targets are in make/tests.mk.
+# ---- The recipes of these targets are in tools/make/tests.mk.
 release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; it resumes; root
 message-programs: ## 2,000 random programs of messages, none of which may stall; root
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
@@ -369,7 +369,7 @@ model-check: ## the membership protocol, checked by Spin
 preemption: ## 100 random fault sequences of a job on preemptible hosts; root; PREEMPTION="--help" lists the options
 faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, chosen by a seed; FAULTS="--help" lists the options
 
-# ---- The recipes of these targets are in make/benchmarks.mk.
+# ---- The recipes of these targets are in tools/make/benchmarks.mk.
 bench-readme: ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
 bench-systems: ## the manual's figures of recovery, security, tracing, scale and the other systems, on a clean commit; root, 20 GB, 80 minutes; SYSTEMS="secure scale" for some
 bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, compared with Gloo, its hooks and one machine; root, 20 GB, two hours
@@ -390,4 +390,4 @@ gpu: ## on a machine with a GPU: build, tests, speeds compared with targets and 
 gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" lists the options
 simgrid: ## the predictions of pycoll advise compared with SimGrid at 1,024 ranks; needs Debian's python3-simgrid
 
-include $(wildcard make/*.mk)
+include $(wildcard tools/make/*.mk)

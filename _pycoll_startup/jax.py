@@ -1,11 +1,13 @@
 """How pycoll reaches a JAX program that does not import it. See docs/keras.md.
 
 Under `pycoll run` or PYCOLL_REPLACE_JAX, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize() by an
-entry point. This is a package of its own, so that neither imports anything until it is needed.
+entry point. Neither imports anything until it is needed.
 """
 
 import os
 import sys
+
+from .state import at_exit, started, unbind
 
 TYPE_CHECKING = False  # To import typing would delay the start of every rank.
 if TYPE_CHECKING:
@@ -26,17 +28,6 @@ def initialize() -> None:
             replace_gloo()
         except Exception as error:
             sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX is set, but JAX keeps its own collectives: {error}\n")
-
-
-def unbind() -> None:
-    """Undoes the default binding of `pycoll run`, since Gloo's threads are much slower on a share of the cores."""
-    if mask := int(os.environ.get("PYCOLL_RUN_CPUS", "0"), 16):
-        from contextlib import suppress
-
-        with suppress(OSError):  # /proc is hidden.
-            for thread in os.listdir("/proc/self/task"):  # noqa: PTH208 (pathlib would delay the start)
-                with suppress(OSError):  # The thread has ended.
-                    os.sched_setaffinity(int(thread), [cpu for cpu in range(mask.bit_length()) if mask >> cpu & 1])
 
 
 def _is_on() -> bool:
@@ -102,7 +93,3 @@ class _Finder:
 
 
 PLACES = ("coordinator_address", "num_processes", "process_id")
-#: The arguments that jax.distributed.initialize() has had.
-started: "dict[str, Any]" = {}
-#: What runs at exit just before JAX's own handler, and so after those of the program.
-at_exit: "list[Any]" = []

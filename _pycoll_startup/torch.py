@@ -1,6 +1,6 @@
 """What torch imports at its start, by an entry point: names pycoll's backend, and imports pycoll when it is used.
 
-A package of its own, so that `import torch` is neither slower nor more fragile where pycoll is installed.
+It lies outside pycoll, so that `import torch` is neither slower nor more fragile where pycoll is installed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from _pycoll_lazy import imports_lazily
+from .state import imports_lazily
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def register() -> None:
 @_lazily()
 def _replace_gloo() -> None:
     try:
-        importlib.import_module("pycoll.torch_internals.replace_gloo").install(_load_backend)
+        importlib.import_module("pycoll.runtime.torch_internals.replace_gloo").install(_load_backend)
     except Exception as error:  # It would make `import torch` fail.
         sys.stderr.write(f"pycoll: PYCOLL_REPLACE_GLOO is set, but all process groups stay on Gloo: {error}\n")
 
@@ -75,8 +75,8 @@ def _compress() -> None:
         return importlib.import_module(f"pycoll.torch.{module}")
 
     try:
-        from pycoll.environment.settings import CODEC, imposed_codecs
-        from pycoll.torch_internals import codec_option, ddp_codec, fsdp_codec
+        from pycoll.runtime.environment.settings import CODEC, imposed_codecs
+        from pycoll.runtime.torch_internals import codec_option, ddp_codec, fsdp_codec
 
         options = [codec_option.Option(*each) for each in imposed_codecs().items()]
         if not options:
@@ -95,7 +95,7 @@ def _create(options: Any, backend_options: Any = None) -> Any:
 
 @_lazily()
 def _load_backend() -> Any:
-    from pycoll.torch_versions import BACKEND, check_torch
+    from pycoll.base.torch_versions import BACKEND, check_torch
 
     check_torch(BACKEND)  # It comes first, since an older torch may lack what the backend's modules import.
     from pycoll.torch import backend

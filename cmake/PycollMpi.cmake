@@ -1,5 +1,5 @@
 # Finds the headers of MPIs: those in PYCOLL_MPI_HEADERS, else those of the mpicc of the Python environment or of PATH.
-# No library is linked: pycoll/environment/mpi_library.py loads one at run time, and then the module that fits it.
+# No library is linked: pycoll/runtime/environment/mpi_library.py loads one at run time, and then its module.
 # Sets PYCOLL_MPIS to some of "openmpi" and "mpich", and for each PYCOLL_MPI_HEADER_<it> and PYCOLL_MPI_VERSION_<it>.
 # PycollMpiCheck.cmake then tries whether each header has what the transport needs.
 set(PYCOLL_MPI_HEADERS "" CACHE STRING "Folders with an mpi.h each: of Open MPI, of MPICH, or both")

@@ -25,8 +25,9 @@ except ModuleNotFoundError:
         raise ImportError(f"pycoll is not installed, and {__file__} is only its source; run `pip install .`") from None
     from ._build_info import VERSION as __version__
 
-from . import _core, deprecated, lazy
+from . import _core, deprecated
 from ._core import Work
+from .base import lazy
 from .errors import (
     DeviceError,
     Error,
@@ -70,7 +71,7 @@ if TYPE_CHECKING:
     from .optim import Compression, DiLoCo, DistributedOptimizer, LocalSGD, ShardedOptimizer, SparseLoCo
     from .parameter_server import ParameterServer, PSOptimizer
     from .pool import TaskPool
-    from .weights import broadcast_weights
+    from .training.weights import broadcast_weights
 
 
 def algorithms(kind: str = "allreduce") -> list[str]:

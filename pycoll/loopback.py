@@ -6,13 +6,13 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from .arguments import check_whole, wait_limit
-from .bootstrap.group import make_group
-from .bootstrap.rendezvous import Rendezvous
+from .base.arguments import check_whole, wait_limit
 from .comm import Communicator
-from .environment.settings import Settings
 from .errors import PeerFailed, Timeout
-from .trace.journal import begin_thread
+from .runtime.bootstrap.group import make_group
+from .runtime.bootstrap.rendezvous import Rendezvous
+from .runtime.environment.settings import Settings
+from .runtime.monitor.journal import begin_thread
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ from typing import Any
 import torch.distributed as dist
 from torchft.process_group import ProcessGroupWrapper
 
+from .base.torch_versions import BACKEND, check_torch
 from .torch.group import ProcessGroup, make_group
-from .torch_versions import BACKEND, check_torch
 
 __all__ = ["ProcessGroupPycoll"]
 

@@ -5,13 +5,19 @@ Events, metrics, timelines and flight records themselves come from a :class:`pyc
 
 from typing import TYPE_CHECKING
 
-from .. import lazy
-from .journal import record, step
+from .base import lazy
+from .runtime.monitor.journal import record, step
 
 if TYPE_CHECKING or lazy.is_eager():
-    from .exporters import OpenTelemetry, Prometheus, TensorBoard
+    from .runtime.monitor.exporters import OpenTelemetry, Prometheus, TensorBoard
 else:
-    __getattr__ = lazy.attributes(__name__, {"exporters": ("OpenTelemetry", "Prometheus", "TensorBoard")})
+
+    def __getattr__(name: str) -> type:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from .runtime.monitor import exporters
+
+        return getattr(exporters, name)
 
 
 def __dir__() -> list[str]:

@@ -127,7 +127,7 @@ def test_a_low_thread_level(name: str, level: int, tmp_path: Path) -> None:
 
 def test_the_intel_build_runs_a_module_made_of_intels_header() -> None:
     site = SITES["intel-build-shm"]
-    code = "from pycoll.environment.mpi_library import *; print(built_for(), load(None)[0].__file__)"
+    code = "from pycoll.runtime.environment.mpi_library import *; print(built_for(), load(None)[0].__file__)"
     version = re.search(r'MPICH_VERSION +"([\d.]+)', (site.prefix / "include/mpi.h").read_text())[1]
     done = site.run("python", "-c", code)
     assert done.stdout.startswith(f"{ {'MPICH': version} } {site.prefix}/"), done

@@ -30,7 +30,7 @@ def by_pycoll():
 
 
 def make_nodes(ranks_per_node, nodes):
-    from pycoll.bootstrap import group
+    from pycoll.runtime.bootstrap import group
 
     here, rank = group.node_key(), int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
     node = nodes.split(",")[rank] if nodes else rank // ranks_per_node

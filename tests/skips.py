@@ -12,11 +12,11 @@ ALLOWED = [
     ("", "Open MPI|MPICH ends the job"),
     # These features depend on how the kernel was built, and cannot be installed.
     ("tests/transport/", "^this kernel |/dev/net/tun"),
-    ("tests/environment/test_cgroups.py", "^cgroups "),
+    ("tests/runtime/environment/test_cgroups.py", "^cgroups "),
     # TensorFlow takes 2 GB, and Perfetto's trace processor is in no package index.
     ("tests/comm/test_immutable_arrays.py", "no tensorflow"),
     ("tests/jax_tests/test_jax_keras.py", "could not import 'keras'"),
-    ("tests/trace/test_timeline.py", "no trace processor"),
+    ("tests/runtime/monitor/test_timeline.py", "no trace processor"),
     # The release checks shorten this stage by PYCOLL_TEST_QUICK. A plain `make keras-test` runs the test.
     ("tests/keras_tests/check_keras.py", "^five processes compile the model"),
 ]

@@ -38,7 +38,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tools" / "hosts"))
 

@@ -43,8 +43,8 @@ from harness.targets import Targets
 
 from collectives import algorithms_rank, slow_links
 from pycoll._core import Schedule
-from pycoll.environment.link_speed import LinkSpeed
-from pycoll.quantities import parse_seconds
+from pycoll.base.quantities import parse_seconds
+from pycoll.runtime.environment.link_speed import LinkSpeed
 
 SCHEMA = "pycoll-algorithms/1"
 Row = dict[str, Any]

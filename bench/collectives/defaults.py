@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pycoll import _core
-from pycoll.environment.link_speed import LinkSpeed
+from pycoll.runtime.environment.link_speed import LinkSpeed
 
 #: Each link has its bytes per second and the seconds of its round trip.
 LINKS = {"10 Gbit/s, near": (10e9 / 8, 0.0), "100 Mbit/s, near": (100e6 / 8, 0.0), "20 Mbit/s, 40 ms": (20e6 / 8, 0.04)}

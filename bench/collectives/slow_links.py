@@ -17,7 +17,7 @@ from harness.targets import Targets
 
 import pycoll
 from pycoll._core import own_hosts
-from pycoll.quantities import parse_seconds
+from pycoll.base.quantities import parse_seconds
 
 NETWORKS = ("4:20mbit", "16:20mbit", "4:20mbit:20ms", "8:20mbit:20ms")
 CALLS = ("allreduce", "allgather", "broadcast", "allreduce elias:2")

@@ -18,11 +18,11 @@ from harness.command import parser_of
 from harness.targets import Targets
 
 import pycoll.torch
-from pycoll.gradients.compression import Compression
-from pycoll.gradients.compressor import Compressor
-from pycoll.gradients.overlap import BucketOverlap
 from pycoll.optim.buckets import plan
 from pycoll.optim.buckets.compressed import CompressedBucket
+from pycoll.training.gradients.compression import Compression
+from pycoll.training.gradients.compressor import Compressor
+from pycoll.training.gradients.overlap import BucketOverlap
 
 from .gpu_counts import Communicator, Operations, counts, two_machines
 

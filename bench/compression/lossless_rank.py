@@ -15,7 +15,7 @@ from harness.gradients import gradient, sample
 from harness.hosts import bytes_sent
 
 import pycoll.torch  # noqa: F401  (It registers the backend.)
-from pycoll.trace.group import traced_groups
+from pycoll.runtime.monitor.group import traced_groups
 
 
 class AllReduce:

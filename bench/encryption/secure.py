@@ -34,10 +34,10 @@ from tabulate import tabulate
 
 import pycoll
 from pycoll import cli
-from pycoll.bootstrap.group import make_group
-from pycoll.bootstrap.rendezvous import GroupRendezvous
-from pycoll.environment.settings import Settings
-from pycoll.security.chains import openssl_version
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.bootstrap.rendezvous import GroupRendezvous
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.security.chains import openssl_version
 
 MIB = 1 << 20
 SIZES = {"1gbit": (8, MIB, 16 * MIB), "none": (8, 64 << 10, MIB, 16 * MIB)}

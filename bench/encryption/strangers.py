@@ -22,9 +22,9 @@ from harness import machine
 from harness.command import parser_of
 
 import pycoll
-from pycoll.control.connection import Connection
-from pycoll.control.dial import dial
-from pycoll.trace.observer import observer
+from pycoll.runtime.control.connection import Connection
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.monitor.observer import observer
 
 MOST_SLOWER, MOST_MEGABYTES = 1.05, 10
 STRANGER = """

@@ -37,7 +37,7 @@ from tabulate import tabulate
 
 from federations import lora
 from federations.lora import example
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 PARTIES = ["a", "b", "c", "d"]
 TIMEOUT = 1800  # seconds for each wait

@@ -23,8 +23,8 @@ from harness.hosts import Hosts, require_hosts
 from harness.launch import ONE_THREAD, python_command
 from harness.processes import ProcessTree
 
-from pycoll.security.authority import Authority, new_key
-from pycoll.security.certificates import write_key, write_public
+from pycoll.runtime.security.authority import Authority, new_key
+from pycoll.runtime.security.certificates import write_key, write_public
 
 from . import superlink
 from .memory import PeakMemory

@@ -38,7 +38,7 @@ def rank_variables(rank: int, size: int, port: int, master: str = "127.0.0.1") -
 
 
 def free_port() -> int:
-    from pycoll.control import sockets
+    from pycoll.runtime.control import sockets
 
     return sockets.free_port()
 

@@ -19,7 +19,7 @@ from harness.document import save
 from harness.hosts import Hosts, as_ranks, output_of, require_hosts, run_on_each
 
 import pycoll
-from pycoll.trace import clock
+from pycoll.runtime.monitor import clock
 
 OFFSETS, DRIFTS = (0, 3, 17, 86400), (0, 50e-6, -100e-6, 20e-6)  # by rank: seconds, and seconds a second
 

@@ -19,7 +19,7 @@ from harness.steps import training_step
 from harness.turns import rotated
 
 import pycoll
-from pycoll.trace.journal import journal
+from pycoll.runtime.monitor.journal import journal
 
 
 def compare(work: Callable[[], object], repeats: int, pairs: int) -> dict[str, float]:

@@ -38,7 +38,7 @@ from harness.document import save, settings_of
 from harness.hosts import require_hosts
 from harness.targets import Targets
 
-import _pycoll_torch
+import _pycoll_startup.torch
 import pycoll
 
 from .finetune import report, steps
@@ -122,7 +122,7 @@ def train(task: Task, method: str, rank: int) -> dict[str, Any]:
         optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=CODECS[method])
     else:
         os.environ["PYCOLL_DDP_CODEC"] = "auto" * (method == OPTION)
-        _pycoll_torch.register()  # Importing torch does this, which the parent has done without the variable.
+        _pycoll_startup.torch.register()  # Importing torch does this, which the parent has done without the variable.
         training.start_process_group("gloo")
         comm = dist
         called = (

@@ -38,10 +38,10 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import pycoll
-from pycoll.gradients.candidates import EXTRA_STEPS, NONE
+from pycoll.runtime.torch_internals.codec_option import Option
 from pycoll.torch.ddp import default_hook
 from pycoll.torch.fsdp import default_fsdp
-from pycoll.torch_internals.codec_option import Option
+from pycoll.training.gradients.auto.candidates import EXTRA_STEPS, NONE
 
 AUTO, FIRST_STEPS, TURN = "auto", 20, 8
 WIDTH, LAYERS, WORDS = 512, 5, 2560

@@ -38,9 +38,9 @@ from harness.hosts import bits, bytes_sent, disable_lossless, require_hosts
 from harness.targets import Targets
 from torch import nn
 
-import _pycoll_torch
+import _pycoll_startup.torch
 import pycoll
-from pycoll.quantities import parse_seconds
+from pycoll.base.quantities import parse_seconds
 
 PAYLOAD = 1448 / 1514  # of a full Ethernet frame
 TIMED_STEPS, GLOO_STEPS = 4, 3  # DDP makes its buckets in the first two.
@@ -134,7 +134,7 @@ def distribute(method: str, net: nn.Module) -> tuple[nn.Module, Any]:
     optimizer = torch.optim.SGD(net.parameters(), 1e-3)
     if method.startswith("ddp="):
         os.environ["PYCOLL_CODEC"] = method.removeprefix("ddp=")
-        _pycoll_torch.register()  # torch was imported before the variable was set.
+        _pycoll_startup.torch.register()  # torch was imported before the variable was set.
     elif not method.startswith("gloo"):
         return net, pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec=method)
     training.start_process_group("gloo")

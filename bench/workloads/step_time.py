@@ -29,7 +29,7 @@ from torch import nn
 
 import pycoll
 import pycoll.torch
-from pycoll.rank_states.checksums import INTERVAL, Checksums
+from pycoll.training.state.checksums import INTERVAL, Checksums
 
 BOUND, CHECK = "no communication", "replica check"
 STEPS = 2  # These are the steps of a turn.

@@ -1,4 +1,4 @@
-// Records go to Python as bytes, with times in nanoseconds; pycoll/trace/events.py knows their layouts.
+// Records go to Python as bytes, with times in nanoseconds; pycoll/runtime/monitor/events.py knows their layouts.
 #include <pybind11/stl.h>
 
 #include "algo/registry.h"

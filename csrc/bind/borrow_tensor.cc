@@ -57,7 +57,7 @@ DType torch_dtype(py::handle tensor, const char* operation, Use use) {
 
 // Raises unless the tensor has plain storage of its own. It is slow, and for tensors that have given cause for doubt.
 void check_storage(py::handle tensor, const char* operation) {
-  const std::string why = py::str(py::module_::import("pycoll.device_arrays").attr("lacks_storage")(tensor));
+  const std::string why = py::str(py::module_::import("pycoll.base.device_arrays").attr("lacks_storage")(tensor));
   PYCOLL_CHECK(why.empty(), operation, ": got ", why);
 }
 

@@ -181,7 +181,7 @@ CurrentStreams::Held CurrentStreams::hold_up(const DeviceEvent& event, Device de
 bool CurrentStreams::defer_reuse() const {
   if (!interfaces_.empty()) return false;
   const py::object storages = py::cast(storages_);
-  return py::module_::import("pycoll.device_arrays").attr("record_stream")(storages).cast<bool>();
+  return py::module_::import("pycoll.base.device_arrays").attr("record_stream")(storages).cast<bool>();
 }
 
 // Without any array to ask for its stream, a later hold_up() leaves the wait to the host.

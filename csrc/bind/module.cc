@@ -36,7 +36,7 @@ using LogLine = std::pair<const char*, std::string>;
 int write_line(void* owned) {
   const std::unique_ptr<LogLine> line(static_cast<LogLine*>(owned));
   try {
-    pybind11::module_::import("pycoll.logger").attr("log").attr(line->first)("%s", line->second);
+    pybind11::module_::import("pycoll.base.logger").attr("log").attr(line->first)("%s", line->second);
     return 0;
   } catch (pybind11::error_already_set& error) {
     error.restore();
@@ -55,7 +55,7 @@ void log(const char* level, const std::string& sentence) {
 
 std::vector<std::string> nccl_files() {
   const pybind11::gil_scoped_acquire locked;
-  return pybind11::module_::import("pycoll.environment.nccl").attr("files")().cast<std::vector<std::string>>();
+  return pybind11::module_::import("pycoll.runtime.environment.nccl").attr("files")().cast<std::vector<std::string>>();
 }
 
 }  // namespace

@@ -38,7 +38,8 @@ Code& code_of(const py::object& frame) {
   const bool wraps = module == "contextlib" || module.starts_with("torch.");
   const py::object old = std::move(place.code);
   place = {std::move(code),
-           module.starts_with("pycoll.comm.") || module.starts_with("pycoll.membership."),
+           module.starts_with("pycoll.comm.") || module.starts_with("pycoll.runtime.membership.") ||
+               module.starts_with("pycoll.runtime.probes."),
            of_package,
            of_package || wraps || module == "pycoll",
            file.substr(file.rfind('/') + 1),

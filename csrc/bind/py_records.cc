@@ -74,7 +74,7 @@ py::object pickle(const char* function) {
 py::object unpickle(std::string_view pickled) {
   const py::bytes bytes(pickled.data(), pickled.size());
   if (pickled.find("torch.") == pickled.npos) return pickle("loads")(bytes);
-  return py::module_::import("pycoll.messages.unpickling").attr("unpickle")(bytes);
+  return py::module_::import("pycoll.runtime.messages.unpickling").attr("unpickle")(bytes);
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// What is kept of an operation. pycoll/trace/events.py has the same layouts. Ranks are numbers in the job.
+// What is kept of an operation. pycoll/runtime/monitor/events.py has the same layouts. Ranks are numbers in the job.
 #pragma once
 #include <array>
 #include <bit>

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from numbers import Integral, Real
 from typing import Any
 
-from .errors import InvalidArgument
+from ..errors import InvalidArgument
 
 _LONGEST_WAIT = 2e6  # seconds, 23 days: poll(2) takes its milliseconds as a 32-bit number
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from .errors import InvalidArgument
+from ..errors import InvalidArgument
 
 BUILD_KERNELS = "PYCOLL_CUDA=pypi pip install ."  # It needs no CUDA toolkit.
 
@@ -23,7 +23,7 @@ def is_on_device(x: Any) -> bool:
 def has_kernels() -> bool:
     """Whether pycoll was built with CUDA: without it, collectives take no arrays on devices."""
     try:
-        from . import _cuda  # noqa: F401
+        from .. import _cuda  # noqa: F401
     except ImportError:
         return False
     return True

@@ -19,8 +19,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from ..errors import InvalidArgument
 from .checksums import take_checksum
-from .errors import InvalidArgument
 
 MOST_BYTES = 16 << 20
 MOST_DEPTH = 200  # of JSON's arrays and objects; Python's parser overflows its stack at about 1000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from .errors import InvalidArgument
+from ..errors import InvalidArgument
 
 PICKLE_VERSION = 3  # Versions 1 and 2 have no number in them: the attributes, or the constructor's arguments.
 _VERSION_KEY = "__version__"

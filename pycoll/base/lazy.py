@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from _pycoll_lazy import imports_lazily
+from _pycoll_startup.state import imports_lazily
 
 
 def is_eager() -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from .errors import TransportError
+from ..errors import TransportError
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 
-from .errors import Error
+from ..errors import Error
 
 BACKEND = "the torch.distributed backend"
 CLIPPING = "clipping by an optimizer"

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ..control.route import own_address
-from ..control.sockets import is_loopback
-from ..environment.hostlist import Host, is_local
+from ..runtime.control.route import own_address
+from ..runtime.control.sockets import is_loopback
+from ..runtime.environment.hostlist import Host, is_local
 
 
 def host_name(host: Host, ssh: Sequence[str]) -> str:

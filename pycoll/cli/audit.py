@@ -10,13 +10,13 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ..environment import variables
+from ..base.files import trimmed
+from ..base.logger import counted
 from ..errors import InvalidArgument
-from ..files import trimmed
-from ..logger import counted
-from ..security.audit_verification import Altered, verify
-from ..security.authority import Authority
-from ..security.certificates import AUTHORITY, read_certificates
+from ..runtime.environment import variables
+from ..runtime.security.audit_verification import Altered, verify
+from ..runtime.security.authority import Authority
+from ..runtime.security.certificates import AUTHORITY, read_certificates
 from .error import CommandError
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import argparse
 from contextlib import closing
 
-from ..logger import counted, named_ranks
-from ..security.credentials import HOLDER
+from ..base.logger import counted, named_ranks
+from ..runtime.security.credentials import HOLDER
 from .error import CommandError
 from .top import choice
 

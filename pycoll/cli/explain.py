@@ -8,14 +8,14 @@ import re
 import sys
 from pathlib import Path
 
+from ..base.logger import counted, named_ranks
 from ..errors import InvalidArgument
-from ..logger import counted, named_ranks
-from ..trace import flight
-from ..trace.diagnosis import diagnose_records
-from ..trace.events import OUTCOMES, describe
-from ..trace.report import Report
-from ..trace.units import duration
-from ..trace.verdict import Verdict
+from ..runtime.monitor import flight
+from ..runtime.monitor.diagnosis import diagnose_records
+from ..runtime.monitor.events import OUTCOMES, describe
+from ..runtime.monitor.report import Report
+from ..runtime.monitor.units import duration
+from ..runtime.monitor.verdict import Verdict
 from .error import CommandError
 from .table import table
 

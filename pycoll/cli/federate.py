@@ -10,10 +10,10 @@ import os
 import sys
 from pathlib import Path
 
-from ..environment import variables
+from ..base.files import read_text
 from ..errors import InvalidArgument
 from ..federated.deployed.deployment import VARIABLE, Party, Server, as_text, path_of
-from ..files import read_text
+from ..runtime.environment import variables
 from . import values
 from .error import CommandError
 
@@ -102,7 +102,7 @@ def main(args: argparse.Namespace) -> int:
 
 
 def _parties(given: str) -> list[str]:
-    from ..security.party_list import parse_parties  # It imports cryptography.
+    from ..runtime.security.party_list import parse_parties  # It imports cryptography.
 
     if given.startswith("@"):
         return parse_parties("federate", given[1:], read_text("federate", Path(given[1:]).expanduser()))

@@ -7,8 +7,8 @@ import shlex
 import shutil
 from pathlib import Path
 
-from ..environment.hostlist import Host, parse_hosts, read_hostfile
 from ..errors import InvalidArgument
+from ..runtime.environment.hostlist import Host, parse_hosts, read_hostfile
 from .error import CommandError
 
 SSH = "ssh -T -o BatchMode=yes"

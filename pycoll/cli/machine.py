@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from ..environment import cgroup
+from ..runtime.environment import cgroup
 
 
 def ranks_from(least: int) -> Callable[[str], int]:

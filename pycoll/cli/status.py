@@ -12,8 +12,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from ..environment.rank_state import join_addresses, member_of, said
 from ..errors import InvalidArgument
+from ..runtime.environment.rank_state import join_addresses, member_of, said
 from .run.history import read
 from .run.members import states
 from .top.job import running_jobs

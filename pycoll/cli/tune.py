@@ -29,14 +29,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .. import _core
-from ..checksums import with_checksum
+from ..base.checksums import with_checksum
+from ..base.files import read_checked_json, read_json
 from ..comm import init
 from ..comm.internal import disable_default_compression
-from ..environment.launcher import is_launched
-from ..environment.settings import tuned_path
-from ..environment.tuning import VERSION, Rule, check_table_version, rules_of
 from ..errors import InvalidArgument
-from ..files import read_checked_json, read_json
+from ..runtime.environment.launcher import is_launched
+from ..runtime.environment.settings import tuned_path
+from ..runtime.environment.tuning import VERSION, Rule, check_table_version, rules_of
 from . import values
 from .error import CommandError
 from .machine import ranks_from

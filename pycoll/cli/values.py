@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable
 from typing import TypeVar
 
-from .. import quantities
+from ..base import quantities
 
 T = TypeVar("T")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from .. import _core
+from ..base.formats import Versioned
 from ..errors import InvalidArgument
-from ..formats import Versioned
 
 
 class Codec(Versioned):

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from .. import _core
-from ..arguments import check_name, check_number, check_whole
+from ..base.arguments import check_name, check_number, check_whole
 from ..errors import InvalidArgument
 from .base import U32, U64, Codec
 from .schedule import Schedule

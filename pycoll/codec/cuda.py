@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from .._core import interface_stream
-from ..device_arrays import cupy_of, is_on_device, new_like, torch_of
+from ..base.device_arrays import cupy_of, is_on_device, new_like, torch_of
 from ..errors import DeviceError, InvalidArgument
 
 

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 
 from .. import _core
-from ..arguments import check_whole
-from ..device_arrays import check_storage
+from ..base.arguments import check_whole
+from ..base.device_arrays import check_storage
 from ..errors import InvalidArgument
-from ..trace.codec_span import in_codec_span
+from ..runtime.monitor.codec_span import in_codec_span
 from . import cuda as cuda_codec
 from .base import U32, U64, Codec, encoder_of
 from .header import element_count

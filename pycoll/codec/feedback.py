@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from .. import _core
-from ..arguments import check_name
-from ..device_arrays import cupy_of
+from ..base.arguments import check_name
+from ..base.device_arrays import cupy_of
 from ..errors import InvalidArgument
 from .factored_bucket import FIRST_RULE
 from .zero_pages import numpy_zeros, torch_zeros

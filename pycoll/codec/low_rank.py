@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from ..device_arrays import check_storage
+from ..base.device_arrays import check_storage
 from ..errors import InvalidArgument
-from ..trace.codec_span import CodecSpan, Phase
+from ..runtime.monitor.codec_span import CodecSpan, Phase
 from .codecs import Elias
 from .factored_bucket import FactoredBucket, Matrix
 from .feedback import Feedback

@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 
 from .. import _core
-from ..arguments import check_number, check_whole
-from ..device_arrays import check_storage
+from ..base.arguments import check_number, check_whole
+from ..base.device_arrays import check_storage
 from ..errors import InvalidArgument
-from ..trace.codec_span import CodecSpan, Phase
-from ..trace.group import traced_groups
+from ..runtime.monitor.codec_span import CodecSpan, Phase
+from ..runtime.monitor.group import traced_groups
 from .base import Codec
 from .feedback import Feedback
 from .low_rank import LowRankRun, rank_within

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
+from ..base.formats import Versioned
 from ..errors import InvalidArgument
-from ..formats import Versioned
 
 
 class Schedule:

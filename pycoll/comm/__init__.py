@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from .. import lazy
+from ..base import lazy
 from .communicator import Communicator
 
 if TYPE_CHECKING or lazy.is_eager():

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from ..device_arrays import is_on_device, new_like
+from ..base.device_arrays import is_on_device, new_like
+from ..base.logger import counted
 from ..errors import InvalidArgument
-from ..logger import counted
 from .types import Counts
 
 

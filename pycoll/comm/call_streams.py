@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from .._core import StreamMark
-from ..device_arrays import cupy_of, is_on_device, torch_of
+from ..base.device_arrays import cupy_of, is_on_device, torch_of
 
 _DLPACK_CUDA = 2
 _own = threading.local()  # A thread's streams of torch, by device.

@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from ..base.threads import start_thread
 from ..errors import Error, TransportError
-from ..threads import start_thread
-from ..trace.events import EVENT, SEND
+from ..runtime.monitor.events import EVENT, SEND
 
 _LOOK = 0.005  # seconds between two looks at the operations under way
 _GIVING_UP = 0.2  # seconds that a communicator gets to close once it has been aborted

@@ -13,24 +13,25 @@ from typing import Any
 
 import numpy as np
 
-from ..bootstrap.group import Group, connect, make_group
-from ..bootstrap.rendezvous import GroupRendezvous, MpiRendezvous, allgather_bytes
-from ..bootstrap.roster import found_speed
-from ..bootstrap.segment import skip_segment
-from ..environment import launcher
-from ..environment.cgroup import total_memory
-from ..environment.link_speed import FASTEST, LinkSpeed
-from ..environment.patience import patience_of
-from ..environment.rank_state import State, note
-from ..environment.settings import Settings
-from ..environment.tuning import rules_over
+from ..base.logger import log
 from ..errors import InvalidArgument, TransportError
-from ..logger import log
-from ..membership.confirmation import give_up_spare
-from ..membership.lineage import Lineage
-from ..messages.agreement import agreement
-from ..messages.objects import ObjectCollectives
-from ..messages.requests import announce
+from ..runtime.bootstrap.group import Group, connect, make_group
+from ..runtime.bootstrap.rendezvous import GroupRendezvous, MpiRendezvous, allgather_bytes
+from ..runtime.bootstrap.roster import found_speed
+from ..runtime.bootstrap.segment import skip_segment
+from ..runtime.environment import launcher
+from ..runtime.environment.cgroup import total_memory
+from ..runtime.environment.link_speed import FASTEST, LinkSpeed
+from ..runtime.environment.patience import patience_of
+from ..runtime.environment.rank_state import State, note
+from ..runtime.environment.settings import Settings
+from ..runtime.environment.tuning import rules_over
+from ..runtime.membership.confirmation import give_up_spare
+from ..runtime.membership.lineage import Lineage
+from ..runtime.messages.agreement import agreement
+from ..runtime.messages.objects import ObjectCollectives
+from ..runtime.messages.requests import announce
+from ..runtime.probes.speed_probe import probe_pair
 from .device_memory import as_array, cuda_device
 from .exchanges import Exchanges
 from .lifetime import forked, live, register, release
@@ -39,7 +40,6 @@ from .point_to_point import PointToPoint
 from .reductions import Reductions
 from .refusal import share
 from .site_probe import with_found_sites
-from .speed_probe import probe_pair
 from .symmetric import SymmetricHeap
 from .traced import Traced
 

@@ -13,13 +13,13 @@ from copy import copy
 from typing import Any
 
 from .._core import Work
-from ..arguments import wait_limit
+from ..base.arguments import wait_limit
+from ..base.device_arrays import is_on_device
+from ..base.logger import counted
 from ..codec.feedback import Feedback
-from ..device_arrays import is_on_device
 from ..errors import Error, PeerFailed, Timeout
-from ..logger import counted
-from ..membership.backup import Kept, overlap
-from ..membership.recovery import Recovery
+from ..runtime.membership.backup import Kept, overlap
+from ..runtime.membership.recovery import Recovery
 from .call_streams import CallStreams, streams_of
 from .communicator import Communicator
 

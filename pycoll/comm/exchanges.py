@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from .. import _core, lazy
+from .. import _core
 from .._core import Work
+from ..base import lazy
 from .arrays import all_chunks, own_chunk, whole_counts
 from .encoding import chunk_encoding
 from .types import Algorithm, Array, Counts

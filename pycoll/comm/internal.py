@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..environment.link_speed import LinkSpeed
-from ..environment.patience import Patience, limits_of, patience_of
+from ..runtime.environment.link_speed import LinkSpeed
+from ..runtime.environment.patience import Patience, limits_of, patience_of
 from .communicator import Communicator
 
 #: abort(comm, why) makes all ranks' operations raise. call(comm, ...) starts an operation, as _core.pyi describes.

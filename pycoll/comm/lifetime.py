@@ -12,16 +12,16 @@ import weakref
 from contextlib import suppress
 from typing import Any
 
-from ..bootstrap import tcp_link
-from ..environment import ancestors, launcher, mpi_task
-from ..environment.rank_state import note_error
+from ..base.uncaught import uncaught_exception
 from ..errors import Error
-from ..messages.agreement import headline
-from ..messages.requests import announce
-from ..trace.child_error import call_at_childs_end, childs_error
-from ..trace.journal import journal
-from ..trace.observer import observer
-from ..uncaught import uncaught_exception
+from ..runtime.bootstrap import tcp_link
+from ..runtime.environment import ancestors, launcher, mpi_task
+from ..runtime.environment.rank_state import note_error
+from ..runtime.messages.agreement import headline
+from ..runtime.messages.requests import announce
+from ..runtime.monitor.child_error import call_at_childs_end, childs_error
+from ..runtime.monitor.journal import journal
+from ..runtime.monitor.observer import observer
 from .closing import await_closed, close_soon, closing, has_collectives, unclosed
 
 #: Seconds that operations get at exit while no data move. Nobody here will look at them, but a peer may need them.

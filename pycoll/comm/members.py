@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from .. import _core
-from ..arguments import check_number
+from ..base.arguments import check_number
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 from .. import _core
-from ..bootstrap.rendezvous import allgather_bytes
+from ..base.logger import log
 from ..errors import DeviceError
-from ..logger import log
-from ..messages.agreement import agreement
+from ..runtime.bootstrap.rendezvous import allgather_bytes
+from ..runtime.messages.agreement import agreement
 
 # Containers let nobody open another's memory by its handle, but may pass on a file.
 _HANDLES, _FILES = "by handles", "as files"

@@ -11,9 +11,9 @@ import sys
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from ..environment import ancestors, launcher
-from ..environment.job import BY_RANK, find_job
 from ..errors import Error
+from ..runtime.environment import ancestors, launcher
+from ..runtime.environment.job import BY_RANK, find_job
 
 _LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
 _LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")

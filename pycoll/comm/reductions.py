@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal, overload
 
-from .. import _core, lazy
+from .. import _core
 from .._core import Work
+from ..base import lazy
 from ..deprecated import warn_of
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts

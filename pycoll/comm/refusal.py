@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from ..errors import InvalidArgument
-from ..messages.agreement import with_rank
+from ..runtime.messages.agreement import with_rank
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 

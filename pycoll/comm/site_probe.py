@@ -14,16 +14,16 @@ from typing import Any
 
 import numpy as np
 
-from ..bootstrap.roster import Roster, found_site
-from ..environment.link_speed import LinkSpeed
-from ..environment.sites import setting_for
+from ..base.logger import counted, log
 from ..errors import Error
-from ..logger import counted, log
-from .pair_probe import Effort, Link, probe
+from ..runtime.bootstrap.roster import Roster, found_site
+from ..runtime.environment.link_speed import LinkSpeed
+from ..runtime.environment.sites import setting_for
+from ..runtime.probes.pair_probe import Effort, Link, probe
+from ..runtime.probes.site_search import FAR, FAST_ENOUGH, Found, find_sites
+from ..runtime.probes.speed_probe import speed_of
+from ..runtime.probes.tournament import Pair
 from .point_to_point import ANY_SOURCE
-from .site_search import FAR, FAST_ENOUGH, Found, find_sites
-from .speed_probe import speed_of
-from .tournament import Pair
 
 _EFFORT = Effort(seconds=0.06, limit=0.4, enough=FAST_ENOUGH)
 _PINGING = 0.25  # A pair counts as far once it has seemed so for this many seconds.

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any
 
 from .. import _core
-from ..bootstrap.rendezvous import allgather_bytes
-from ..bootstrap.segment import SharedSegment
+from ..runtime.bootstrap.rendezvous import allgather_bytes
+from ..runtime.bootstrap.segment import SharedSegment
 from .device_memory import DeviceMemory
 from .peer_access import PeerAccess
 

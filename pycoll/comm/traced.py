@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any
 
 from .. import _core
-from ..bootstrap.group import Group
-from ..environment.settings import Settings
+from ..base.logger import set_generation
 from ..errors import InvalidArgument
-from ..logger import set_generation
-from ..messages.agreement import agreement
-from ..trace import flight, timeline, torch_hooks
-from ..trace.events import as_dicts
-from ..trace.group import TracedGroup, traced_groups
-from ..trace.journal import is_thread, journal
-from ..trace.observer import observer
-from ..trace.report import Report
+from ..runtime.bootstrap.group import Group
+from ..runtime.environment.settings import Settings
+from ..runtime.messages.agreement import agreement
+from ..runtime.monitor import flight, timeline, torch_hooks
+from ..runtime.monitor.events import as_dicts
+from ..runtime.monitor.group import TracedGroup, traced_groups
+from ..runtime.monitor.journal import is_thread, journal
+from ..runtime.monitor.observer import observer
+from ..runtime.monitor.report import Report
 
 
 class Traced(_core.Communicator):
@@ -74,7 +74,7 @@ class Traced(_core.Communicator):
         more. ``values`` holds the values passed to :func:`pycoll.trace.record`, residual norms and staleness.
         ``collectives`` holds calls, bytes, time and bus bandwidth by kind and size. docs/metrics.md lists all metrics.
         """
-        from ..trace.metrics import metrics_of
+        from ..runtime.monitor.metrics import metrics_of
 
         return metrics_of(self._journal)
 

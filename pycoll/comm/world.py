@@ -13,25 +13,25 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Literal, overload
 
-from ..arguments import check_name
-from ..bootstrap.arrivals import meet as meet_by_mpi
-from ..bootstrap.group import Group, make_group
-from ..bootstrap.mpi_link import mpi_link
-from ..bootstrap.redirect import UnderWay
-from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
-from ..bootstrap.store_rendezvous import at_default_store, at_environments_store
-from ..bootstrap.tcp_rendezvous import TcpRendezvous
-from ..environment import ancestors, conflicts, launcher, variables
-from ..environment.job import BY_RANK, Job, find_job, job_at, launchers_id
-from ..environment.rank_state import State, note, own_file
-from ..environment.settings import Settings, transport_named, warn_of_unknown
-from ..environment.variables import checked_seconds
+from ..base.arguments import check_name
+from ..base.logger import log, set_rank
 from ..errors import Error, InvalidArgument
-from ..key import Key
-from ..logger import log, set_rank
-from ..membership import former_members
-from ..membership.join import enter
-from ..membership.join_client import JobEnded
+from ..runtime.bootstrap.arrivals import meet as meet_by_mpi
+from ..runtime.bootstrap.group import Group, make_group
+from ..runtime.bootstrap.mpi_link import mpi_link
+from ..runtime.bootstrap.redirect import UnderWay
+from ..runtime.bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
+from ..runtime.bootstrap.store_rendezvous import at_default_store, at_environments_store
+from ..runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from ..runtime.environment import ancestors, conflicts, launcher, variables
+from ..runtime.environment.job import BY_RANK, Job, find_job, job_at, launchers_id
+from ..runtime.environment.rank_state import State, note, own_file
+from ..runtime.environment.settings import Settings, transport_named, warn_of_unknown
+from ..runtime.environment.variables import checked_seconds
+from ..runtime.membership import former_members
+from ..runtime.membership.join import enter
+from ..runtime.membership.join_client import JobEnded
+from ..runtime.security.key import Key
 from .communicator import Communicator
 from .continuing import ContinuingCommunicator
 
@@ -214,7 +214,7 @@ def _init(
             _world = _meet_at_rank_0(job_at(rank, size, address), settings, wait)
         set_rank(_world.world_rank(_world.rank))
         if _world.rank == 0 and not settings.join and any(_world._node_of):
-            from ..environment.mpi_fallback import warn_of_slow_network  # Other ranks start without it.
+            from ..runtime.environment.mpi_fallback import warn_of_slow_network  # Other ranks start without it.
 
             warn_of_slow_network(_world._settings, _world.transport)
         return _world
@@ -356,7 +356,10 @@ def _make_world(settings: Settings, wait: bool) -> Communicator:
     several = job is not None and job.size > 1
     # A library that imports mpi4py does not make ranks that torchrun started into MPI's.
     if launcher.starting_mpi() or (launcher.mpi4py_initialized() and not several and not is_nested):
-        from ..environment.mpi_fallback import fallback_job, why_no_mpi  # Other launchers' ranks start without it.
+        from ..runtime.environment.mpi_fallback import (  # Other launchers' ranks start without it.
+            fallback_job,
+            why_no_mpi,
+        )
 
         if not (why := why_no_mpi(settings)):
             return _make_mpi_world(settings)

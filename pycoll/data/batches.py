@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from ..arguments import check_name, check_whole
+from ..base.arguments import check_name, check_whole
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
-from ..messages.agreement import agreement
-from ..messages.state_dicts import VERSION, Entries
+from ..runtime.messages.agreement import agreement
+from ..training.state.state_dicts import VERSION, Entries
 from .ledger import Ledger
 from .loader import Loader, loader_of
 from .plan import Epochs, Plan, Position, Shares

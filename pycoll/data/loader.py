@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from ..torch_internals.data_loader import calling_loader
+from ..runtime.torch_internals.data_loader import calling_loader
 from .plan import Position
 
 #: Loaders that have a generator of ours until they ask for their first batch.

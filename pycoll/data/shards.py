@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
 from ..comm import Communicator, init
 from ..deprecated import comm_was_first
 from ..errors import InvalidArgument

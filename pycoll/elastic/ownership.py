@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
+from ..base.device_arrays import lacks_storage
 from ..comm import Communicator
 from ..data import by_size
-from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
 from ..optim import DistributedOptimizer, ShardedOptimizer
 from .state_tree import take_apart

@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
-from ..device_arrays import lacks_storage
+from ..base.device_arrays import lacks_storage
 from ..errors import InvalidArgument
-from ..messages.unpickling import DeviceUnpickler
 from ..optim.local.shards import is_dtensor
+from ..runtime.messages.unpickling import DeviceUnpickler
 
 #: Makes the tensor of a name; strides are in elements.
 TensorOf = Callable[[str, tuple[int, ...]], torch.Tensor]

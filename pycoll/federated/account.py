@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
+from ..base.logger import log
 from ..errors import InvalidArgument
-from ..logger import log
-from ..messages.state_dicts import Entries
+from ..training.state.state_dicts import Entries
 from .ledger import COUNT_LIMIT, Ledger, counts_in
 from .method import Method
 from .privacy import NO_PRIVACY, Central, Mechanism, Privacy

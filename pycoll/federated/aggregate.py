@@ -9,9 +9,9 @@ from typing import Protocol
 
 import numpy as np
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
+from ..base.logger import counted
 from ..errors import InvalidArgument
-from ..logger import counted
 
 _BLOCK = 1 << 15  # elements
 

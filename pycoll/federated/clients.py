@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import numpy as np
 
-from ..arguments import check_name, check_number, check_whole
+from ..base.arguments import check_name, check_number, check_whole
 from ..errors import InvalidArgument
 from .seeds import seeded
 

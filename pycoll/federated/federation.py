@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
+from ..base.logger import log
 from ..comm import Communicator, init
 from ..comm.internal import disable_default_compression
 from ..deprecated import comm_was_first
-from ..environment.settings import lossless_mode
 from ..errors import InvalidArgument
-from ..logger import log
-from ..messages.agreement import agreement
-from ..messages.requests import announce
-from ..messages.state_dicts import VERSION, Entries, stored
-from ..security.data_keys import Encrypt, Keys
+from ..runtime.environment.settings import lossless_mode
+from ..runtime.messages.agreement import agreement
+from ..runtime.messages.requests import announce
+from ..runtime.security.data_keys import Encrypt, Keys
+from ..training.state.state_dicts import VERSION, Entries, stored
 from .account import check_deployed, restore, spent_epsilon
 from .clients import Clients
 from .coordinator import Coordinator

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from ..arguments import check_number, check_whole
+from ..base.arguments import check_number, check_whole
 from ..errors import InvalidArgument
 from .aggregate import Accumulator, Aggregate, RunningMean, blocks, is_finite
 from .clients import TorchClients, bind_layout

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from ..errors import InvalidArgument
-from ..messages.state_dicts import Entries
+from ..training.state.state_dicts import Entries
 from .bounds import finite_step
 from .model_entry import ModelEntry, entry_of
 from .schema import Schema

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from .. import codec as codecs
-from ..arguments import check_whole
+from ..base.arguments import check_whole
 from ..errors import InvalidArgument
-from ..trace.codec_span import CodecSpan
+from ..runtime.monitor.codec_span import CodecSpan
 from .aggregate import is_finite
 from .bounds import bounded_samples, bounded_update
 from .fusion import Fisher

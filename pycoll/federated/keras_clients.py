@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from ..arguments import check_number, check_whole
+from ..base.arguments import check_number, check_whole
+from ..base.logger import log
 from ..errors import InvalidArgument
-from ..logger import log
 
 if TYPE_CHECKING:
     from .keras_metrics import MetricStates

@@ -13,8 +13,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from ..logger import counted, log
-from ..messages.state_dicts import Entries
+from ..base.logger import counted, log
+from ..training.state.state_dicts import Entries
 from .privacy import NO_PRIVACY, Accountant, Mechanism
 
 VERSION = 1

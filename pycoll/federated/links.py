@@ -11,7 +11,7 @@ import numpy as np
 
 from ..comm import Communicator
 from ..errors import Timeout
-from ..messages.requests import Requester, Responder
+from ..runtime.messages.requests import Requester, Responder
 from .protocol import Kind, Reply, Request
 
 LOOK = 0.02  # seconds between two looks at whether a host has taken its request

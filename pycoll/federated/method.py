@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass, field, fields
 from typing import Any
 
-from ..arguments import check_number, check_whole
+from ..base.arguments import check_number, check_whole
 from ..codec import Codec
 from ..codec.parse import named
 from ..errors import InvalidArgument
-from ..messages.fingerprint import fingerprint
+from ..runtime.messages.fingerprint import fingerprint
 from .aggregate import Aggregate, Mean
 from .fusion import Distill, Fisher
 from .optimizer import FedAvg

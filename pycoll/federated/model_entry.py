@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from ..errors import InvalidArgument
-from ..messages.state_dicts import Entries
+from ..training.state.state_dicts import Entries
 from .shared_model import SharedModel, Sizes
 
 VERSION = 2  # Version 1 has no number, and its arrays have only tensors that travelled.

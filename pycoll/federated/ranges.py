@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from ..arguments import check_number
+from ..base.arguments import check_number
 from ..errors import InvalidArgument
 
 

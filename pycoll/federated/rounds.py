@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from ..base.logger import log
 from ..errors import TransportError
-from ..logger import log
 from .aggregate import Accumulator, TooFewUpdates, is_finite
 from .bounds import bounded_samples, bounded_update
 from .custom_rules import accumulator_of

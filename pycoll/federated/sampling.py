@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
 from .ranges import check_fraction
 
 

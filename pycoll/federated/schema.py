@@ -10,7 +10,7 @@ import numpy as np
 from .. import codec as codecs
 from ..codec import Codec
 from ..errors import InvalidArgument, TransportError
-from ..messages.fingerprint import fingerprint
+from ..runtime.messages.fingerprint import fingerprint
 from .clients import TorchClients
 from .fusion import Fisher
 from .keras_clients import KerasClients

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from ..arguments import check_name
+from ..base.arguments import check_name
+from ..base.logger import log
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..logger import log
-from ..messages.agreement import agreement
+from ..runtime.messages.agreement import agreement
 from .clients import TorchClients, bind_layout, is_customized, use_layout
 from .fusion import Distill
 from .keras_clients import KerasClients

@@ -11,11 +11,11 @@ from typing import IO, Any
 
 import numpy as np
 
-from ..checksums import check_zip
+from ..base.checksums import check_zip
+from ..base.formats import check_version, damaged
 from ..errors import Error, InvalidArgument
-from ..formats import check_version, damaged
-from ..security.data_keys import Keys
-from ..security.encrypted_files import reading, writing
+from ..runtime.security.data_keys import Keys
+from ..runtime.security.encrypted_files import reading, writing
 
 FORMAT = 2  # Format 1 has no privacy ledger.
 _KIND = "a federation's state"

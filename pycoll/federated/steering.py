@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from ..arguments import check_number, check_whole
+from ..base.arguments import check_number, check_whole
+from ..base.files import parse_json
 from ..errors import InvalidArgument
-from ..files import parse_json
 from .shared_model import SharedModel
 
 Config = Mapping[str, Any]

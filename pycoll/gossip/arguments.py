@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..arguments import check_flag, check_number
+from ..base.arguments import check_flag, check_number
 from ..codec import Codec
 from ..errors import InvalidArgument
-from ..messages.fingerprint import fingerprint
+from ..runtime.messages.fingerprint import fingerprint
 from .topology import Topology
 
 

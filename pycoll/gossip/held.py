@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 
-from ..messages.state_dicts import Entries
 from ..optim.local.edits import EditWatch
 from ..optim.local.flat import Flat
+from ..training.state.state_dicts import Entries
 
 
 class Held:

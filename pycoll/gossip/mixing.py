@@ -9,15 +9,15 @@ from typing import Any
 
 import numpy as np
 
+from ..base.device_arrays import versioned
 from ..codec import Codec, decode, encode, most_bytes
 from ..codec.parse import named
 from ..comm import Communicator, init
 from ..deprecated import comm_was_first
-from ..device_arrays import versioned
 from ..errors import InvalidArgument, error_context
-from ..messages.agreement import agreement
-from ..messages.state_dicts import VERSION, Entries, stored
-from ..trace.codec_span import CodecSpan, in_codec_span
+from ..runtime.messages.agreement import agreement
+from ..runtime.monitor.codec_span import CodecSpan, in_codec_span
+from ..training.state.state_dicts import VERSION, Entries, stored
 from .arguments import check, default_gamma
 from .topology import Topology, checked_peers
 

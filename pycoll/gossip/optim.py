@@ -8,23 +8,23 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from ..arguments import check_flag, check_name, check_whole
+from ..base.arguments import check_flag, check_name, check_whole
+from ..base.logger import log
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator, init
 from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
-from ..logger import log
-from ..membership.confirmation import confirm
-from ..membership.lineage import lineage_of
-from ..membership.recovery import Recovery
-from ..messages.agreement import agreement
-from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checks.divergence import OptionWatch
 from ..optim.local.flat import Flat
 from ..optim.local.model_averaging import ModelAveragingOptimizer
-from ..rank_states.checkpoint import state_of
+from ..runtime.membership.confirmation import confirm
+from ..runtime.membership.lineage import lineage_of
+from ..runtime.membership.recovery import Recovery
+from ..runtime.messages.agreement import agreement
+from ..training.state.checkpoint import state_of
+from ..training.state.state_dicts import VERSION, Entries
 from .held import Held
 from .mixing import Gossip
 from .topology import Exponential, Topology

@@ -17,7 +17,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
 from ..errors import InvalidArgument
 
 

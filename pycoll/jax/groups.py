@@ -13,12 +13,12 @@ from contextlib import suppress
 import jax
 import numpy as np
 
+from ..base.logger import log
+from ..base.uncaught import uncaught_exception
 from ..comm.communicator import Communicator
 from ..errors import Error, MismatchError, Timeout
-from ..logger import log
-from ..messages.agreement import describe
-from ..messages.requests import announce
-from ..uncaught import uncaught_exception
+from ..runtime.messages.agreement import describe
+from ..runtime.messages.requests import announce
 
 _WAY_OUT = "give all meshes all devices in one order, or unset PYCOLL_REPLACE_JAX"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from ..control.sockets import is_loopback
-from ..environment import variables
-from ..environment.job import find_job
+from ..runtime.control.sockets import is_loopback
+from ..runtime.environment import variables
+from ..runtime.environment.job import find_job
 
 
 def completed(arguments: dict[str, Any]) -> dict[str, Any]:

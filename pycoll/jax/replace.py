@@ -9,12 +9,12 @@ import sys
 
 import jax
 
-from _pycoll_jax import at_exit, started, unbind
+from _pycoll_startup.state import at_exit, started, unbind
 
 from ..comm.world import init
-from ..environment.job import find_job
-from ..environment.launcher import mpi_size
-from ..environment.settings import replaces_jax
+from ..runtime.environment.job import find_job
+from ..runtime.environment.launcher import mpi_size
+from ..runtime.environment.settings import replaces_jax
 from .groups import Groups
 
 _IMPLEMENTATION = "jax_cpu_collectives_implementation"

@@ -9,12 +9,12 @@ from typing import Any
 import keras
 import numpy as np
 
+from ..base.formats import check_version
 from ..comm import Communicator
 from ..deprecated import level_of_program
-from ..formats import check_version
-from ..gradients.candidates import CHOICES
-from ..gradients.compressor import read_entry
-from ..messages.state_dicts import Entries
+from ..training.gradients.auto.candidates import CHOICES
+from ..training.gradients.compressor import read_entry
+from ..training.state.state_dicts import Entries
 from .gradients import WHO, GradientMean
 
 VERSION = 1

@@ -12,8 +12,8 @@ import numpy as np
 from ..codec import Codec
 from ..codec.feedback import Feedback
 from ..comm import Communicator
-from ..gradients.fragments import FRAGMENTS, HostMean, fragment_of, start_mean
-from ..gradients.masked_weights import MaskedWeights
+from ..training.gradients.fragments import FRAGMENTS, HostMean, fragment_of, start_mean
+from ..training.gradients.masked_weights import MaskedWeights
 
 
 class ErrorReset:

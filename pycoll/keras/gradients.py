@@ -12,14 +12,14 @@ from ..codec import Codec
 from ..codec.zero_pages import assign, numpy_zeros
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..gradients.argument import drop_auto_in_shared_memory, optimizer_codec
-from ..gradients.auto_codec import AutoCodec
-from ..gradients.compression import Compression
-from ..gradients.compressor import Compressor
-from ..gradients.fragments import senders_of
-from ..gradients.link_probe import Workload
-from ..gradients.mean import CompressedMean
-from ..gradients.store import FeedbackStore
+from ..training.gradients.argument import drop_auto_in_shared_memory, optimizer_codec
+from ..training.gradients.auto.auto_codec import AutoCodec
+from ..training.gradients.auto.link_probe import Workload
+from ..training.gradients.compression import Compression
+from ..training.gradients.compressor import Compressor
+from ..training.gradients.fragments import senders_of
+from ..training.gradients.mean import CompressedMean
+from ..training.gradients.store import FeedbackStore
 from .error_reset import ErrorReset
 
 WHO = "DistributedOptimizer"

@@ -13,14 +13,14 @@ import keras
 import numpy as np
 from keras import ops
 
-from ..arguments import check_flag
+from ..base.arguments import check_flag
+from ..base.torch_versions import release_of
 from ..comm import Communicator, init
 from ..deprecated import level_of_program
 from ..errors import Error, InvalidArgument, MismatchError
-from ..gradients.warnings import warn_if_sparse
-from ..messages.agreement import agreement, all_equal, extremes_of
-from ..rank_states.checksums import INTERVAL, Checksums
-from ..torch_versions import release_of
+from ..runtime.messages.agreement import agreement, all_equal, extremes_of
+from ..training.gradients.warnings import warn_if_sparse
+from ..training.state.checksums import INTERVAL, Checksums
 from .checkpoint import Saved
 from .gradients import WHO, GradientMean
 from .host_call import BACKEND, HostCall, bits_of, cond, is_traced, spec_of

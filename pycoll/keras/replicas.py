@@ -13,7 +13,7 @@ import numpy as np
 
 from ..comm import Communicator
 from ..errors import Error, MismatchError
-from ..messages.agreement import agreement
+from ..runtime.messages.agreement import agreement
 from . import checkpoint
 from .gradients import WHO, GradientMean
 from .held import warn

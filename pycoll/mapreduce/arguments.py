@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from .. import _core
-from ..arguments import check_name
+from ..base.arguments import check_name
+from ..base.logger import log
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..logger import log
-from ..security.data_keys import Encrypt, Keys
+from ..runtime.security.data_keys import Encrypt, Keys
 from .maps import Positions, Words
 from .output import FORMATS
 from .sources.source import Records, Source

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal
 
 from .._records import Folder
-from ..arguments import check_name
+from ..base.arguments import check_name
 from ..comm import Communicator, init
 from ..errors import error_context
-from ..messages.agreement import agreement
-from ..security.data_keys import Encrypt
+from ..runtime.messages.agreement import agreement
+from ..runtime.security.data_keys import Encrypt
 from .arguments import FOLDS, check, encrypts, facts
 from .groups import Reducer
 from .maps import Positions, Words

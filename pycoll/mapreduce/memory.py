@@ -7,8 +7,8 @@ import resource
 from dataclasses import dataclass
 from pathlib import Path
 
-from .. import quantities
 from .._records import Segments
+from ..base import quantities
 from ..errors import InvalidArgument
 
 _LEAST = 16 << 20  # bytes that a job must be left

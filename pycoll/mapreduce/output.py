@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 
 from .._records import Merge
+from ..base.logger import counted
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..logger import counted
-from ..messages.agreement import agreement
+from ..runtime.messages.agreement import agreement
 from .parquet_output import write_parquet
 from .sources.source import file_system
 

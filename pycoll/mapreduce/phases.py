@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 
 from .._records import Collector, Folder, Merge, RecordLog, Segments
+from ..base.logger import log
 from ..comm import Communicator
 from ..errors import Error, InvalidArgument
-from ..logger import log
-from ..membership.recovery import Recovery
-from ..messages.agreement import agreement
-from ..messages.watchdog import Watchdog
+from ..runtime.membership.recovery import Recovery
+from ..runtime.messages.agreement import agreement
+from ..runtime.messages.watchdog import Watchdog
 from ..trace import record
 from .groups import FREQUENT, Reducer, reduce_groups
 from .maps import Positions, Words

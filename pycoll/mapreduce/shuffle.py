@@ -10,7 +10,7 @@ from .._records import Collector, Folder, Merge, RecordLog, Segments
 from ..comm import Communicator
 from ..data import by_size
 from ..errors import Error, InvalidArgument
-from ..messages.agreement import agreement
+from ..runtime.messages.agreement import agreement
 from .memory import Memory
 
 _SAMPLE = 4096  # keys of all ranks together, of which the bounds of ranges are chosen

@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from .. import lazy
+from ..base import lazy
 
 if TYPE_CHECKING:
-    from ..gradients.compression import Compression
+    from ..training.gradients.compression import Compression
     from .distributed import DistributedOptimizer
     from .local_sgd import DiLoCo, LocalSGD, SparseLoCo
     from .sharded import ShardedOptimizer

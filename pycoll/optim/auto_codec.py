@@ -2,6 +2,6 @@
 
 import sys
 
-from ..gradients import auto_codec
+from ..training.gradients.auto import auto_codec
 
 sys.modules[__name__] = auto_codec

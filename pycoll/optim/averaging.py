@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from ..torch_internals.dynamo import compiles_callees, not_traced
+from ..runtime.torch_internals.dynamo import compiles_callees, not_traced
 from .buckets import Named, plan
 from .buckets.codec_buckets import CodecBuckets
 from .buckets.dense import dense_bucket

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
+from ..base.device_arrays import versioned
 from ..comm import Communicator, ContinuingCommunicator
-from ..device_arrays import versioned
-from ..rank_states.equal_tensors import EqualTensors
+from ..training.state.equal_tensors import EqualTensors
 
 _first_bytes: weakref.WeakKeyDictionary[Communicator, dict[str, int]] = weakref.WeakKeyDictionary()
 _equal_tensors: weakref.WeakKeyDictionary[Communicator, EqualTensors] = weakref.WeakKeyDictionary()

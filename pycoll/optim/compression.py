@@ -1,5 +1,5 @@
 """The public path of Compression, which pickles name."""
 
-from ..gradients.compression import Compression
+from ..training.gradients.compression import Compression
 
 __all__ = ["Compression"]

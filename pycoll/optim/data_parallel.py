@@ -10,12 +10,12 @@ from typing import Any
 
 import torch
 
-from ..arguments import check_name, check_whole
+from ..base.arguments import check_name, check_whole
 from ..comm import Communicator
 from ..comm.internal import await_devices
-from ..environment.settings import on_divergence
-from ..messages.agreement import agreement
-from ..trace.journal import journal
+from ..runtime.environment.settings import on_divergence
+from ..runtime.messages.agreement import agreement
+from ..runtime.monitor.journal import journal
 from .broadcast import broadcast_model, note_first_broadcast, training_stats
 from .buckets import Named
 from .buckets.queue import BucketQueue

@@ -11,19 +11,19 @@ from typing import Any, Literal
 
 import torch
 
-from ..arguments import check_flag
+from ..base.arguments import check_flag
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
-from ..gradients.argument import compression_of, drop_auto_in_shared_memory, optimizer_codec
-from ..gradients.auto_codec import is_auto
-from ..gradients.bucket_size import DEFAULT_BYTES
-from ..gradients.compression import Compression
-from ..gradients.warnings import warn_if_idle, warn_if_sparse
-from ..membership.confirmation import confirm
-from ..messages.agreement import agreement
-from ..rank_states.checkpoint import entries_of, gather_states, states_of
-from ..torch_internals.dynamo import compiles_callees, not_traced
+from ..runtime.membership.confirmation import confirm
+from ..runtime.messages.agreement import agreement
+from ..runtime.torch_internals.dynamo import compiles_callees, not_traced
+from ..training.gradients.argument import compression_of, drop_auto_in_shared_memory, optimizer_codec
+from ..training.gradients.auto.auto_codec import is_auto
+from ..training.gradients.bucket_size import DEFAULT_BYTES
+from ..training.gradients.compression import Compression
+from ..training.gradients.warnings import warn_if_idle, warn_if_sparse
+from ..training.state.checkpoint import entries_of, gather_states, states_of
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named

@@ -9,10 +9,10 @@ import torch
 
 from ..codec import Codec
 from ..comm import Communicator
-from ..gradients.loss_scaling import share_overflow_
-from ..messages.state_dicts import Entries
-from ..rank_states.checkpoint import warn_of_loss
-from ..torch_internals.dynamo import compiles_callees, not_traced
+from ..runtime.torch_internals.dynamo import compiles_callees, not_traced
+from ..training.gradients.loss_scaling import share_overflow_
+from ..training.state.checkpoint import warn_of_loss
+from ..training.state.state_dicts import Entries
 from .buckets import Named
 from .group import Group
 from .local.error_reset import ErrorReset, read_states

@@ -11,8 +11,8 @@ import torch
 from ..comm import Communicator
 from ..comm.world import warn_if_alone
 from ..errors import Error
-from ..membership.lineage import lineage_of
-from ..rank_states.checksums import Checksums
+from ..runtime.membership.lineage import lineage_of
+from ..training.state.checksums import Checksums
 from .buckets import Named
 from .checks.bypass import BypassWatch
 from .checks.divergence import OptionWatch

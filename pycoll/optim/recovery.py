@@ -9,7 +9,7 @@ from typing import TypeVar
 from ..comm import Communicator
 from ..data.ledger import note_average
 from ..errors import Error
-from ..membership.recovery import Recovery
+from ..runtime.membership.recovery import Recovery
 
 Result = TypeVar("Result")
 

@@ -8,18 +8,18 @@ from typing import Any, Literal
 
 import torch
 
-from ..arguments import check_name
+from ..base.arguments import check_name
+from ..base.torch_versions import CLIPPING, check_torch
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
-from ..gradients.argument import drop_auto_in_shared_memory, scatter_compression, shard_compression
-from ..gradients.compression import Compression
-from ..gradients.warnings import warn_if_idle, warn_if_sparse
-from ..messages.agreement import agreement
-from ..messages.state_dicts import VERSION
-from ..rank_states.checkpoint import gather_states, states_of
-from ..torch_internals.dynamo import not_traced
-from ..torch_versions import CLIPPING, check_torch
+from ..runtime.messages.agreement import agreement
+from ..runtime.torch_internals.dynamo import not_traced
+from ..training.gradients.argument import drop_auto_in_shared_memory, scatter_compression, shard_compression
+from ..training.gradients.compression import Compression
+from ..training.gradients.warnings import warn_if_idle, warn_if_sparse
+from ..training.state.checkpoint import gather_states, states_of
+from ..training.state.state_dicts import VERSION
 from .broadcast import broadcast_state_dict, note_first_broadcast, on_host
 from .buckets import Named
 from .parameters import warn_if_coupled

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import torch
 
 from ..comm import Communicator
-from ..gradients.auto_codec import AutoCodec, read_choice
-from ..gradients.candidates import Choice
-from ..gradients.fragments import senders_of
-from ..gradients.link_probe import Workload
-from ..messages.state_dicts import Entries
-from ..torch_internals.dynamo import not_traced
+from ..runtime.torch_internals.dynamo import not_traced
+from ..training.gradients.auto.auto_codec import AutoCodec, read_choice
+from ..training.gradients.auto.candidates import Choice
+from ..training.gradients.auto.link_probe import Workload
+from ..training.gradients.fragments import senders_of
+from ..training.state.state_dicts import Entries
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named

@@ -9,12 +9,12 @@ from typing import Any
 
 import torch
 
+from ..base.torch_versions import CLIPPING, OLDEST, check_torch
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..rank_states.torch_checkpoint import pack
-from ..torch_internals.checkpoint_callers import is_initializing_state
-from ..torch_internals.dynamo import not_traced
-from ..torch_versions import CLIPPING, OLDEST, check_torch
+from ..runtime.torch_internals.checkpoint_callers import is_initializing_state
+from ..runtime.torch_internals.dynamo import not_traced
+from ..training.state.torch_checkpoint import pack
 from .checks.model_wrappers import FirstPass
 
 

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..device_arrays import lacks_storage
+from ..base.device_arrays import lacks_storage
 from ..errors import InvalidArgument
-from ..messages.state_dicts import Entries
 from ..optim.buckets import Named
 from ..optim.parameters import check_named, describe
+from ..training.state.state_dicts import Entries
 from .optimizer_state import options_of
 
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)

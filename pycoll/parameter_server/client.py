@@ -9,10 +9,10 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ..base.threads import start_thread
 from ..errors import Error, PeerFailed, Timeout
-from ..messages.pickling import loads
-from ..messages.requests import Requester, announce
-from ..threads import start_thread
+from ..runtime.messages.pickling import loads
+from ..runtime.messages.requests import Requester, announce
 from .holders import Holders
 from .meeting import Meeting
 from .protocol import Reply, Request

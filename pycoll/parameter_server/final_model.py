@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
-from ..device_arrays import lacks_storage
+from ..base.device_arrays import lacks_storage
+from ..base.logger import log
 from ..errors import error_context
-from ..logger import log
 from ..optim.buckets import Named
 from .cache import Cache
 from .client import Client

@@ -8,9 +8,9 @@ from typing import Any
 
 from ..comm import Communicator
 from ..comm.internal import node_of
-from ..membership.replicas import keepers
-from ..messages.pickling import dumps
-from ..messages.requests import Requester
+from ..runtime.membership.replicas import keepers
+from ..runtime.messages.pickling import dumps
+from ..runtime.messages.requests import Requester
 
 
 class Holders:

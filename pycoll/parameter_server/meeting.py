@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from ..arguments import wait_limit
+from ..base.arguments import wait_limit
 from ..errors import Timeout
 
 

@@ -8,23 +8,23 @@ from typing import Any
 
 import torch
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
 from ..comm import Communicator, init
 from ..deprecated import level_of_program
 from ..errors import InvalidArgument
-from ..gradients.saved import heir_of
-from ..messages.agreement import agreement
-from ..messages.parameter_names import match_names
-from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checks.bypass import BypassWatch
 from ..optim.modes import intercept_modes
 from ..optim.parameters import check_none_added, warn_if_coupled
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
-from ..rank_states.checkpoint import full_state, gather_states, states_of
-from ..torch_internals.dynamo import not_traced
-from ..trace.torch_hooks import note_step
+from ..runtime.messages.agreement import agreement
+from ..runtime.monitor.torch_hooks import note_step
+from ..runtime.torch_internals.dynamo import not_traced
+from ..training.gradients.saved import heir_of
+from ..training.state.checkpoint import full_state, gather_states, states_of
+from ..training.state.parameter_names import match_names
+from ..training.state.state_dicts import VERSION, Entries
 from .arguments import check_arrays, check_saved, check_wait
 from .edits import EditWatch
 from .ending import Ending

@@ -11,22 +11,22 @@ from typing import Any, Literal
 
 import torch
 
+from ..base.logger import log
+from ..base.uncaught import uncaught_exception
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument, PeerFailed, error_context
-from ..gradients.saved import worker_residuals
-from ..gradients.warnings import warn_if_sparse
-from ..logger import log
-from ..membership.recovery import Recovery
-from ..messages.agreement import agreement
-from ..messages.requests import announce
 from ..optim.broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
 from ..optim.parameters import describe
-from ..rank_states.checkpoint import warn_of_loss
-from ..trace.journal import journal
-from ..uncaught import uncaught_exception
+from ..runtime.membership.recovery import Recovery
+from ..runtime.messages.agreement import agreement
+from ..runtime.messages.requests import announce
+from ..runtime.monitor.journal import journal
+from ..training.gradients.saved import worker_residuals
+from ..training.gradients.warnings import warn_if_sparse
+from ..training.state.checkpoint import warn_of_loss
 from .arguments import buffers_of, check_arrays, check_rebuilds, check_saved, check_wait, is_served, named_of
 from .cache import Cache
 from .client import Client

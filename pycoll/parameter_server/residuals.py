@@ -9,9 +9,9 @@ import numpy as np
 import torch
 
 from ..codec import Codec, Identity, encode
-from ..gradients.compression import Compression
-from ..gradients.store import FeedbackStore
-from ..trace.codec_span import CodecSpan
+from ..runtime.monitor.codec_span import CodecSpan
+from ..training.gradients.compression import Compression
+from ..training.gradients.store import FeedbackStore
 from .partition import Piece
 from .protocol import Entry
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from ..base.threads import start_thread
 from ..errors import PeerFailed, Timeout
-from ..messages.pickling import dumps, loads
-from ..messages.requests import Message, Requester, Responder, announce
-from ..threads import start_thread
+from ..runtime.messages.pickling import dumps, loads
+from ..runtime.messages.requests import Message, Requester, Responder, announce
 from .copies import Copies
 from .dispatcher import Dispatcher
 from .holders import Holders

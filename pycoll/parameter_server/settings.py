@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from ..arguments import check_name, check_whole
+from ..base.arguments import check_name, check_whole
 from ..codec import Codec, Identity, most_bytes
 from ..errors import InvalidArgument
-from ..gradients.compression import Compression
 from ..optim.buckets import Named
+from ..training.gradients.compression import Compression
 from .partition import Piece, cut
 from .staleness import Mode, mode_of
 

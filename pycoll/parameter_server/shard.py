@@ -9,8 +9,8 @@ import numpy as np
 import torch
 
 from ..codec import Codec, decode, encode
-from ..trace.codec_span import CodecSpan, in_codec_span
-from ..trace.torch_hooks import uncounted
+from ..runtime.monitor.codec_span import CodecSpan, in_codec_span
+from ..runtime.monitor.torch_hooks import uncounted
 from .optimizer_state import cut_state, options_of
 from .partition import Piece, as_rows
 from .protocol import Entry, Loaded

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ..arguments import check_whole
+from ..base.arguments import check_whole
 from ..errors import InvalidArgument
 
 

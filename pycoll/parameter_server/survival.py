@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from ..errors import Error
-from ..membership.recovery import Recovery
-from ..messages.pickling import dumps, loads
+from ..runtime.membership.recovery import Recovery
+from ..runtime.messages.pickling import dumps, loads
 from .dispatcher import Dispatcher
 from .holders import Holders
 from .meeting import Meeting

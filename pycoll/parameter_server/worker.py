@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..arguments import wait_limit
+from ..base.arguments import wait_limit
 from ..codec import Codec
 from ..deprecated import level_of_program
 from ..errors import InvalidArgument, Timeout, error_context

@@ -11,7 +11,7 @@ from concurrent import futures
 from concurrent.futures import Future
 from typing import Any
 
-from ..arguments import wait_limit
+from ..base.arguments import wait_limit
 from .outcome import Call, Chunk, RetryOn, chunk
 from .task import Task, as_many
 from .worker import LONG

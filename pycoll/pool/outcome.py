@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from ..errors import Error
-from ..messages.agreement import describe
-from ..messages.pickling import dumps, loads
+from ..runtime.messages.agreement import describe
+from ..runtime.messages.pickling import dumps, loads
 
 Call = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 Outcome = tuple[bool, Any]  # True and the result, or False and a Raised

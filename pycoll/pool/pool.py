@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future
 from typing import Any
 
-from ..arguments import check_number, check_whole
+from ..base.arguments import check_number, check_whole
+from ..base.threads import start_thread
 from ..comm import Communicator, init
 from ..deprecated import PoolStats
 from ..errors import InvalidArgument
-from ..messages.agreement import agreement
-from ..threads import start_thread
+from ..runtime.messages.agreement import agreement
 from .mapping import Mapping
 from .outcome import Call, attempt
 from .remote import RemoteWorker

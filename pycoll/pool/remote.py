@@ -6,12 +6,12 @@ from collections import deque
 
 import numpy as np
 
+from ..base.logger import log
+from ..base.threads import start_thread
 from ..comm import Communicator
 from ..errors import PeerFailed, Timeout
-from ..logger import log
-from ..messages.pickling import dumps, loads
-from ..messages.requests import Requester, announce
-from ..threads import start_thread
+from ..runtime.messages.pickling import dumps, loads
+from ..runtime.messages.requests import Requester, announce
 from .outcome import Raised, RetryOn
 from .task import Task, as_many
 from .task_queue import TaskQueue

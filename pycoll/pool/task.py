@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-from ..logger import log
+from ..base.logger import log
 from .outcome import Call, Outcome
 
 SLICE = 0.002  # seconds that a batch should take: a hundred times what sending it does

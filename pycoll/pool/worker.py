@@ -6,8 +6,8 @@ import time
 
 from ..comm import Communicator
 from ..errors import Error, error_context
-from ..messages.pickling import dumps, loads
-from ..messages.requests import Responder, announce
+from ..runtime.messages.pickling import dumps, loads
+from ..runtime.messages.requests import Responder, announce
 from .outcome import Outcome, attempt, pack_outcomes
 
 LONG = 0.025  # seconds after which no further task of a batch is begun: others may take them

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from _pycoll_torch import register
+from _pycoll_startup.torch import register
 
-from .. import lazy
+from ..base import lazy
 
 with lazy.collector_paused():
     from . import functional  # noqa: F401  gives torch's operators what they ask of a group

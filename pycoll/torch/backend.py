@@ -14,12 +14,12 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from ..comm.internal import node_of
-from ..environment.settings import Settings
 from ..errors import InvalidArgument
-from ..torch_internals.all_reduce import add_fast_path
-from ..torch_internals.dynamo import not_compiled, not_traced, on_methods
-from ..torch_internals.frames import messages_in_batch, named_backends
-from ..torch_internals.replace_gloo import IN_PLACE_OF_GLOO
+from ..runtime.environment.settings import Settings
+from ..runtime.torch_internals.all_reduce import add_fast_path
+from ..runtime.torch_internals.dynamo import not_compiled, not_traced, on_methods
+from ..runtime.torch_internals.frames import messages_in_batch, named_backends
+from ..runtime.torch_internals.replace_gloo import IN_PLACE_OF_GLOO
 from .forms import FORMS
 from .group import ProcessGroup, make_group
 from .members import Lists, session_of, store_of
@@ -53,7 +53,7 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
         store, rank, size, timeout, options.group_id, members, look, session=session, replaces_gloo=replaces_gloo
     )
     if rank == 0 and not (members or replaces_gloo) and any(node_of(group.communicator)):  # Gloo's users expect TCP.
-        from ..environment.mpi_fallback import warn_of_slow_network  # Other ranks start without it.
+        from ..runtime.environment.mpi_fallback import warn_of_slow_network  # Other ranks start without it.
 
         warn_of_slow_network(Settings.from_environment(timeout), group.communicator.transport)
     others = _others(options)

@@ -12,7 +12,7 @@ import torch
 from ..comm import Communicator
 from ..comm.refusal import share
 from ..errors import Error, InvalidArgument
-from ..torch_internals.dynamo import not_traced, on_methods
+from ..runtime.torch_internals.dynamo import not_traced, on_methods
 from . import profile
 from .staging import Staging
 from .work import Done, Work, seconds_of

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from ..threads import start_thread
+from ..base.threads import start_thread
 
 _PATIENCE = 0.002  # seconds with futures to complete, and none completed, until a second thread comes
 

@@ -10,9 +10,9 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
-from ..torch_internals import modes, operators
-from ..torch_internals.dynamo import not_compiled, not_traced
-from ..torch_internals.held_by_cpp import keep
+from ..runtime.torch_internals import modes, operators
+from ..runtime.torch_internals.dynamo import not_compiled, not_traced
+from ..runtime.torch_internals.held_by_cpp import keep
 from .forms import FORMS, Form
 from .p2p import Messages
 from .work import Work

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch.distributed import distributed_c10d as c10d
 
-from ..torch_internals.dynamo import not_compiled
-from ..torch_internals.modes import register_work
+from ..runtime.torch_internals.dynamo import not_compiled
+from ..runtime.torch_internals.modes import register_work
 from .group import ProcessGroup
 
 _operators = torch.ops._c10d_functional

@@ -11,20 +11,20 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..bootstrap import group as bootstrap
-from ..bootstrap.mpi_link import mpi_link
-from ..bootstrap.store_rendezvous import rendezvous_for
 from ..comm import Communicator
 from ..comm.closing import await_collectives
 from ..comm.internal import abort, await_idle, move_as_bytes
 from ..comm.lifetime import destroyed, live_as_group
-from ..environment import variables
-from ..environment.settings import CODEC, DDP_CODEC, Settings
 from ..errors import Timeout
-from ..torch_internals.dynamo import not_compiled, on_methods
-from ..torch_internals.frames import called_by_destroy, called_by_sharded_tensor, destroy_interrupts_call
-from ..torch_internals.gloo_backend import BackendView
-from ..torch_internals.held_by_cpp import can_count, keep
+from ..runtime.bootstrap import group as bootstrap
+from ..runtime.bootstrap.mpi_link import mpi_link
+from ..runtime.bootstrap.store_rendezvous import rendezvous_for
+from ..runtime.environment import variables
+from ..runtime.environment.settings import CODEC, DDP_CODEC, Settings
+from ..runtime.torch_internals.dynamo import not_compiled, on_methods
+from ..runtime.torch_internals.frames import called_by_destroy, called_by_sharded_tensor, destroy_interrupts_call
+from ..runtime.torch_internals.gloo_backend import BackendView
+from ..runtime.torch_internals.held_by_cpp import can_count, keep
 from .monitored_barrier import monitored_barrier
 from .plain import PlainCalls
 from .work import as_seconds

@@ -15,9 +15,9 @@ from .._core import call_plain, is_plain
 from ..comm.internal import call
 from ..comm.point_to_point import ANY_SOURCE
 from ..errors import InvalidArgument
-from ..torch_internals.dynamo import not_traced, on_methods
-from ..torch_internals.frames import torch_caller
-from ..torch_internals.modes import OBSERVERS, graphs_await_tensors, has_mode
+from ..runtime.torch_internals.dynamo import not_traced, on_methods
+from ..runtime.torch_internals.frames import torch_caller
+from ..runtime.torch_internals.modes import OBSERVERS, graphs_await_tensors, has_mode
 from .calls import Tensors
 from .dispatch import Dispatching
 from .profile import watched

@@ -8,14 +8,14 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ..bootstrap.group import make_group
-from ..bootstrap.rendezvous import AloneRendezvous
-from ..bootstrap.store_rendezvous import rendezvous_for
 from ..comm import Communicator
 from ..comm.internal import abort, has_pending
-from ..environment.settings import Settings
 from ..errors import InvalidArgument
-from ..torch_internals.dynamo import not_compiled, on_methods
+from ..runtime.bootstrap.group import make_group
+from ..runtime.bootstrap.rendezvous import AloneRendezvous
+from ..runtime.bootstrap.store_rendezvous import rendezvous_for
+from ..runtime.environment.settings import Settings
+from ..runtime.torch_internals.dynamo import not_compiled, on_methods
 from .group import ProcessGroup
 from .work import Done, Work, seconds_of
 

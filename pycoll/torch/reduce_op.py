@@ -8,7 +8,7 @@ import torch
 from torch.distributed import ReduceOp
 
 from ..errors import InvalidArgument
-from ..torch_internals.modes import unobserved
+from ..runtime.torch_internals.modes import unobserved
 from .staging import KNOWN
 
 _Type = ReduceOp.RedOpType

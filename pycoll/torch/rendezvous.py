@@ -12,14 +12,14 @@ from urllib.parse import urlparse
 
 import torch.distributed as dist
 
-from ..bootstrap.arrivals import meet
-from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous
-from ..bootstrap.tcp_rendezvous import TcpRendezvous
-from ..environment import conflicts, launcher
-from ..environment.job import BY_RANK, find_job, launchers_id
-from ..environment.mpi_fallback import fallback_job, why_no_mpi
-from ..environment.settings import Settings
 from ..errors import TransportError
+from ..runtime.bootstrap.arrivals import meet
+from ..runtime.bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous
+from ..runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from ..runtime.environment import conflicts, launcher
+from ..runtime.environment.job import BY_RANK, find_job, launchers_id
+from ..runtime.environment.mpi_fallback import fallback_job, why_no_mpi
+from ..runtime.environment.settings import Settings
 
 
 def meet_by_mpi(url: str, timeout: timedelta = timedelta(minutes=5), **settings: Any) -> Iterator[tuple[Any, int, int]]:

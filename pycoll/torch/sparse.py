@@ -13,7 +13,7 @@ import torch
 from ..comm import Communicator
 from ..comm.internal import call
 from ..errors import Error, InvalidArgument, MismatchError
-from ..torch_internals.modes import unobserved
+from ..runtime.torch_internals.modes import unobserved
 from .reduce_op import name_of
 from .staging import KNOWN, Staging, can_reach
 

@@ -13,10 +13,10 @@ from typing import Any
 import torch
 
 from .._core import is_plain
-from ..device_arrays import check_storage, has_kernels
+from ..base.device_arrays import check_storage, has_kernels
+from ..base.logger import log
 from ..errors import DeviceError, InvalidArgument
-from ..logger import log
-from ..torch_internals.modes import copy_by_subclass, handles_operators, unobserved
+from ..runtime.torch_internals.modes import copy_by_subclass, handles_operators, unobserved
 
 #: Element types that the core knows. Others can be moved, as bytes, but not reduced.
 KNOWN = {

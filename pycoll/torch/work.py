@@ -14,10 +14,10 @@ import torch
 import torch.distributed as dist
 
 from .. import _core
-from ..torch_internals.dynamo import not_traced, on_methods
-from ..torch_internals.held_by_cpp import can_count, keep
-from ..torch_internals.modes import register_work, unobserved
-from ..torch_internals.operators import owned_by_cpp
+from ..runtime.torch_internals.dynamo import not_traced, on_methods
+from ..runtime.torch_internals.held_by_cpp import can_count, keep
+from ..runtime.torch_internals.modes import register_work, unobserved
+from ..runtime.torch_internals.operators import owned_by_cpp
 from .completion import completions, when_done
 from .staging import Staging
 

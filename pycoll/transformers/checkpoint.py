@@ -14,14 +14,14 @@ from typing import Any
 import torch
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
-from ..checksums import check_zip
+from ..base.checksums import check_zip
 from ..errors import InvalidArgument
-from ..messages.agreement import agreement
-from ..messages.state_dicts import VERSION, Entries
 from ..optim.distributed import DistributedOptimizer
 from ..optim.local.optimizer import LocalOptimizer
 from ..optim.sharded import ShardedOptimizer
-from ..rank_states.checkpoint import warn_of_loss
+from ..runtime.messages.agreement import agreement
+from ..training.state.checkpoint import warn_of_loss
+from ..training.state.state_dicts import VERSION, Entries
 from .replica import Replica
 
 _RESUME = "resume_from_checkpoint"

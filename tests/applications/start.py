@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 from support.local_ray import ray_variables
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 HERE = Path(__file__).resolve().parent
 BIN = HERE.parents[1] / ".venv" / "bin"

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from pycoll.arguments import check_flag, check_name, check_number, check_whole
+from pycoll.base.arguments import check_flag, check_name, check_number, check_whole
 from pycoll.errors import InvalidArgument
 
 

@@ -24,12 +24,12 @@ import pycoll
 import pycoll.cli
 import pycoll.torch
 from pycoll import deprecated, loopback
-from pycoll.bootstrap.group import make_group
 from pycoll.cli.doctor.check import warn
 from pycoll.cli.run import launch
 from pycoll.cli.run.mpirun import Mpi
-from pycoll.environment.settings import Settings
 from pycoll.gossip import Gossip, GossipOptimizer, Ring
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.environment.settings import Settings
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
 

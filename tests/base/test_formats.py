@@ -12,7 +12,7 @@ from released import folders_with
 from released.workloads import CODECS, OBJECTS, numbers
 
 import pycoll
-from pycoll.formats import PICKLE_VERSION, check_version
+from pycoll.base.formats import PICKLE_VERSION, check_version
 
 VERSIONED = CODECS | {name: OBJECTS[name] for name in ("powersgd", "warmup", "compression")}
 VERSIONED |= {"shared": pycoll.SharedScale(8), "scheduled": pycoll.TopK(pycoll.Warmup(0.01, 3))}

@@ -9,24 +9,29 @@ import sys
 import pytest
 from support.launch import run_command
 
-from pycoll import lazy
+from pycoll.base import lazy
 
 needs_torch = pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
 
 UNNEEDED = (
     *(
         "pycoll.codec",
-        "pycoll.gradients",
+        "pycoll.training.gradients",
         "pycoll.optim",
         "pycoll.data",
-        "pycoll.security",
+        "pycoll.runtime.security",
         "pycoll.cli",
         "pycoll.elastic",
     ),
-    *("pycoll.comm.world", "pycoll.comm.continuing", "pycoll.membership.join", "pycoll.bootstrap.tcp_rendezvous"),
     *(
-        "pycoll.environment.hostlist",
-        "pycoll.trace.exporters",
+        "pycoll.comm.world",
+        "pycoll.comm.continuing",
+        "pycoll.runtime.membership.join",
+        "pycoll.runtime.bootstrap.tcp_rendezvous",
+    ),
+    *(
+        "pycoll.runtime.environment.hostlist",
+        "pycoll.runtime.monitor.exporters",
         "pycoll.torch.fsdp",
         "pycoll.torch.ddp.compression_hook",
     ),
@@ -81,7 +86,7 @@ comm = pycoll.init()
 comm.allreduce(numpy.ones(4, "f"), codec=pycoll.Int8()), comm.metrics(), pycoll.trace.Prometheus
 assert "codec" in typing.get_type_hints(comm.allreduce)
 assert not [name for name in sys.modules.keys() - before if name.startswith("pycoll")]
-assert {"pycoll.membership.join", "pycoll.environment.ports"} <= before
+assert {"pycoll.runtime.membership.join", "pycoll.runtime.environment.ports"} <= before
 """
 
 
@@ -129,7 +134,7 @@ def test_the_collector_is_left_as_it_was():
 @needs_torch
 def test_the_hook_finds_ddp_without_the_optimizers():
     program = (
-        "import sys, torch, pycoll.torch; from pycoll.torch_internals import ddp; "
+        "import sys, torch, pycoll.torch; from pycoll.runtime.torch_internals import ddp; "
         "assert 'pycoll.optim.checks.model_wrappers' not in sys.modules; "
         "assert torch.nn.parallel.DistributedDataParallel._pre_forward is ddp._patch"
     )

@@ -8,10 +8,10 @@ import pytest
 
 import pycoll
 import pycoll.cli
+from pycoll.base.quantities import parse_byte_list, parse_bytes, parse_count, parse_rate, parse_seconds
 from pycoll.cli import advise, bench, tune
 from pycoll.cli.advise import workload
 from pycoll.cli.error import CommandError
-from pycoll.quantities import parse_byte_list, parse_bytes, parse_count, parse_rate, parse_seconds
 
 PARSERS = (parse_bytes, parse_byte_list, parse_count, parse_rate, parse_seconds)
 

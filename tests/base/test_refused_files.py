@@ -16,10 +16,11 @@ import numpy as np
 import pytest
 
 import pycoll
-from pycoll import checksums, cli, files, mapreduce
+from pycoll import cli, mapreduce
+from pycoll.base import checksums, files
 from pycoll.cli import tune
-from pycoll.environment.tuning import load_rules
-from pycoll.trace import flight, timeline
+from pycoll.runtime.environment.tuning import load_rules
+from pycoll.runtime.monitor import flight, timeline
 
 
 @pytest.fixture

@@ -30,7 +30,11 @@ def only_test(root, code, **support):
 
 @pytest.fixture
 def names(tmp_path):
-    files = {"pycoll/__init__.py": "", "pycoll/key.py": "def _derive(self): ...", "pycoll/codec/__init__.py": ""}
+    files = {
+        "pycoll/__init__.py": "",
+        "pycoll/runtime/security/key.py": "def _derive(self): ...",
+        "pycoll/codec/__init__.py": "",
+    }
     return selection.Names("479b7b6", write(tmp_path / "product", files))
 
 
@@ -38,12 +42,12 @@ def names(tmp_path):
     ("code", "is_private"),
     [
         ("import pycoll\ndef test_a(): pycoll.TopK(0.1).ratio, pycoll.codec.encode", False),
-        ("from pycoll.key import Key\ndef test_a(): pass", False),
-        ("from pycoll.key import Key\ndef test_a(): Key()", True),
-        ("from pycoll.key import Key\ndef made(): return Key()\ndef test_a(made): pass", True),
-        ("import pycoll\ndef test_a(): pycoll.key.Key()", True),
+        ("from pycoll.runtime.security.key import Key\ndef test_a(): pass", False),
+        ("from pycoll.runtime.security.key import Key\ndef test_a(): Key()", True),
+        ("from pycoll.runtime.security.key import Key\ndef made(): return Key()\ndef test_a(made): pass", True),
+        ("import pycoll\ndef test_a(): pycoll.runtime.security.key.Key()", True),
         ("def test_a(x): x._derive()", True),
-        ("def test_a(monkeypatch): monkeypatch.setattr('pycoll.key.Key', 1)", True),
+        ("def test_a(monkeypatch): monkeypatch.setattr('pycoll.runtime.security.key.Key', 1)", True),
     ],
 )
 def test_private_names_are_told_from_public_ones(code, is_private, names, tmp_path):

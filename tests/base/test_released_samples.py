@@ -34,10 +34,10 @@ from support.launch import run_group
 
 import pycoll
 from pycoll import cli, loopback, mapreduce
-from pycoll.environment.tuning import load_rules
-from pycoll.membership.former_members import addresses_in
-from pycoll.security.certificates import Identity
-from pycoll.security.policy import Policy
+from pycoll.runtime.environment.tuning import load_rules
+from pycoll.runtime.membership.former_members import addresses_in
+from pycoll.runtime.security.certificates import Identity
+from pycoll.runtime.security.policy import Policy
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 

@@ -7,7 +7,7 @@ import torch.distributed as dist  # noqa: E402
 
 import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
-from pycoll.bootstrap.store_rendezvous import StoreRendezvous  # noqa: E402
+from pycoll.runtime.bootstrap.store_rendezvous import StoreRendezvous  # noqa: E402
 
 
 def test_the_backend(monkeypatch):

@@ -8,7 +8,7 @@ from support.launch import available, run_command, run_ranks
 pytestmark = pytest.mark.cold
 REPORT = """
 import atexit
-from pycoll.uncaught import uncaught_exception
+from pycoll.base.uncaught import uncaught_exception
 _ = atexit.register(lambda: print("ended by", repr(uncaught_exception())))
 """
 CONSOLE = "import code, sys\nsys.ps1 = '>'\ncode.InteractiveInterpreter().runsource('1 / 0')\n"
@@ -46,7 +46,7 @@ def test_which_exception_counts(words, body, wanted, tmp_path, monkeypatch):
 
 FORKS_IN_A_HANDLER = """
 import multiprocessing
-from pycoll.trace.child_error import call_at_childs_end, childs_error
+from pycoll.runtime.monitor.child_error import call_at_childs_end, childs_error
 def child(error):
     call_at_childs_end(lambda: print(repr(childs_error()), flush=True), 0)
     if error:

@@ -22,7 +22,7 @@ from training.language.report import Report, seconds_to  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll.cli.advise import evidence  # noqa: E402
-from pycoll.gradients.candidates import EXTRA_STEPS  # noqa: E402
+from pycoll.training.gradients.auto.candidates import EXTRA_STEPS  # noqa: E402
 
 STORED = ROOT / "bench/results/language-model.json"
 

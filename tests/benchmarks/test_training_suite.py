@@ -18,7 +18,7 @@ from training.suite.tasks import ORDINARY_TASKS as TASKS
 from training.suite.tasks import SCALED
 
 from pycoll.cli.advise import evidence
-from pycoll.gradients.candidates import EXTRA_STEPS, HOST_FACTORS, MUON_EXTRA_STEPS
+from pycoll.training.gradients.auto.candidates import EXTRA_STEPS, HOST_FACTORS, MUON_EXTRA_STEPS
 
 STORED = BENCH / "results/training-suite.json"
 

@@ -18,7 +18,7 @@ from pycoll.cli.advise import evidence, local_methods, report, speeds, workload
 from pycoll.cli.advise.cost import Bucket, Group, Link, Speed, compressed, dense, exposed
 from pycoll.cli.advise.evidence import EVERY_STEP, Result
 from pycoll.cli.error import CommandError
-from pycoll.environment.mpi_library import find_mpirun
+from pycoll.runtime.environment.mpi_library import find_mpirun
 
 ROOT = Path(__file__).parents[2]
 FREE = Link(0.0, 1e9, 1e9)  # no latency, 1 GB/s

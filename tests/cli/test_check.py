@@ -16,9 +16,9 @@ from support.namespaces import Hosts, missing
 
 from pycoll.cli.check import check, ranks
 from pycoll.cli.check.ranks import Figures, odd_ranks
-from pycoll.comm import pair_probe
 from pycoll.elastic.slowness.links import Link, side_by_side, tournament
 from pycoll.elastic.slowness.odd_links import odd_links
+from pycoll.runtime.probes import pair_probe
 
 MB = 1e6
 WELL = Figures(compute=29e9, core=1.0, copy=8e9, free=16 * 2**30)

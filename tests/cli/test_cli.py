@@ -14,7 +14,7 @@ from support.launch import check_command, run_command
 import pycoll.cli
 from pycoll.cli.run.mpirun import Mpi, Placement, command
 from pycoll.cli.run.supervise import fate
-from pycoll.environment.mpi_library import find_mpirun
+from pycoll.runtime.environment.mpi_library import find_mpirun
 
 RANK = 'next(int(os.environ[n]) for n in ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "RANK") if n in os.environ)'
 

@@ -19,7 +19,7 @@ import pycoll
 from pycoll.cli.doctor import check_mpi, check_software
 from pycoll.cli.run.mpirun import Mpi
 from pycoll.cli.run.summary import summary
-from pycoll.environment.mpi_library import Library, built_for
+from pycoll.runtime.environment.mpi_library import Library, built_for
 
 
 def test_launch():

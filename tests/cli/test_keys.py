@@ -6,10 +6,10 @@ import pytest
 from support.secure_jobs import SECRET, command, keys, parties
 
 import pycoll
-from pycoll.security.authority import Authority
-from pycoll.security.certificates import Identity, fingerprint, identity_of
-from pycoll.security.credentials import Credentials
-from pycoll.security.policy import Policy
+from pycoll.runtime.security.authority import Authority
+from pycoll.runtime.security.certificates import Identity, fingerprint, identity_of
+from pycoll.runtime.security.credentials import Credentials
+from pycoll.runtime.security.policy import Policy
 
 
 def refusal(*words):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.launch import run_command
 
-from pycoll.environment.job import find_job
+from pycoll.runtime.environment.job import find_job
 
 ROOT = Path(__file__).parents[2]
 LAUNCH = ROOT / "examples" / "launch"

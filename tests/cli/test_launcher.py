@@ -21,7 +21,7 @@ import pycoll
 import pycoll.cli
 from pycoll.cli.run import history, launch, lines, outputs
 from pycoll.cli.run.mpirun import Mpi
-from pycoll.environment import launcher
+from pycoll.runtime.environment import launcher
 
 BY_MPI = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
 WAYS = {

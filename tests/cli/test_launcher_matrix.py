@@ -24,7 +24,7 @@ from support.namespaces import LAUNCHER, Hosts, missing
 from support.waiting import DEADLINE, is_stopped, until
 
 from pycoll.cli.run.launch import RANK_SCRIPT
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 BY_MPI = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
 ON_HOSTS = [pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")]

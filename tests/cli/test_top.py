@@ -14,8 +14,8 @@ from support.launch import run_command, run_group
 from support.namespaces import missing
 from support.watching import browser_page, command, faulty_job, running, view_with
 
-from pycoll.trace.client import Client
-from pycoll.trace.monitor import Monitor
+from pycoll.runtime.monitor.client import Client
+from pycoll.runtime.monitor.monitor import Monitor
 
 
 @pytest.mark.sweep

@@ -5,7 +5,7 @@ import itertools
 from types import SimpleNamespace
 
 from pycoll.cli import tune
-from pycoll.environment.tuning import load_rules
+from pycoll.runtime.environment.tuning import load_rules
 
 
 def test_no_choice_is_slower_than_the_default():

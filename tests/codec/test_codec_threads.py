@@ -8,8 +8,8 @@ from support.launch import run_group
 
 import pycoll
 from pycoll import _core
-from pycoll.bootstrap.codec_threads import Allowance, own_cores
 from pycoll.codec import decode, encode
+from pycoll.runtime.bootstrap.codec_threads import Allowance, own_cores
 
 NORMAL = np.random.default_rng(0).standard_normal(800_003, np.float32)
 ARRAYS = NORMAL, np.ones_like(NORMAL), np.sort(abs(NORMAL)), np.where(NORMAL > 4, np.nan, NORMAL * (NORMAL > 3))

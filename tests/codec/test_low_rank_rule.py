@@ -5,7 +5,7 @@ import pytest
 
 import pycoll
 from pycoll import loopback
-from pycoll.gradients.compressor import Compressor
+from pycoll.training.gradients.compressor import Compressor
 
 
 def numbers(seed, *shape):

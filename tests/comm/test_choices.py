@@ -8,9 +8,9 @@ import pytest
 from support.launch import available, run_ranks
 
 from pycoll import InvalidArgument
-from pycoll.bootstrap.group import make_group
-from pycoll.bootstrap.rendezvous import AloneRendezvous
-from pycoll.environment.settings import Settings
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.bootstrap.rendezvous import AloneRendezvous
+from pycoll.runtime.environment.settings import Settings
 
 WORKER = Path(__file__).parents[1] / "workers" / "choices.py"
 BLOCK = 512 << 10  # bytes of a stage that a large array takes at a time

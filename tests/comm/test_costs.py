@@ -10,8 +10,8 @@ from support.launch import run_group
 
 import pycoll
 from pycoll import _core
-from pycoll.environment.link_speed import LinkSpeed
-from pycoll.quantities import parse_rate
+from pycoll.base.quantities import parse_rate
+from pycoll.runtime.environment.link_speed import LinkSpeed
 
 RESULTS = Path(__file__).parents[2] / "bench" / "results"
 MBIT, KIB = 1e6 / 8, 1024

@@ -16,10 +16,10 @@ from support.starts import Start, over_ranks
 from support.waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
-from pycoll.bootstrap.segment import SharedSegment
+from pycoll.base.threads import start_thread
 from pycoll.comm.internal import has_pending
-from pycoll.environment import settings, tuning
-from pycoll.threads import start_thread
+from pycoll.runtime.bootstrap.segment import SharedSegment
+from pycoll.runtime.environment import settings, tuning
 
 FORKS = Path(__file__).parents[1] / "workers" / "forks.py"
 CALLS = {

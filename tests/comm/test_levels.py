@@ -15,8 +15,8 @@ from support.sum_order import regrouped
 from support.waiting import Flags
 
 import pycoll
-from pycoll.bootstrap.segment import SharedSegment
 from pycoll.codec import decode, encode
+from pycoll.runtime.bootstrap.segment import SharedSegment
 
 NODES = "01012"
 

@@ -14,7 +14,7 @@ from support.sum_order import regrouped
 from support.waiting import NEVER, Flags, until
 
 import pycoll
-from pycoll.environment.settings import Settings
+from pycoll.runtime.environment.settings import Settings
 
 MIB = 1 << 20
 

@@ -14,7 +14,7 @@ from support.waiting import Flags, until
 
 import pycoll
 from pycoll.comm.internal import call
-from pycoll.trace.stalls import waits_of
+from pycoll.runtime.monitor.stalls import waits_of
 
 SLOW_LINK = {"PYCOLL_LINK": "16Mbit/s,32ms"}  # MPI in one machine's memory has no round trips to hide.
 

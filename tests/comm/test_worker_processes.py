@@ -11,7 +11,7 @@ from support.launch import run_command
 from support.waiting import DEADLINE
 
 import pycoll
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 METHODS = ["forkserver", pytest.param("spawn", marks=pytest.mark.slow), pytest.param("fork", marks=pytest.mark.slow)]
 

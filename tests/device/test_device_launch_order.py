@@ -13,7 +13,7 @@ from cuda_stand_in.arrays import DeviceArray, Stream
 from support.launch import run_group
 
 import pycoll
-from pycoll.bootstrap import group as bootstrap
+from pycoll.runtime.bootstrap import group as bootstrap
 
 pytestmark = [
     pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not()),

@@ -16,7 +16,7 @@ from support.devices import on_device
 from support.launch import check_command, run_forked, run_group, run_ranks
 
 import pycoll
-from pycoll.environment.settings import Settings
+from pycoll.runtime.environment.settings import Settings
 
 pytestmark = [
     pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not()),

@@ -59,7 +59,7 @@ import numpy as np
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 import pycoll
-from pycoll.bootstrap import group
+from pycoll.runtime.bootstrap import group
 
 group.node_key = lambda: f"machine {os.environ['OMPI_COMM_WORLD_RANK']}"
 comm = pycoll.init()
@@ -104,7 +104,7 @@ import numpy as np
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 import pycoll
-from pycoll.bootstrap import group
+from pycoll.runtime.bootstrap import group
 
 group.node_key = lambda: f"machine {os.environ['OMPI_COMM_WORLD_RANK']}"
 comm = pycoll.init()

@@ -20,8 +20,8 @@ from cuda_stand_in import runtime
 
 import pycoll
 from pycoll import _core
-from pycoll.bootstrap import group
-from pycoll.control.sockets import free_port
+from pycoll.runtime.bootstrap import group
+from pycoll.runtime.control.sockets import free_port
 
 from .costs import Costs
 from .differences import calls_sent_dense, differences

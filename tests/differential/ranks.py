@@ -17,7 +17,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
-import _pycoll_torch
+import _pycoll_startup.torch
 
 from .program import Program, groups
 from .runtime import LONG, Raised, Run
@@ -56,7 +56,7 @@ def prepare_rank(backend: str, transport: str, folder: Path) -> None:
     torch.set_warn_always(True)  # Otherwise a warning would depend on the programs that ran before.
     if backend == "switch":
         os.environ["PYCOLL_REPLACE_GLOO"] = "1"
-        _pycoll_torch.register()  # `import torch` does this, but it ran before the variable was set.
+        _pycoll_startup.torch.register()  # `import torch` does this, but it ran before the variable was set.
 
 
 class Job:

@@ -18,7 +18,7 @@ from workers import fragments
 
 from pycoll import __version__
 from pycoll.cli.run.mpirun import AS_ROOT
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 BLOCKS = all_blocks()
 PLAIN = [block for block in BLOCKS if not block.remark]

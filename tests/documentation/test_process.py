@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.launch import check_command, run_command
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 ROOT = Path(__file__).parents[2]
 OFF = {"PYCOLL_MONITOR": "0", "PYCOLL_MIGRATE": "0"}
@@ -82,7 +82,7 @@ def test_a_rank_with_torch_is_as_the_page_says(tmp_path, settings):
 @pytest.mark.slow
 def test_torch_can_be_imported_without_pycoll():
     pytest.importorskip("torch")
-    code = "import sys, torch; assert '_pycoll_torch' not in sys.modules"
+    code = "import sys, torch; assert '_pycoll_startup.torch' not in sys.modules"
     code += "; import pycoll.torch; assert 'pycoll' in torch.distributed.Backend.backend_list"
     env = os.environ | {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
     check_command([sys.executable, "-c", code], 300, env=env)

@@ -141,7 +141,7 @@ def test_a_change_of_key_leaves_the_data_and_can_be_repeated(tmp_path: Path, mon
 
 def test_ranks_compare_keys_and_a_lost_node_is_replaced(tmp_path: Path, monkeypatch: Any) -> None:
     """Each rank is a node with a disk and a memory of its own."""
-    monkeypatch.setattr("pycoll.bootstrap.group.node_key", lambda: str(os.getpid()))
+    monkeypatch.setattr("pycoll.runtime.bootstrap.group.node_key", lambda: str(os.getpid()))
     monkeypatch.setattr(peer_memory, "MEMORY", Path("/proc/self/cwd/memory"))
 
     def body(comm: pycoll.Communicator) -> None:

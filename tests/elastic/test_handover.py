@@ -22,8 +22,8 @@ torch = pytest.importorskip("torch")
 
 import pycoll  # noqa: E402
 from pycoll.elastic.handover import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
-from pycoll.membership import recovery  # noqa: E402
-from pycoll.membership.confirmation import confirm  # noqa: E402
+from pycoll.runtime.membership import recovery  # noqa: E402
+from pycoll.runtime.membership.confirmation import confirm  # noqa: E402
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
 

@@ -223,7 +223,7 @@ def test_a_damaged_snapshot_displaces_no_good_one(tmp_path):
 @pytest.mark.parametrize(("closes", "nodes"), [(True, 3), (False, 2)])
 def test_a_stopped_job_can_lose_a_machine(tmp_path, monkeypatch, closes, nodes):
     """Each rank is a node. After close() the others may even reboot, and the last one of two resumes alone."""
-    monkeypatch.setattr("pycoll.bootstrap.group.node_key", lambda: str(os.getpid()))
+    monkeypatch.setattr("pycoll.runtime.bootstrap.group.node_key", lambda: str(os.getpid()))
     monkeypatch.setattr(peer_memory, "MEMORY", Path("/proc/self/cwd/memory"))
 
     def begin(comm):

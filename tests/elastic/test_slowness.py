@@ -12,11 +12,11 @@ import pytest
 from support.launch import run_forked, run_group
 
 import pycoll
+from pycoll.base.logger import log
 from pycoll.elastic.slowness import watch as slowness
 from pycoll.elastic.slowness.links import Link
 from pycoll.elastic.slowness.odd_links import degraded_links
 from pycoll.elastic.slowness.slow_ranks import SlowLinks, SlowRanks, Window
-from pycoll.logger import log
 
 STEPS = 10
 

@@ -19,7 +19,7 @@ from support.snapshot_kills import Values, kills  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll.elastic.snapshot import peer_memory, snapshot, transfer  # noqa: E402, F401 - imported once, before ranks are forked
-from pycoll.membership.replicas import keepers  # noqa: E402
+from pycoll.runtime.membership.replicas import keepers  # noqa: E402
 
 
 @over_ranks(Start("fork", 3, "snapshots").slow())
@@ -165,7 +165,7 @@ def test_each_part_is_kept_on_another_node():
 @pytest.mark.slow
 def test_a_lost_node_is_replaced_from_the_memory_of_another(tmp_path, monkeypatch):
     """Each rank is a node with a disk and a memory of its own. One of them is replaced by an empty one."""
-    monkeypatch.setattr("pycoll.bootstrap.group.node_key", lambda: str(os.getpid()))
+    monkeypatch.setattr("pycoll.runtime.bootstrap.group.node_key", lambda: str(os.getpid()))
     monkeypatch.setattr(peer_memory, "MEMORY", Path("/proc/self/cwd/memory"))
     disk = "/proc/self/cwd/disk"  # the same path on all ranks, and on each another folder
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from support.namespaces import firewall
 
-from pycoll.environment.job_key import is_secure
+from pycoll.runtime.environment.job_key import is_secure
 
 from .driver import TRANSPORTS, adopt_orphans, inject, inject_on_hosts, refusal
 from .injection import Injection
@@ -60,8 +60,8 @@ def main() -> int:
     args = parse()
     verdicts = []
     if is_secure() or "network" in args.transport:  # Else each of a thousand forks would import cryptography.
-        importlib.import_module("pycoll.control.secure_connection")
-        importlib.import_module("pycoll.security.rank_guard")
+        importlib.import_module("pycoll.runtime.control.secure_connection")
+        importlib.import_module("pycoll.runtime.security.rank_guard")
     for transport in args.transport:
         if why := refusal(transport):
             print(f"faults: --transport {transport} is skipped: {why}", file=sys.stderr)

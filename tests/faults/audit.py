@@ -11,10 +11,10 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from pycoll.security.audit import AuditLog
-from pycoll.security.audit_verification import Altered, verify
-from pycoll.security.authority import Authority
-from pycoll.security.credentials import Credentials
+from pycoll.runtime.security.audit import AuditLog
+from pycoll.runtime.security.audit_verification import Altered, verify
+from pycoll.runtime.security.authority import Authority
+from pycoll.runtime.security.credentials import Credentials
 
 KINDS = ("change", "swap", "removal", "insertion", "cut", "cut at a line")
 

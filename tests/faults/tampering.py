@@ -21,10 +21,10 @@ import numpy as np
 
 import pycoll
 from pycoll import _core
-from pycoll.bootstrap import tcp_link
-from pycoll.bootstrap.group import make_group
-from pycoll.bootstrap.rendezvous import Rendezvous
-from pycoll.environment.settings import Settings
+from pycoll.runtime.bootstrap import tcp_link
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.bootstrap.rendezvous import Rendezvous
+from pycoll.runtime.environment.settings import Settings
 
 KINDS = ("flip", "cut bytes", "cut the connection", "replay", "reorder")
 _PREFIX = b"to the relay"  # With a prefix, a link keeps bytes that were acknowledged.

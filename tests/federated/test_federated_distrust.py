@@ -14,15 +14,15 @@ from support.secure_jobs import last_words
 from support.waiting import DEADLINE, NEVER, Flags, until
 
 from pycoll import codec, federated
-from pycoll.control import server as control
-from pycoll.control.dial import dial
-from pycoll.control.sockets import bind
 from pycoll.federated import Method
 from pycoll.federated.deployed import channel, session
 from pycoll.federated.deployed.channel import Channel, Header
 from pycoll.federated.deployed.deployment import guard_of, key_of
 from pycoll.federated.protocol import Kind, pack, unpack
 from pycoll.federated.schema import Schema
+from pycoll.runtime.control import server as control
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.sockets import bind
 
 
 @pytest.fixture(scope="module")

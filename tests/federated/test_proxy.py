@@ -10,12 +10,12 @@ from support.company import company_parties, needs_proxy, proxy
 from support.federations import NAMES, Deployment, simulated
 from support.waiting import DEADLINE, Flags
 
-from pycoll.control.proxy import Dialer, is_exempt
-from pycoll.control.server import Listener
-from pycoll.control.sockets import bind
-from pycoll.control.tunnel import connect_request, read_response
-from pycoll.key import Key
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.control.proxy import Dialer, is_exempt
+from pycoll.runtime.control.server import Listener
+from pycoll.runtime.control.sockets import bind
+from pycoll.runtime.control.tunnel import connect_request, read_response
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 
 def without_names(host, *rest, resolve=socket.getaddrinfo, **options):

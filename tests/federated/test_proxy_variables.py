@@ -16,13 +16,13 @@ from support.waiting import DEADLINE
 
 import pycoll
 from pycoll import federated
-from pycoll.control import proxy_url
-from pycoll.control.proxy import Dialer
-from pycoll.control.proxy_url import parse_proxy
-from pycoll.control.server import Listener, reply
-from pycoll.control.sockets import bind
-from pycoll.key import Key
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.control import proxy_url
+from pycoll.runtime.control.proxy import Dialer
+from pycoll.runtime.control.proxy_url import parse_proxy
+from pycoll.runtime.control.server import Listener, reply
+from pycoll.runtime.control.sockets import bind
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 NAME = "fl.corp.test"
 SCHEMES = ["", "http://", "HTTP://", "http:/", "https://", "socks://", "socks4://", "socks4a://", "socks5://"]

@@ -136,12 +136,12 @@ def several_devices():
 
 def fallbacks():
     """One process, without `pycoll run`, asks the plugin again and again."""
-    import _pycoll_jax
+    import _pycoll_startup.jax
 
     def stays(words, **variables):
         before = jax.config.jax_cpu_collectives_implementation
         with mock.patch.dict(os.environ, variables), contextlib.redirect_stderr(io.StringIO()) as said:
-            _pycoll_jax.initialize()
+            _pycoll_startup.jax.initialize()
         (line,) = said.getvalue().splitlines()
         assert "JAX keeps its own collectives" in line and words in line, line
         assert jax.config.jax_cpu_collectives_implementation == before
@@ -150,7 +150,7 @@ def fallbacks():
     stays("wanted 0 or 1", PYCOLL_REPLACE_JAX="maybe")
     jax.distributed.initialize("127.0.0.1:5000", 1, 0, cluster_detection_method="deactivate")
     stays("the launcher has started 3", PMI_SIZE="3")
-    with mock.patch.dict(_pycoll_jax.started, num_processes=2):
+    with mock.patch.dict(_pycoll_startup.jax.started, num_processes=2):
         stays("finds no other ranks")
     stays("has 4 CPU devices", XLA_FLAGS="--xla_force_host_platform_device_count=4")
     stays("implementation to gloo", JAX_CPU_COLLECTIVES_IMPLEMENTATION="gloo")

@@ -44,10 +44,10 @@ def test_other_fallbacks_and_explicit_arguments():
 def test_without_the_variable_nothing_is_loaded():
     program = """
 import sys
-assert "_pycoll_jax" not in sys.modules
+assert "_pycoll_startup.jax" not in sys.modules
 import jax
 jax.devices()
-assert "_pycoll_jax" in sys.modules and "pycoll" not in sys.modules
+assert "_pycoll_startup.jax" in sys.modules and "pycoll" not in sys.modules
 print("passed")
 """
     assert check(python("-c", program), 1) == "passed\n"

@@ -13,7 +13,7 @@ import pytest
 from support.federations import identities
 from support.launch import check_command
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 RANKS = Path(__file__).with_name("ranks.py")
 BACKENDS = ("tensorflow", "jax", "torch")

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.testing import assert_array_equal
 
 import pycoll
-from pycoll.bootstrap import group
+from pycoll.runtime.bootstrap import group
 
 RANKS, FOLDER, IS_QUICK = int(sys.argv[1]), Path(sys.argv[2]), os.environ.get("PYCOLL_TEST_QUICK") == "1"
 group.node_key = lambda: str(2 * int(os.environ["PYCOLL_RUN_RANK"]) // RANKS)

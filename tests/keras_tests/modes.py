@@ -23,8 +23,8 @@ import numpy as np  # noqa: E402
 from keras import ops  # noqa: E402
 
 import pycoll  # noqa: E402
-from pycoll.gradients import auto_codec  # noqa: E402
-from pycoll.gradients.candidates import Choice  # noqa: E402
+from pycoll.training.gradients.auto import auto_codec  # noqa: E402
+from pycoll.training.gradients.auto.candidates import Choice  # noqa: E402
 
 
 class Loop(NamedTuple):

@@ -33,9 +33,9 @@ from support.links import link, pretend_rate
 
 import pycoll
 from pycoll import DistributedOptimizer
-from pycoll.gradients import auto_codec
 from pycoll.keras import SyncCallback
 from pycoll.keras.optimizer import wrapper_of
+from pycoll.training.gradients.auto import auto_codec
 
 comm = pycoll.init()
 BACKEND, RANK, SIZE, FOLDER = keras.backend.backend(), comm.rank, comm.size, Path(sys.argv[1])

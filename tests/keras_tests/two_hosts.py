@@ -10,8 +10,8 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import pycoll
-from pycoll.bootstrap import group
 from pycoll.keras.error_reset import ErrorReset
+from pycoll.runtime.bootstrap import group
 
 group.node_key = lambda: "0010"[int(os.environ["PYCOLL_RUN_RANK"])]
 comm = pycoll.init(timeout=60)

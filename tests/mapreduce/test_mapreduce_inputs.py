@@ -15,7 +15,7 @@ import pytest
 
 import pycoll
 from pycoll import mapreduce
-from pycoll.files import read_text
+from pycoll.base.files import read_text
 from pycoll.mapreduce.sources import content
 
 ROWS = [{"name": "Zoë", "n": "1"}, {"name": "Bob", "n": "2"}]

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support.launch import available, run_ranks
 
-from pycoll.environment.job_key import is_secure
+from pycoll.runtime.environment.job_key import is_secure
 
 DOCS = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
 WORKER = Path(__file__).parents[1] / "workers" / "mapreduce_ranks.py"

@@ -14,9 +14,9 @@ from support.waiting import until
 
 import pycoll
 from pycoll.cli.timeline.summary import summarize
-from pycoll.trace.breakdown import breakdown, shares_of
-from pycoll.trace.codec_span import CodecSpan
-from pycoll.trace.events import ALL_SUMS
+from pycoll.runtime.monitor.breakdown import breakdown, shares_of
+from pycoll.runtime.monitor.codec_span import CodecSpan
+from pycoll.runtime.monitor.events import ALL_SUMS
 
 
 def sums(**seconds):
@@ -99,7 +99,7 @@ def test_powersgd_is_in_events_report_and_timeline():
 
 def test_every_system_counts_what_python_does_for_its_codec():
     def spans():
-        own = pycoll.trace.journal.journal().sums()
+        own = pycoll.runtime.monitor.journal.journal().sums()
         return np.array([own["encode_spans"], own["decode_spans"]])
 
     def body(comm):

@@ -16,7 +16,7 @@ from torch import nn  # noqa: E402
 import pycoll  # noqa: E402
 from pycoll import DiLoCo, DistributedOptimizer, PSOptimizer, ShardedOptimizer, SparseLoCo, loopback  # noqa: E402
 from pycoll.gossip import GossipOptimizer  # noqa: E402
-from pycoll.rank_states.checksums import _checksum  # noqa: E402
+from pycoll.training.state.checksums import _checksum  # noqa: E402
 
 ERROR_RESET = partial(DistributedOptimizer, error_reset=True)
 

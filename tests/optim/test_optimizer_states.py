@@ -11,7 +11,7 @@ from support.launch import run_group
 
 import pycoll
 from pycoll import loopback
-from pycoll.messages.parameter_names import match_names
+from pycoll.training.state.parameter_names import match_names
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 

@@ -16,7 +16,7 @@ from support.links import pretend_rate
 from support.namespaces import Forks
 from support.waiting import DEADLINE
 
-import _pycoll_torch
+import _pycoll_startup.torch
 import pycoll.torch.ddp.default_hook
 import pycoll.torch.fsdp.default_fsdp  # noqa: F401  The same holds for these, which do nothing without the option.
 
@@ -45,7 +45,7 @@ def try_script(script, hosts):
         torch.save(run(script), Path(folder, f"plain{rank}"))
         dist.barrier()
         os.environ["PYCOLL_CODEC"] = script.codec
-        _pycoll_torch.register()
+        _pycoll_startup.torch.register()
         # Groups that decide apart are to choose different codecs.
         is_fast = script.other and (rank // 2 if script.is_transposed else rank % 2)
         with pretend_rate(1e7 if is_fast else 1e5):

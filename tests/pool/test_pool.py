@@ -16,8 +16,8 @@ from support.pools import over, power
 
 import pycoll
 from pycoll import loopback
-from pycoll.messages import requests
 from pycoll.pool.task import Task, as_many
+from pycoll.runtime.messages import requests
 
 WORKER = Path(__file__).parents[1] / "workers" / "pool.py"
 

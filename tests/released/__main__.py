@@ -22,8 +22,8 @@ from support.launch import run_forked
 from torch.distributed.checkpoint import FileSystemWriter, metadata
 
 import pycoll
-from pycoll.membership import former_members
 from pycoll.optim import auto_codec
+from pycoll.runtime.membership import former_members
 
 from . import checkpoints, federations, logistic, reports, secure, surface, trainer, workloads
 from .workloads import AFTER, BEFORE, Training, numbers
@@ -177,7 +177,7 @@ def main() -> None:
     private = [str(folder.parent), sys.prefix, str(Path(pycoll.__file__).parents[1]), "PosixPath"]
     private += [f'"{socket.gethostname()}"', f"{tempfile.gettempdir()}/", "PRIVATE KEY"]
     socket.gethostname = lambda: "sample-host"
-    pycoll.trace.clock.identity = lambda: "sample-clock"
+    pycoll.runtime.monitor.clock.identity = lambda: "sample-clock"
     FileSystemWriter.storage_meta = lambda _: metadata.StorageMeta("snapshots")
 
     write_alone(folder)

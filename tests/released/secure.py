@@ -70,7 +70,7 @@ def _issue(folder: Path, role: str) -> None:
 
 
 def write_keys(keys: Path) -> None:
-    with mock.patch("pycoll.security.authority.now", lambda: _ISSUED):
+    with mock.patch("pycoll.runtime.security.authority.now", lambda: _ISSUED):
         _make("ca", keys / "ca", "security.authority_folder")
         for name, role in ROLES.items():
             _issue(keys / name, role)
@@ -98,7 +98,7 @@ def write_intermediate(folder: Path, scratch: Path) -> None:
     file.touch(0o600)
     file.write_bytes(pem)
     (keys / "ca" / "ca.pem").write_bytes(_signed_by_root("ca") + _signed_by_root("root"))
-    with mock.patch("pycoll.security.authority.now", lambda: _ISSUED):
+    with mock.patch("pycoll.runtime.security.authority.now", lambda: _ISSUED):
         for name in parties:
             _issue(keys / name, "member")
         assert command("keys", "revoke", "revoked", "--ca", keys / "ca")[0] == 0

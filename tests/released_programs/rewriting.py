@@ -20,7 +20,7 @@ _MESSAGE = re.compile(
     r" in str\(|\bstr\((\w+\.value|error|caught)\)|\.(stderr|err)\b|\b(caplog|message|sentence|raised)\b"
 )
 #: Private names that have changed, while another module has the former name too.
-_RENAMED = {"pycoll.gradients.link_probe.Link": "LinkEstimate"}
+_RENAMED = {"pycoll.training.gradients.auto.link_probe.Link": "LinkEstimate"}
 _SEARCHES = ("search", "match", "fullmatch", "startswith", "endswith")
 
 
@@ -108,7 +108,7 @@ class Rewriter(ast.NodeTransformer):
 
     def _import(self, module: str, alias: ast.alias) -> ast.stmt:
         if alias.name == "bootstrap":  # Tests patch this former module to fake hosts. Today it is a package.
-            return ast.ImportFrom("pycoll.bootstrap", [ast.alias("group", alias.asname or alias.name)], 0)
+            return ast.ImportFrom("pycoll.runtime.bootstrap", [ast.alias("group", alias.asname or alias.name)], 0)
         if name := _RENAMED.get(f"{module}.{alias.name}"):
             return ast.ImportFrom(module, [ast.alias(name, alias.asname or alias.name)], 0)
         is_public = self._names.is_public(f"{module}.{alias.name}")

@@ -120,7 +120,7 @@ def take_over(program, fds):
     if "torch" in sys.modules:
         sys.modules["torch"].seed()
         sys.modules["torch.distributed"].set_debug_level_from_env()
-        sys.modules["_pycoll_torch"].register()  # It reads the environment.
+        sys.modules["_pycoll_startup.torch"].register()  # It reads the environment.
         os.environ[AT_ONCE] = "1"
 
 

@@ -17,9 +17,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from pycoll.control.sockets import free_port
-from pycoll.security.authority import Authority
-from pycoll.security.certificates import now, write_key, write_public
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.security.authority import Authority
+from pycoll.runtime.security.certificates import now, write_key, write_public
 from support.ports import listening
 from support.waiting import until
 

@@ -15,7 +15,7 @@ import pycoll.federated.deployed.client  # They are imported once, before the fo
 import pycoll.federated.deployed.journal
 import pycoll.federated.secure.round  # noqa: F401
 from pycoll import federated
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 from support.secure_jobs import HERE, events, forks, parties, well
 from support.waiting import DEADLINE, until
 

@@ -15,12 +15,12 @@ from support.launch import OVER, patience, run_group
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
 from pycoll import gossip  # noqa: E402
-from pycoll.bootstrap.group import make_group  # noqa: E402
-from pycoll.bootstrap.rendezvous import AloneRendezvous  # noqa: E402
 from pycoll.elastic.handover import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
-from pycoll.environment.job_key import is_secure, job_key  # noqa: E402
-from pycoll.environment.settings import Settings  # noqa: E402
-from pycoll.gradients import auto_codec  # noqa: E402
+from pycoll.runtime.bootstrap.group import make_group  # noqa: E402
+from pycoll.runtime.bootstrap.rendezvous import AloneRendezvous  # noqa: E402
+from pycoll.runtime.environment.job_key import is_secure, job_key  # noqa: E402
+from pycoll.runtime.environment.settings import Settings  # noqa: E402
+from pycoll.training.gradients.auto import auto_codec  # noqa: E402
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
 

@@ -27,13 +27,13 @@ from typing import Any
 from process_tree import ProcessTree
 
 import pycoll
-import pycoll.environment.patience
-from pycoll.bootstrap.group import make_group
-from pycoll.bootstrap.rendezvous import Rendezvous
+import pycoll.runtime.environment.patience
 from pycoll.comm import world
-from pycoll.environment.job_key import is_secure, job_key
-from pycoll.environment.settings import Settings
-from pycoll.environment.sites import listed_sites
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.bootstrap.rendezvous import Rendezvous
+from pycoll.runtime.environment.job_key import is_secure, job_key
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.environment.sites import listed_sites
 
 from .waiting import is_stopped
 
@@ -317,8 +317,8 @@ def _in_process_group(backend: str, folder: str, body: Any, comm: pycoll.Communi
 
 def _bear_silence() -> None:
     """The heartbeat timeout then holds only for stopped ranks, which ranks of one machine tell from slow ones."""
-    given = pycoll.environment.patience._given
-    pycoll.environment.patience._given = lambda *how: given(*how) and max(given(*how), patience("tcp"))
+    given = pycoll.runtime.environment.patience._given
+    pycoll.runtime.environment.patience._given = lambda *how: given(*how) and max(given(*how), patience("tcp"))
 
 
 def _fork(

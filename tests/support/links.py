@@ -2,8 +2,8 @@
 
 from unittest import mock
 
-from pycoll.gradients import auto_codec, step_model
-from pycoll.gradients.link_probe import LinkEstimate
+from pycoll.training.gradients.auto import auto_codec, step_model
+from pycoll.training.gradients.auto.link_probe import LinkEstimate
 
 BITS = {"none": 32, "int8": 8.125, "int4": 4.25, "elias:3": 3, "elias:2": 2}
 CODING = {"none": 0, "int8": 2e-9, "int4": 2e-9, "elias:3": 5e-9, "elias:2": 5e-9}  # seconds an element

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from itertools import product
 from pathlib import Path
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 WORKER = Path(__file__).parents[1] / "workers" / "nested.py"
 

@@ -12,7 +12,7 @@ from ipaddress import ip_address
 
 from cryptography import x509
 
-from pycoll.security.certificates import write_key, write_public
+from pycoll.runtime.security.certificates import write_key, write_public
 
 from .company import certified
 from .waiting import DEADLINE

@@ -15,10 +15,10 @@ import numpy as np
 import pycoll
 from pycoll import cli
 from pycoll.comm import lifetime
-from pycoll.control import secure_connection  # noqa: F401 (It is imported once, before ranks are forked.)
-from pycoll.control.sockets import free_port
-from pycoll.environment.job_key import job_key
-from pycoll.security import rank_guard  # noqa: F401
+from pycoll.runtime.control import secure_connection  # noqa: F401 (It is imported once, before ranks are forked.)
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.job_key import job_key
+from pycoll.runtime.security import rank_guard  # noqa: F401
 from support.namespaces import Forks
 from support.waiting import DEADLINE, until
 

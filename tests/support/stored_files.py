@@ -30,17 +30,17 @@ from pycoll.cli.timeline import reading
 from pycoll.cli.timeline.split import split
 from pycoll.cli.timeline.summary import as_text, summarize
 from pycoll.elastic.snapshot.loading import recover
-from pycoll.environment.job import Job
-from pycoll.environment.tuning import load_rules
 from pycoll.federated.deployed import journal, ledger_file
 from pycoll.federated.deployed.reply_store import SpooledReply
 from pycoll.federated.state_file import read_state
-from pycoll.membership import former_members
-from pycoll.security.audit_verification import Altered, verify
-from pycoll.security.authority_folder import AuthorityFolder
-from pycoll.security.credentials import Credentials
-from pycoll.security.data_keys import Cipher, Keys, write_key_file
-from pycoll.trace import flight, timeline
+from pycoll.runtime.environment.job import Job
+from pycoll.runtime.environment.tuning import load_rules
+from pycoll.runtime.membership import former_members
+from pycoll.runtime.monitor import flight, timeline
+from pycoll.runtime.security.audit_verification import Altered, verify
+from pycoll.runtime.security.authority_folder import AuthorityFolder
+from pycoll.runtime.security.credentials import Credentials
+from pycoll.runtime.security.data_keys import Cipher, Keys, write_key_file
 
 
 class Stored(NamedTuple):

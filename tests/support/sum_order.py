@@ -6,8 +6,8 @@ import ml_dtypes
 import numpy as np
 
 import pycoll
-from pycoll.bootstrap import group
-from pycoll.environment.settings import Settings
+from pycoll.runtime.bootstrap import group
+from pycoll.runtime.environment.settings import Settings
 from support.launch import FileRendezvous
 
 FLOATS = [np.dtype(each) for each in (np.float16, ml_dtypes.bfloat16, "f4", "f8", "c8", "c16")]

@@ -24,9 +24,9 @@ from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
-import _pycoll_torch  # noqa: E402
+import _pycoll_startup.torch  # noqa: E402
 import pycoll.torch  # noqa: E402
-from pycoll.gradients import auto_codec  # noqa: E402
+from pycoll.training.gradients.auto import auto_codec  # noqa: E402
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 WIDTH = 512
@@ -37,7 +37,7 @@ def run(places, body, *lines, backend="gloo", rate="20mbit", **variables):
 
     def rank_main(rank):
         os.environ.update(variables, GLOO_SOCKET_IFNAME="eth0")
-        _pycoll_torch.register()
+        _pycoll_startup.torch.register()
         dist.init_process_group(backend)
         torch.manual_seed(0)
         with contextlib.redirect_stderr(io.StringIO()) as text:

@@ -17,7 +17,7 @@ from support.launch import (  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook  # noqa: E402
 
-import _pycoll_torch  # noqa: E402
+import _pycoll_startup.torch  # noqa: E402
 import pycoll  # noqa: E402
 
 
@@ -26,7 +26,7 @@ def said(tmp_path, body, codec="int8"):
 
     def run(comm):
         os.environ.update(PYCOLL_DDP_CODEC=codec, GLOO_SOCKET_IFNAME="lo")
-        _pycoll_torch.register()
+        _pycoll_startup.torch.register()
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         body(comm.rank)
         dist.destroy_process_group()
@@ -83,7 +83,7 @@ def test_uneven_inputs_accumulation_and_sparse_gradients_still_work(tmp_path):
 def test_a_variable_that_only_one_rank_has_is_named(tmp_path, owner):
     def run(comm):
         os.environ.update({"PYCOLL_CODEC": "auto"} if comm.rank == owner else {}, GLOO_SOCKET_IFNAME="lo")
-        _pycoll_torch.register()
+        _pycoll_startup.torch.register()
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         group = dist.new_group(timeout=timedelta(seconds=2))
         kind, words = (pycoll.Timeout, "PYCOLL_CODEC is in effect") if comm.rank == owner else (RuntimeError, None)

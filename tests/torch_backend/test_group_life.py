@@ -20,7 +20,7 @@ from support.waiting import until  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll.comm import closing, lifetime  # noqa: E402
 from pycoll.comm.internal import has_pending  # noqa: E402
-from pycoll.torch_internals import held_by_cpp  # noqa: E402
+from pycoll.runtime.torch_internals import held_by_cpp  # noqa: E402
 
 ours = pytest.mark.parametrize("backend", ["pycoll", "switch"])
 every = pytest.mark.parametrize("backend", ["pycoll", "switch", "gloo"])
@@ -293,7 +293,7 @@ def test_a_minimal_store_is_needed_only_to_make_groups(run):
 FREED_AT_EXIT = """
 import threading, time
 import torch.distributed as dist
-from pycoll.torch_internals.held_by_cpp import keep
+from pycoll.runtime.torch_internals.held_by_cpp import keep
 
 has_begun = threading.Event()
 

@@ -114,7 +114,7 @@ def test_other_backends_keep_their_groups_and_devices(tmp_path):
 )
 def test_what_pycoll_cannot_replace_is_left_to_torch(monkeypatch, capsys, backend, transport, why):
     """torch's function is a mock, since none of these can be made here."""
-    from pycoll.torch_internals import replace_gloo
+    from pycoll.runtime.torch_internals import replace_gloo
 
     monkeypatch.setattr(c10d, "_new_process_group_helper", lambda group_rank, backend, backend_options=None: backend)
     monkeypatch.setattr(c10d, "is_gloo_available", lambda: False)

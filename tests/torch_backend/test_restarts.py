@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.launch import Run, run_ranks
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 torch = pytest.importorskip("torch")
 TORCHRUN = Path(torch.distributed.__file__).with_name("run.py")

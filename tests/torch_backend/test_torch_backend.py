@@ -6,7 +6,7 @@ import pytest
 from support.launch import run_command, run_ranks
 from support.starts import Start, over_ranks
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 pytest.importorskip("torch")
 

@@ -10,7 +10,7 @@ import torch.distributed as dist  # noqa: E402
 from support.torch_ranks import run  # noqa: E402
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 
-import _pycoll_torch  # noqa: E402
+import _pycoll_startup.torch  # noqa: E402
 
 
 class Passing(TorchDispatchMode):
@@ -62,7 +62,7 @@ def test_versions_change_only_under_the_name_of_gloo(backend):
     def body(group):
         if backend == "switch":
             os.environ["PYCOLL_REPLACE_GLOO"] = "1"
-            _pycoll_torch.register()
+            _pycoll_startup.torch.register()
             store, rank = dist.PrefixStore("switch", dist.distributed_c10d._get_default_store()), group.rank()
             dist.destroy_process_group()
             dist.init_process_group("gloo", store=store, rank=rank, world_size=2)

@@ -20,11 +20,11 @@ from support.secure_jobs import parties
 
 import pycoll
 from pycoll import _core
-from pycoll.bootstrap.group import make_group
-from pycoll.environment.settings import Settings
-from pycoll.key import Key
-from pycoll.security.certificates import subject_in
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.security.certificates import subject_in
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 KEY = bytes(range(32))
 NOTES, HEARTBEAT, ANSWER = 0, 1, 2

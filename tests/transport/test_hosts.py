@@ -15,7 +15,7 @@ from support.namespaces import LAUNCHER, Hosts, missing
 from support.waiting import until
 
 from pycoll.cli.doctor.check_hosts import line_of
-from pycoll.environment.tuning import load_rules, rules_over
+from pycoll.runtime.environment.tuning import load_rules, rules_over
 
 ROOT = Path(__file__).parents[2]
 WORKER = str(ROOT / "tests" / "workers" / "hosts.py")

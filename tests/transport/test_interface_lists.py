@@ -9,11 +9,11 @@ from support.launch import check_command
 from support.namespaces import Forks, Hosts, missing
 from support.waiting import DEADLINE
 
-from pycoll.bootstrap.group import make_group
-from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.comm import Communicator
-from pycoll.environment.job import Job
-from pycoll.environment.settings import Settings
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.runtime.environment.job import Job
+from pycoll.runtime.environment.settings import Settings
 
 pytestmark = [
     pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made"),

@@ -15,7 +15,7 @@ from workers.federated_ranks import Sines
 import pycoll
 from pycoll import federated
 from pycoll.cli.top import terminal, view
-from pycoll.environment.settings import Settings
+from pycoll.runtime.environment.settings import Settings
 
 WORKER = Path(__file__).parents[1] / "workers" / "lossless_calls.py"
 SECURE = {"SECURE": 1, "SECRET": SECRET}

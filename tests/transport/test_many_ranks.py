@@ -14,7 +14,7 @@ import pytest
 from support.launch import run_group
 
 import pycoll
-from pycoll.membership.confirmation import confirm
+from pycoll.runtime.membership.confirmation import confirm
 
 SEGMENTS_SENT = struct.Struct("156xI")  # tcpi_data_segs_out of Linux's tcp_info
 

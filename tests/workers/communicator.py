@@ -9,7 +9,7 @@ import torch
 from support.cases import RANK, SIZE, Cases, comm, raises, ramp, total
 
 import pycoll
-from pycoll.environment import launcher
+from pycoll.runtime.environment import launcher
 
 CASES = Cases()
 case = CASES.add

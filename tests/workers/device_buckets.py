@@ -21,9 +21,9 @@ from torch.utils._pytree import tree_flatten, tree_leaves
 
 import pycoll.torch
 from pycoll import Communicator, Compression, DistributedOptimizer, Int8, TopK
-from pycoll.gradients import auto_codec
-from pycoll.gradients.loss_scaling import all_finite
-from pycoll.gradients.step_timer import StepTimer
+from pycoll.training.gradients.auto import auto_codec
+from pycoll.training.gradients.auto.step_timer import StepTimer
+from pycoll.training.gradients.loss_scaling import all_finite
 
 CASES = Cases()
 case = CASES.add

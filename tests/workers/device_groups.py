@@ -14,11 +14,11 @@ import pycoll.torch
 from pycoll import Compression
 from pycoll.codec import Int8, TopK
 from pycoll.codec.powersgd import PowerSGD
-from pycoll.gradients.compressor import Compressor
-from pycoll.gradients.feedback_rule import FEED, rule_for
-from pycoll.gradients.layout import FlatLayout
 from pycoll.torch.group import make_group
 from pycoll.torch.payloads.group_mean import GroupMean
+from pycoll.training.gradients.compressor import Compressor
+from pycoll.training.gradients.feedback_rule import FEED, rule_for
+from pycoll.training.gradients.layout import FlatLayout
 
 CASES = Cases()
 case = CASES.add

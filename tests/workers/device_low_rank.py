@@ -10,8 +10,8 @@ from support.low_rank import bases_of, rounded_long
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import pycoll
-from pycoll.gradients import auto_codec
-from pycoll.gradients.compressor import Compressor
+from pycoll.training.gradients.auto import auto_codec
+from pycoll.training.gradients.compressor import Compressor
 
 CASES = Cases()
 case = CASES.add

@@ -15,11 +15,11 @@ from torch.nn.parallel import DistributedDataParallel
 from workers.nccl_model import Tensors, default_hook, other_backend, train
 
 import pycoll.torch
-from pycoll.gradients.store import FeedbackStore
+from pycoll.runtime.torch_internals.codec_option import Option
 from pycoll.torch.ddp.default_hook import broadcast_state
 from pycoll.torch.fsdp import default_fsdp
 from pycoll.torch.payloads import group_mean, kernel_check, transfers
-from pycoll.torch_internals.codec_option import Option
+from pycoll.training.gradients.store import FeedbackStore
 
 CASES = Cases()
 case = CASES.add

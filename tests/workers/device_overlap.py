@@ -22,8 +22,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.parallel import DistributedDataParallel
 
 import pycoll.torch
+from pycoll.base.threads import start_thread
 from pycoll.federated import TorchClients
-from pycoll.threads import start_thread
 from pycoll.torch.work import Work
 
 CASES = Cases()

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 
 import pycoll
-from pycoll.bootstrap import group
-from pycoll.trace.observer import observer
+from pycoll.runtime.bootstrap import group
+from pycoll.runtime.monitor.observer import observer
 
 running, kind = Path(sys.argv[1]), sys.argv[2]
 if kind == "traced":  # Monitors open a port only in a job of several machines.

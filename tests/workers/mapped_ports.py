@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 import pycoll
-from pycoll.trace.client import Client
-from pycoll.trace.observer import observer
+from pycoll.runtime.monitor.client import Client
+from pycoll.runtime.monitor.observer import observer
 
 torch.manual_seed(os.getpid())
 size, model = int(sys.argv[1]), torch.nn.Linear(300, 300)

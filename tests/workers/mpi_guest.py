@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import pycoll
-from pycoll.bootstrap import group
+from pycoll.runtime.bootstrap import group
 
 RANK = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
 

@@ -8,7 +8,7 @@ import time
 import numpy as np
 
 import pycoll
-from pycoll.bootstrap import group
+from pycoll.runtime.bootstrap import group
 
 MULTIPLE = 3
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import pycoll
-from pycoll.environment import launcher
+from pycoll.runtime.environment import launcher
 
 EAGER, LONG = 60 << 10, 1 << 20
 LENGTHS = [0, 1, 7, 8, 29, 64, 65, EAGER, EAGER + 7, EAGER + 64, 5 * EAGER + 1, EAGER + LONG + 7, 4 * LONG + 1]

@@ -11,9 +11,9 @@ from support.cases import RANK, SIZE
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from pycoll.runtime.torch_internals.codec_option import Option
 from pycoll.torch.ddp.default_hook import DefaultHook
 from pycoll.torch.group import make_group
-from pycoll.torch_internals.codec_option import Option
 
 WIDTH = 48  # GPT-2 has 768.
 

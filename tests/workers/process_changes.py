@@ -131,7 +131,7 @@ def main(folder, framework):
 
     note("import pycoll")
     if "PYCOLL_TEST_HOSTS" in os.environ:
-        pycoll.bootstrap.group.node_key = lambda: os.environ["RANK"]
+        pycoll.runtime.bootstrap.group.node_key = lambda: os.environ["RANK"]
     comm = pycoll.init(120)
     note("init()")
     comm.allreduce(np.ones(1 << 18), wait=False).wait()

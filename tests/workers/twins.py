@@ -8,7 +8,7 @@ from support.cases import SIZE, comm
 from torch import nn
 
 import pycoll
-from pycoll.messages.agreement import agreement
+from pycoll.runtime.messages.agreement import agreement
 
 torch.set_num_threads(1)
 

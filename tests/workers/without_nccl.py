@@ -6,7 +6,7 @@ import sys
 
 import torch.distributed as dist
 
-from pycoll.bootstrap import group
+from pycoll.runtime.bootstrap import group
 from pycoll.torch.group import make_group
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pycoll import _cuda
 from pycoll.cli.run.mpirun import AS_ROOT
-from pycoll.environment.mpi_library import PACKAGES
+from pycoll.runtime.environment.mpi_library import PACKAGES
 
 ROOT = Path(__file__).resolve().parents[2]
 CODES = (*(f"sm_{each}.cubin" for each in (70, 75, 80, 90, 100, 120)), "sm_80.ptx")

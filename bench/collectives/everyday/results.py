@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from collectives.contest.table import size_name, time_name
-from pycoll.formats import check_version, damaged
+from pycoll.base.formats import check_version, damaged
 
 from .plan import ARRAYS, CALLS, PEERS, SETTINGS
 

@@ -20,9 +20,9 @@ from typing import Any
 from ...codec import Codec, parse
 from ...comm import init
 from ...comm.internal import disable_default_compression
-from ...environment.launcher import is_launched
 from ...errors import InvalidArgument
-from ...gradients.candidates import LOW_RANK
+from ...runtime.environment.launcher import is_launched
+from ...training.gradients.auto.candidates import LOW_RANK
 from .. import values
 from ..error import CommandError
 from . import evidence, groups, local_methods, report, scaling, speeds, verify, workload

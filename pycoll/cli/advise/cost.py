@@ -17,8 +17,8 @@ from ... import _core
 from ...codec import Codec
 from ...codec.low_rank import FACTOR_CODEC, NARROW_CODEC
 from ...codec.powersgd import PowerSGD
-from ...environment.link_speed import LinkSpeed
-from ...gradients.bucket_size import bucket_bytes, least_bytes
+from ...runtime.environment.link_speed import LinkSpeed
+from ...training.gradients.bucket_size import bucket_bytes, least_bytes
 
 MOST_RANKS = 1 << 20
 MOST_RECORDED = 1 << 26  # elements; a longer array counts as several calls

@@ -9,7 +9,15 @@ from functools import partial
 from typing import NamedTuple
 
 from ...codec import Codec, TopK, parse
-from ...gradients.candidates import EXTRA_STEPS, LOW_RANK, LOW_RANK_LOSS, NONE, WORTHWHILE, best_of, extra_steps_on
+from ...training.gradients.auto.candidates import (
+    EXTRA_STEPS,
+    LOW_RANK,
+    LOW_RANK_LOSS,
+    NONE,
+    WORTHWHILE,
+    best_of,
+    extra_steps_on,
+)
 from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, in_small_buckets, is_replayed, total
 from .evidence import TOLERANCE, Benchmark, Result, keeps_quality

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ...gradients.bucket_size import DEFAULT_BYTES
+from ...training.gradients.bucket_size import DEFAULT_BYTES
 from ..error import CommandError
 from .cost import Bucket
 
@@ -94,8 +94,8 @@ def _imported(script: Path) -> Iterator[ModuleType]:
 def of_parameters_of(model: Any) -> list[Bucket]:
     """The buckets of a torch model: those that a codec takes, and those that stay dense."""
     from ...codec import Cast
-    from ...gradients.compression import Compression
     from ...optim.buckets import plan
+    from ...training.gradients.compression import Compression
 
     takes = Compression(Cast()).takes
     trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]

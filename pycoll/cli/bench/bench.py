@@ -11,13 +11,13 @@ import json
 import sys
 from collections.abc import Sequence
 
+from ...base.logger import counted
 from ...comm import init
 from ...comm.internal import disable_default_compression
-from ...environment.launcher import is_launched
-from ...environment.mpi_network import describe_mpi
 from ...errors import InvalidArgument
-from ...logger import counted
-from ...messages.agreement import agreement
+from ...runtime.environment.launcher import is_launched
+from ...runtime.environment.mpi_network import describe_mpi
+from ...runtime.messages.agreement import agreement
 from ..run.launch import run_command
 from . import nccl_tests, options
 from .harness import Bench

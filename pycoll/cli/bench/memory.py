@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from ...base.device_arrays import has_kernels
 from ...comm import Communicator
-from ...device_arrays import has_kernels
 from ...errors import InvalidArgument
 from .case import IN_PLACE, Case, Collective, fill
 

@@ -12,8 +12,8 @@ import itertools
 import re
 from typing import Any
 
+from ...base.quantities import parse_bytes
 from ...errors import InvalidArgument
-from ...quantities import parse_bytes
 from .. import values
 
 ALL = "all"

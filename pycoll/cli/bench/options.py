@@ -8,9 +8,9 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from ...base.quantities import parse_byte_list, parse_bytes, parse_count
 from ...codec import parse as parse_codec
 from ...errors import InvalidArgument
-from ...quantities import parse_byte_list, parse_bytes, parse_count
 from .. import values
 from ..machine import ranks_from
 from . import nccl_tests

@@ -9,7 +9,7 @@ from typing import Any
 from ...comm import Communicator
 from ...comm.internal import started_by_mpi
 from ...errors import InvalidArgument
-from ...messages.agreement import agreement, headline
+from ...runtime.messages.agreement import agreement, headline
 
 
 def find_peer(comm: Communicator, arguments: argparse.Namespace) -> tuple[Any, str]:

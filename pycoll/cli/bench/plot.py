@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from ...logger import counted
+from ...base.logger import counted
 
 
 def plot(file: Path, environment: dict[str, Any], results: list[dict[str, Any]]) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from ... import _build_info, _core
-from ...logger import counted
+from ...base.logger import counted
 from ..machine import read_if_there
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from ...comm import init
 from ...comm.internal import disable_default_compression, link_speed, site_of
 from ...elastic.slowness.links import Link, Pair, measure, side_by_side, tournament
 from ...elastic.slowness.odd_links import OddLink, odd_links
-from ...environment.launcher import is_launched
-from ...environment.sites import setting_for
+from ...runtime.environment.launcher import is_launched
+from ...runtime.environment.sites import setting_for
 from .. import machine, values
 from ..error import CommandError
 from ..table import table

@@ -10,7 +10,7 @@ import numpy as np
 
 from ...elastic.slowness.odd_links import below
 from ...elastic.slowness.outliers import usual_speed
-from ...environment.cgroup import memory_limits
+from ...runtime.environment.cgroup import memory_limits
 from .. import machine
 
 SIDE, MATRICES = 64, 32  # BLAS multiplies matrices as small as these on one thread, as ranks do that share a machine

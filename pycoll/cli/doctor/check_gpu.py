@@ -9,8 +9,8 @@ import tempfile
 from pathlib import Path
 
 from ... import _build_info
-from ...environment.launcher import is_launched
 from ...errors import DeviceError
+from ...runtime.environment.launcher import is_launched
 from .check import Check, fail, ok, warn
 from .check_software import gpu, reinstall
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from ...environment.hostlist import Host, place
+from ...runtime.environment.hostlist import Host, place
 from ..addresses import host_name
 from ..host_options import remote_shell
 from .check import Check, as_root, fail, ok, warn

@@ -9,10 +9,10 @@ import sys
 import tempfile
 from dataclasses import replace
 
-from ...environment.mpi_library import INTEL_MPI, PACKAGES, built_for, find_mpirun, load
-from ...environment.mpi_network import fast_adapters, lacks_rdma
-from ...environment.settings import named_mpi_library
 from ...errors import TransportError
+from ...runtime.environment.mpi_library import INTEL_MPI, PACKAGES, built_for, find_mpirun, load
+from ...runtime.environment.mpi_network import fast_adapters, lacks_rdma
+from ...runtime.environment.settings import named_mpi_library
 from .. import machine
 from ..run.mpirun import AS_ROOT, Mpi, Placement, command, identify, uses_ulfm
 from .check import Check, fail, ok, warn
@@ -24,8 +24,8 @@ BY_MPI4PY = {"PYCOLL_DOCTOR_MPI4PY": "1"}
 PROBE = """
 import json, os
 import pycoll
-from pycoll.environment.mpi_library import loaded_library
-from pycoll.environment.mpi_network import describe_mpi
+from pycoll.runtime.environment.mpi_library import loaded_library
+from pycoll.runtime.environment.mpi_network import describe_mpi
 
 if os.environ.get("PYCOLL_DOCTOR_MPI4PY"):
     from mpi4py import MPI

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 
-from ...torch_versions import BACKEND, OLDEST, release_of
+from ...base.torch_versions import BACKEND, OLDEST, release_of
 from .check import Check, ok, warn
 from .check_machine import last_line
 from .check_software import PIP, installed
@@ -17,7 +17,7 @@ SECONDS = 90
 # torch is imported first, since conda's needs a newer libstdc++ than the system's, which pycoll's core would load.
 PROGRAM = """
 import json, os, torch
-from pycoll.torch_internals.probes import PROBES, failure_of
+from pycoll.runtime.torch_internals.probes import PROBES, failure_of
 print(json.dumps({name: failure_of(name) for name in PROBES}), flush=True)
 os._exit(0)
 """

@@ -7,8 +7,8 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from ...environment.launcher import is_launched
-from ...environment.settings import NAMES
+from ...runtime.environment.launcher import is_launched
+from ...runtime.environment.settings import NAMES
 from .check import Check, fail, ok
 from .check_software import reinstall
 

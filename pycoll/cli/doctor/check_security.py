@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
-from ...environment import variables
-from ...environment.job_key import GENERATE_SECRET, is_secure, is_short
 from ...errors import Error
+from ...runtime.environment import variables
+from ...runtime.environment.job_key import GENERATE_SECRET, is_secure, is_short
 from .check import Check, as_root, fail, ok, warn
 
 _NAME = "encryption"
@@ -27,8 +27,8 @@ def encryption(*, between_hosts: bool) -> Check:
 
 
 def _of_secure_job() -> Check:
-    from ...security.chains import openssl_version  # These import cryptography.
-    from ...security.rank_guard import Sources, guard_of_caller
+    from ...runtime.security.chains import openssl_version  # These import cryptography.
+    from ...runtime.security.rank_guard import Sources, guard_of_caller
 
     found = f"TLS 1.3 by {openssl_version()}"
     if folder := variables.path("PYCOLL_IDENTITY"):

@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from ... import _build_info
-from ...environment.mpi_library import built_for
+from ...base.torch_versions import OLDEST, release_of
 from ...errors import InvalidArgument
-from ...torch_versions import OLDEST, release_of
+from ...runtime.environment.mpi_library import built_for
 from .. import machine
 from .check import Check, fail, ok, warn
 

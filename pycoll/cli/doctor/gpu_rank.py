@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Literal
 
 from ... import _core
+from ...base.logger import log
 from ...comm import init
 from ...errors import InvalidArgument
-from ...logger import log
 
 TIMEOUT = 50
 

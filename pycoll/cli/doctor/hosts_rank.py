@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from ...comm import Communicator, init
-from ...comm.pair_probe import Effort, probe
+from ...runtime.probes.pair_probe import Effort, probe
 
 PINGS = 10
 EFFORT = Effort(seconds=1.5, limit=5.0)

@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 
 from ...errors import InvalidArgument
-from ...security.data_keys import Keys, write_key_file
-from ...security.encrypted_files import rekey_file
+from ...runtime.security.data_keys import Keys, write_key_file
+from ...runtime.security.encrypted_files import rekey_file
 from ..error import CommandError
 
 

@@ -10,14 +10,14 @@ from typing import Any
 
 from cryptography.x509.oid import NameOID
 
-from ...environment.job_key import warn_of_short_secret
-from ...logger import counted
-from ...security import certificates
-from ...security.authority import Authority, new_key, signing_request
-from ...security.authority_folder import AuthorityFolder
-from ...security.certificates import AUTHORITY, CERTIFICATE, KEY, REQUEST, REVOCATIONS, ROLES, write_public
-from ...security.chains import chain_error
-from ...security.rank_guard import Sources, guard_of_caller
+from ...base.logger import counted
+from ...runtime.environment.job_key import warn_of_short_secret
+from ...runtime.security import certificates
+from ...runtime.security.authority import Authority, new_key, signing_request
+from ...runtime.security.authority_folder import AuthorityFolder
+from ...runtime.security.certificates import AUTHORITY, CERTIFICATE, KEY, REQUEST, REVOCATIONS, ROLES, write_public
+from ...runtime.security.chains import chain_error
+from ...runtime.security.rank_guard import Sources, guard_of_caller
 from ..error import CommandError
 
 _MOST_DAYS = 36500

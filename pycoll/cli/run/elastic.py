@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...environment.rank_state import join_addresses
+from ...runtime.environment.rank_state import join_addresses
 
 SOON = 10.0  # seconds: a rank that fails before has not really begun
 PAUSE = 1.0  # seconds before the next start after such a failure; twice as many after each

@@ -18,12 +18,12 @@ from typing import Any, TypeVar
 
 import cloudpickle
 
-from ...arguments import check_number, check_whole
+from ...base.arguments import check_number, check_whole
+from ...base.formats import damaged
 from ...comm import init
 from ...errors import Error, InvalidArgument
-from ...formats import damaged
-from ...messages.agreement import describe
-from ...messages.unpickling import unpickle
+from ...runtime.messages.agreement import describe
+from ...runtime.messages.unpickling import unpickle
 from . import history
 from .summary import causes_first, summary
 from .supervise import die_with_parent

@@ -10,10 +10,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from ...checksums import take_checksum, with_checksum
-from ...files import parse_json
-from ...formats import check_version
-from ...logger import log
+from ...base.checksums import take_checksum, with_checksum
+from ...base.files import parse_json
+from ...base.formats import check_version
+from ...base.logger import log
 from .lines import File, warn_unwritable
 from .outputs import refuse_unless_full
 

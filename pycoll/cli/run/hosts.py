@@ -18,9 +18,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...environment.hostlist import Host, is_local
-from ...environment.rank_state import Report
-from ...logger import counted, named_ranks
+from ...base.logger import counted, named_ranks
+from ...runtime.environment.hostlist import Host, is_local
+from ...runtime.environment.rank_state import Report
 from ..addresses import first_address
 from ..error import CommandError
 from .elastic import Elastic

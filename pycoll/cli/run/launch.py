@@ -13,15 +13,15 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ...control.sockets import master_port
+from ...base.logger import counted
 from ...deprecated import keep_abbreviations
-from ...environment.ancestors import TASK
-from ...environment.hostlist import Host, place
-from ...environment.job_key import is_secure
-from ...environment.mpi_library import built_for, find_mpirun
-from ...environment.mpi_network import fast_adapters
 from ...errors import InvalidArgument
-from ...logger import counted
+from ...runtime.control.sockets import master_port
+from ...runtime.environment.ancestors import TASK
+from ...runtime.environment.hostlist import Host, place
+from ...runtime.environment.job_key import is_secure
+from ...runtime.environment.mpi_library import built_for, find_mpirun
+from ...runtime.environment.mpi_network import fast_adapters
 from .. import host_options, machine
 from ..addresses import first_address, preferred
 from ..error import CommandError

@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from ...environment.hostlist import Host, parse_hosts, place
-from ...environment.mpi_library import INTEL_MPI
+from ...runtime.environment.hostlist import Host, parse_hosts, place
+from ...runtime.environment.mpi_library import INTEL_MPI
 from ..error import CommandError
 from . import slurm
 

@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 
 from ..._build_info import VERSION
-from ...environment.settings import DDP_CODECS
+from ...runtime.environment.settings import DDP_CODECS
 from .. import host_options, values
 from .elastic import Elastic
 from .hosts import Part

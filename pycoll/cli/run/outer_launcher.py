@@ -6,7 +6,7 @@ import argparse
 import os
 from pathlib import Path
 
-from ...environment import ancestors, launcher
+from ...runtime.environment import ancestors, launcher
 from . import slurm
 from .lines import say
 

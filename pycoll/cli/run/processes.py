@@ -15,9 +15,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from ...control.sockets import master_port
-from ...environment.ancestors import TASK
-from ...environment.hostlist import Host
+from ...runtime.control.sockets import master_port
+from ...runtime.environment.ancestors import TASK
+from ...runtime.environment.hostlist import Host
 from .. import machine
 from .elastic import Elastic
 from .hosts import Part, is_here, tell

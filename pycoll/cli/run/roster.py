@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ...environment.rank_state import Report
+from ...runtime.environment.rank_state import Report
 
 
 @dataclass

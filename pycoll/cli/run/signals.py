@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
-from ...environment.rank_state import processes_of
+from ...runtime.environment.rank_state import processes_of
 from .members import kill, members, status
 
 ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}

@@ -7,8 +7,8 @@ import re
 import shlex
 from dataclasses import dataclass, replace
 
-from ...environment.hostlist import Host, parse_hosts, place
 from ...errors import InvalidArgument
+from ...runtime.environment.hostlist import Host, parse_hosts, place
 from ..error import CommandError
 
 # It takes a host and a command, as ssh does. The step gets all that the job has on the node, beside any other step.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...logger import named_ranks
-from ...trace.failures import FOLLOWING
+from ...base.logger import named_ranks
+from ...runtime.monitor.failures import FOLLOWING
 
 
 def causes_first(ends: Mapping[int, str]) -> list[int]:

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...environment.rank_state import Report, ended_early, error_of, reports_of
-from ...logger import counted, named_ranks
+from ...base.logger import counted, named_ranks
+from ...runtime.environment.rank_state import Report, ended_early, error_of, reports_of
 from .elastic import Elastic
 from .history import History
 from .lines import say

@@ -10,10 +10,10 @@ import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from ...control.sockets import free_port
-from ...environment.hostlist import Host, is_local
-from ...environment.sites import warn_of_case
-from ...key import draw
+from ...runtime.control.sockets import free_port
+from ...runtime.environment.hostlist import Host, is_local
+from ...runtime.environment.sites import warn_of_case
+from ...runtime.security.key import draw
 from ..error import CommandError
 from .outputs import outputs_of
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from ...base.files import read_checked_json
+from ...base.formats import check_version, damaged
 from ...errors import InvalidArgument
-from ...files import read_checked_json
-from ...formats import check_version, damaged
-from ...trace.timeline import VERSION
+from ...runtime.monitor.timeline import VERSION
 from ..error import CommandError
 
 MOST_BYTES = 8 << 30  # of JSON; parsing takes several times as much memory

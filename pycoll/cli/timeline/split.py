@@ -9,7 +9,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from ...trace.timeline import Slice, write
+from ...runtime.monitor.timeline import Slice, write
 
 
 def split(trace: dict[str, Any], folder: Path) -> list[Path]:

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from ...logger import counted, named_ranks
-from ...trace.timeline import Slice
-from ...trace.units import duration, size
+from ...base.logger import counted, named_ranks
+from ...runtime.monitor.timeline import Slice
+from ...runtime.monitor.units import duration, size
 from ..table import table
 
 

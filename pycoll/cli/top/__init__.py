@@ -12,9 +12,9 @@ from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
-from ...environment.settings import flight_prefix
-from ...logger import counted
-from ...trace import flight
+from ...base.logger import counted
+from ...runtime.environment.settings import flight_prefix
+from ...runtime.monitor import flight
 from .. import values
 from ..error import CommandError
 from . import choice

@@ -10,11 +10,11 @@ import sys
 from contextlib import closing
 from typing import Any
 
-from ...control.dial import dial
-from ...environment import variables
+from ...base.logger import counted
 from ...errors import Error
-from ...key import Key, split_address
-from ...logger import counted
+from ...runtime.control.dial import dial
+from ...runtime.environment import variables
+from ...runtime.security.key import Key, split_address
 from ..error import CommandError
 from .job import RunningJob, running_jobs
 
@@ -63,7 +63,7 @@ def _job_at(address: str, command: str) -> RunningJob:
 
 
 def _own_guard(command: str, drawn: str = "") -> Any:
-    from ...security.rank_guard import Sources, guard_of_caller  # It imports cryptography.
+    from ...runtime.security.rank_guard import Sources, guard_of_caller  # It imports cryptography.
 
     secret = drawn or os.environ.get("PYCOLL_SECRET", "")
     sources = Sources(secret, variables.path("PYCOLL_IDENTITY"), variables.path("PYCOLL_POLICY"))

@@ -8,11 +8,11 @@ from contextlib import closing
 from functools import cached_property
 from typing import Any
 
-from ...trace.client import Client
-from ...trace.monitor import Address, on_this_machine
-from ...trace.relay import FEW, survey
-from ...trace.report import Report
-from ...trace.silences import Missed, Silence
+from ...runtime.monitor.client import Client
+from ...runtime.monitor.monitor import Address, on_this_machine
+from ...runtime.monitor.relay import FEW, survey
+from ...runtime.monitor.report import Report
+from ...runtime.monitor.silences import Missed, Silence
 
 _FIRST = 1.0  # seconds for connections and a first answer
 _LATER = 0.15  # seconds for an answer, beyond twice what all of them took last
@@ -109,8 +109,8 @@ class RunningJob:
 def _guard_of(credentials: list[list[str]] | None) -> Any:
     if not credentials:
         return None
-    from ...security.credentials import Credentials  # These import cryptography.
-    from ...security.guard import Guard
+    from ...runtime.security.credentials import Credentials  # These import cryptography.
+    from ...runtime.security.guard import Guard
 
     return Guard(Credentials.from_hex(credentials))
 

@@ -10,8 +10,8 @@ from rich.live import Live
 from rich.table import Column, Table
 from rich.text import Text
 
-from ...logger import counted, named_ranks
-from ...trace.units import duration, size
+from ...base.logger import counted, named_ranks
+from ...runtime.monitor.units import duration, size
 from .view import View
 
 _SHARES = ("compute", "waiting", "wire", "codec")

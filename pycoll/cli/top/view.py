@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping
 from operator import itemgetter
 from typing import Any
 
-from ...trace.breakdown import shares_of
-from ...trace.diagnosis import diagnose_live
-from ...trace.events import describe
-from ...trace.metrics import difference
-from ...trace.report import Report
-from ...trace.silences import longest
-from ...trace.stalls import Wait, waits_of
+from ...runtime.monitor.breakdown import shares_of
+from ...runtime.monitor.diagnosis import diagnose_live
+from ...runtime.monitor.events import describe
+from ...runtime.monitor.metrics import difference
+from ...runtime.monitor.report import Report
+from ...runtime.monitor.silences import longest
+from ...runtime.monitor.stalls import Wait, waits_of
 from .job import RunningJob
 
 View = dict[str, Any]

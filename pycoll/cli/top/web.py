@@ -13,7 +13,7 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from ...threads import start_thread
+from ...base.threads import start_thread
 from ..error import CommandError
 from .view import View
 

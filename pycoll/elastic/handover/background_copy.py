@@ -10,7 +10,7 @@ from contextlib import suppress
 import numpy as np
 import torch
 
-from ...threads import start_thread
+from ...base.threads import start_thread
 from .pieces import BYTES, Pieces
 
 

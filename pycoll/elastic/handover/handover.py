@@ -9,20 +9,20 @@ from typing import Any
 import numpy as np
 import torch
 
-from ...arguments import check_whole
+from ...base.arguments import check_whole
+from ...base.logger import log
 from ...comm import Communicator, ContinuingCommunicator, init
 from ...comm.continuing import recovery_of
 from ...data import Batches
 from ...data.batches import Move
 from ...errors import Error, InvalidArgument, MismatchError
-from ...logger import log
-from ...membership.lineage import lineage_of
-from ...messages.agreement import agreement
 from ...optim import DistributedOptimizer
 from ...optim.data_parallel import DataParallelOptimizer
 from ...optim.wrapper import OptimizerWrapper
-from ...trace.journal import journal
-from ...trace.torch_hooks import uncounted
+from ...runtime.membership.lineage import lineage_of
+from ...runtime.messages.agreement import agreement
+from ...runtime.monitor.journal import journal
+from ...runtime.monitor.torch_hooks import uncounted
 from ..ownership import has_own_state, tell_apart
 from ..random_state import RandomState
 from ..state_tree import check_state, rebuild

@@ -15,11 +15,11 @@ from functools import partial
 import numpy as np
 import torch
 
-from ...control.connection import Connection
-from ...control.dial import dial
-from ...key import Key
-from ...messages.unpickling import unpickle
-from ...threads import start_thread
+from ...base.threads import start_thread
+from ...runtime.control.connection import Connection
+from ...runtime.control.dial import dial
+from ...runtime.messages.unpickling import unpickle
+from ...runtime.security.key import Key
 from ..state_tree import parameters_of
 from .pieces import BYTES, Pieces
 from .state_source import Image

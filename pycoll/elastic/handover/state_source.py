@@ -14,11 +14,11 @@ from dataclasses import dataclass
 
 import torch
 
-from ...control.connection import Connection
-from ...control.server import Listener
-from ...logger import log
-from ...membership.join_server import JoinServer
-from ...threads import start_thread
+from ...base.logger import log
+from ...base.threads import start_thread
+from ...runtime.control.connection import Connection
+from ...runtime.control.server import Listener
+from ...runtime.membership.join_server import JoinServer
 from ..staging import Staging
 from .background_copy import BackgroundCopy
 from .pieces import Pieces

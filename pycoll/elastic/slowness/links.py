@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 
 from ...comm import Communicator
-from ...comm.pair_probe import Effort, Link, probe
-from ...comm.tournament import Pair as Pair
-from ...comm.tournament import tournament
+from ...runtime.probes.pair_probe import Effort, Link, probe
+from ...runtime.probes.tournament import Pair as Pair
+from ...runtime.probes.tournament import tournament
 
 
 def side_by_side(tournaments: Iterable[Iterable[list[Pair]]]) -> Iterator[list[Pair]]:

@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-from ...arguments import check_name, check_whole
+from ...base.arguments import check_name, check_whole
+from ...base.logger import log
 from ...comm import Communicator, init
 from ...deprecated import comm_was_first
 from ...errors import Error, InvalidArgument
-from ...logger import log
-from ...membership.confirmation import LOSSES, confirm
-from ...messages.agreement import agreement
-from ...messages.requests import announce
-from ...trace.journal import journal
+from ...runtime.membership.confirmation import LOSSES, confirm
+from ...runtime.messages.agreement import agreement
+from ...runtime.messages.requests import announce
+from ...runtime.monitor.journal import journal
 from .links import Link, measure, tournament
 from .odd_links import degraded_links
 from .slow_ranks import SlowLinks, Slowness, SlowRanks, Window

@@ -14,12 +14,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+from ...base.files import sync
+from ...base.logger import log
 from ...comm import Communicator
 from ...errors import Error, InvalidArgument
-from ...files import sync
-from ...logger import log
-from ...messages.agreement import agreement, describe
-from ...security.data_keys import Keys, WrongKey
+from ...runtime.messages.agreement import agreement, describe
+from ...runtime.security.data_keys import Keys, WrongKey
 from .manifest import MANIFEST, Manifest, NewerSnapshot
 
 UNFINISHED = ".unfinished"  # behind the name of a snapshot that is being written, or removed

@@ -11,14 +11,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, cast
 
+from ...base.logger import log
 from ...comm import Communicator
 from ...comm.internal import node_of
 from ...data import by_size
 from ...errors import Error, InvalidArgument, Timeout
-from ...logger import log
-from ...messages.agreement import agreement
-from ...security.data_keys import Cipher, Keys, WrongKey
-from ...security.encrypted_streams import EncryptedReader
+from ...runtime.messages.agreement import agreement
+from ...runtime.security.data_keys import Cipher, Keys, WrongKey
+from ...runtime.security.encrypted_streams import EncryptedReader
 from .folder import all_or_none, complete_in, not_finite_in, number_of, snapshots_in
 from .manifest import MANIFEST, METADATA, File, Manifest, NewerSnapshot
 from .peer_memory import memory_of

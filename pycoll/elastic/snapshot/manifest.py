@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any
 
+from ...base.files import read_json
+from ...base.formats import check_version, damaged
 from ...errors import InvalidArgument
-from ...files import read_json
-from ...formats import check_version, damaged
-from ...security.data_keys import WRAP_BYTES, Cipher, Keys
+from ...runtime.security.data_keys import WRAP_BYTES, Cipher, Keys
 
 MANIFEST = "manifest.json"
 METADATA = ".metadata"  # torch.distributed.checkpoint's table of all tensors

@@ -10,8 +10,8 @@ import torch
 from torch.utils._pytree import tree_flatten
 
 from ...errors import InvalidArgument
-from ...messages.parameter_names import by_plain_name, match_names
 from ...optim.local.shards import is_dtensor
+from ...training.state.parameter_names import by_plain_name, match_names
 from ..state_tree import parameters_of
 
 

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ...base.files import sync
+from ...base.logger import log
 from ...comm import Communicator
 from ...comm.internal import node_of
 from ...errors import InvalidArgument
-from ...files import sync
-from ...logger import log
-from ...membership.replicas import keepers
+from ...runtime.membership.replicas import keepers
 from .folder import Folder, complete_in, number_of, snapshots_in
 from .manifest import File
 from .transfer import Transfer, transfer

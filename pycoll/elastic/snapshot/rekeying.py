@@ -6,9 +6,9 @@ import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
 
+from ...base.files import sync
 from ...errors import InvalidArgument
-from ...files import sync
-from ...security.data_keys import Keys
+from ...runtime.security.data_keys import Keys
 from .folder import put, snapshots_in
 from .manifest import MANIFEST, Manifest
 

@@ -13,13 +13,13 @@ from torch.distributed.checkpoint import DefaultLoadPlanner, FileSystemReader
 from torch.distributed.checkpoint.filesystem import FileSystem
 
 from ...errors import InvalidArgument
-from ...gradients.attached import ModelFeedback
 from ...optim import DistributedOptimizer, ShardedOptimizer
 from ...optim.local.optimizer import LocalOptimizer
 from ...optim.sharding.state import by_parameter
 from ...optim.sharding.state_parts import Elements, assemble
 from ...optim.wrapper import OptimizerWrapper
-from ...rank_states.checkpoint import warn_of_loss
+from ...training.gradients.attached import ModelFeedback
+from ...training.state.checkpoint import warn_of_loss
 from ..state_tree import rebuild, take_apart
 from .gradients import PendingGradients
 from .loading import Found

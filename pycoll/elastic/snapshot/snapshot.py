@@ -13,21 +13,21 @@ from typing import Any
 
 import torch
 
-from ...arguments import check_number, check_whole, wait_limit
+from ...base.arguments import check_number, check_whole, wait_limit
+from ...base.logger import log
+from ...base.threads import start_thread
+from ...base.uncaught import uncaught_exception
 from ...comm import Communicator, init
 from ...comm.internal import abort
 from ...comm.lifetime import forked
 from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
-from ...gradients.attached import feedback_of
-from ...logger import log
-from ...membership.confirmation import LOSSES, confirm
-from ...membership.lineage import record
-from ...messages.agreement import agreement, describe
-from ...messages.requests import announce
-from ...rank_states.checkpoint import warn_of_loss
-from ...security.data_keys import Encrypt, Keys
-from ...threads import start_thread
-from ...uncaught import uncaught_exception
+from ...runtime.membership.confirmation import LOSSES, confirm
+from ...runtime.membership.lineage import record
+from ...runtime.messages.agreement import agreement, describe
+from ...runtime.messages.requests import announce
+from ...runtime.security.data_keys import Encrypt, Keys
+from ...training.gradients.attached import feedback_of
+from ...training.state.checkpoint import warn_of_loss
 from ..ownership import State, share_of, tell_apart
 from ..random_state import RandomState
 from ..staging import Staging

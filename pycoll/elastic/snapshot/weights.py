@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ...device_arrays import lacks_storage
+from ...base.device_arrays import lacks_storage
 from ..ownership import State
 
 _CHECKED = (torch.float16, torch.bfloat16, torch.float32, torch.float64)

@@ -9,8 +9,8 @@ from typing import Any
 from ...comm import Communicator, ContinuingCommunicator
 from ...comm.continuing import recovery_of
 from ...comm.internal import expects_losses, use_in_background
-from ...membership.lineage import lineage_of
 from ...optim.wrapper import OptimizerWrapper
+from ...runtime.membership.lineage import lineage_of
 
 
 class Writers:

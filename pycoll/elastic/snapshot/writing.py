@@ -14,12 +14,12 @@ from typing import Any
 from torch.distributed.checkpoint import DefaultSavePlanner, FileSystemWriter, SavePlan
 from torch.distributed.checkpoint.filesystem import FileSystem
 
+from ...base.logger import log
 from ...comm import Communicator
-from ...logger import log
-from ...membership.lineage import record
-from ...messages.agreement import agreement
-from ...security.data_keys import Cipher, Keys
-from ...security.encrypted_streams import EncryptedWriter
+from ...runtime.membership.lineage import record
+from ...runtime.messages.agreement import agreement
+from ...runtime.security.data_keys import Cipher, Keys
+from ...runtime.security.encrypted_streams import EncryptedWriter
 from ..ownership import State, Tensors, part_of
 from .folder import (
     NOT_FINITE,

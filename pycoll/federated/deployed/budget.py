@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 from collections import Counter
 
+from ...base.logger import log
 from ...errors import InvalidArgument
-from ...logger import log
 from ..ledger import Ledger
 from ..method import Method
 from ..privacy import Mechanism

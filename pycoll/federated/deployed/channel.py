@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 
 from ..._core import Compressor
-from ...control.secure_connection import SecureConnection
-from ...environment.settings import lossless_mode
+from ...runtime.control.secure_connection import SecureConnection
+from ...runtime.environment.settings import lossless_mode
 
 SERVICE, VERSION = "federation", 2
 #: In place of a Kind: the server tells a party why its update has not counted.

@@ -12,15 +12,15 @@ from functools import partial
 
 import numpy as np
 
-from ...control.connection import Denied
-from ...control.proxy import Dialer
-from ...control.requests import most_bytes
-from ...control.secure_connection import SecureConnection
-from ...environment.settings import has_proxy_fallback
+from ...base.files import parse_json
+from ...base.logger import log
+from ...base.threads import start_thread
 from ...errors import InvalidArgument, MismatchError, Timeout, TransportError
-from ...files import parse_json
-from ...logger import log
-from ...threads import start_thread
+from ...runtime.control.connection import Denied
+from ...runtime.control.proxy import Dialer
+from ...runtime.control.requests import most_bytes
+from ...runtime.control.secure_connection import SecureConnection
+from ...runtime.environment.settings import has_proxy_fallback
 from ..host import Host
 from ..protocol import DECLINED, DROPPED, Kind, Reply, Request, Topic, split_flags
 from ..schema import Schema

@@ -12,17 +12,17 @@ from dataclasses import KW_ONLY, asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...arguments import check_number, check_whole
-from ...environment import variables
-from ...environment.settings import set_up_logging
+from ...base.arguments import check_number, check_whole
+from ...base.logger import log
 from ...errors import InvalidArgument
-from ...key import Key
-from ...logger import log
-from ...security.data_keys import Encrypt
+from ...runtime.environment import variables
+from ...runtime.environment.settings import set_up_logging
+from ...runtime.security.data_keys import Encrypt
+from ...runtime.security.key import Key
 from ..ranges import check_finite
 
 if TYPE_CHECKING:
-    from ...security.guard import Guard
+    from ...runtime.security.guard import Guard
 
 #: By which `pycoll federate` tells the script that it starts.
 VARIABLE = "PYCOLL_RUN_FEDERATION"
@@ -57,7 +57,7 @@ class Server:
     timeout: float = 3600.0
 
     def __post_init__(self) -> None:
-        from ...security.certificates import check_party
+        from ...runtime.security.certificates import check_party
 
         check_whole("Server", "port", self.port, 1, 65535)
         names = self.parties
@@ -140,7 +140,7 @@ def path_of(given: Place, variable: str = "") -> Path | None:
 
 def guard_of(deployment: Server | Party) -> Guard:
     """Raises InvalidArgument for an identity that the other side would refuse."""
-    from ...security.rank_guard import Sources, guard_of_rank
+    from ...runtime.security.rank_guard import Sources, guard_of_rank
 
     who, is_server = type(deployment).__name__, isinstance(deployment, Server)
     if not (folder := path_of(deployment.identity, "PYCOLL_IDENTITY")):

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from ...messages.state_dicts import Entries
-from ...security.data_keys import Keys
+from ...runtime.security.data_keys import Keys
+from ...training.state.state_dicts import Entries
 from ..model_entry import ModelEntry, entry_of
 from ..shared_model import SharedModel
 from ..state_file import read_state, write_state

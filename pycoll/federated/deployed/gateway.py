@@ -13,14 +13,14 @@ from typing import Any
 
 import numpy as np
 
-from ...arguments import wait_limit
-from ...control.server import Listener, reply
-from ...control.sockets import allow_descriptors, bind
+from ...base.arguments import wait_limit
+from ...base.files import parse_json
+from ...base.logger import counted, log
+from ...base.threads import start_thread
 from ...errors import InvalidArgument, Timeout, TransportError
-from ...files import parse_json
-from ...logger import counted, log
-from ...security.guard import Guard
-from ...threads import start_thread
+from ...runtime.control.server import Listener, reply
+from ...runtime.control.sockets import allow_descriptors, bind
+from ...runtime.security.guard import Guard
 from ..links import Record
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
 from ..schema import Schema

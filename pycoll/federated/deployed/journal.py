@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ...base.formats import check_version, damaged
+from ...base.logger import log
 from ...errors import Error, InvalidArgument
-from ...formats import check_version, damaged
-from ...logger import log
-from ...security.data_keys import Keys
+from ...runtime.security.data_keys import Keys
 from ..ledger import Ledger
 from ..rounds import Report
 from ..schema import Schema

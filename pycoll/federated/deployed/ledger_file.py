@@ -10,11 +10,11 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from ...checksums import with_checksum
+from ...base.checksums import with_checksum
+from ...base.files import read_checked_json, replacing, sync
+from ...base.formats import damaged
 from ...errors import Error
-from ...files import read_checked_json, replacing, sync
-from ...formats import damaged
-from ...messages.state_dicts import Entries
+from ...training.state.state_dicts import Entries
 from ..ledger import Counts, counts_in
 
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import numpy as np
 
+from ...base.files import sync
+from ...base.formats import check_version
+from ...base.logger import log
 from ...errors import Error, InvalidArgument
-from ...files import sync
-from ...formats import check_version
-from ...logger import log
-from ...messages.state_dicts import Entries
-from ...security.data_keys import Keys
+from ...runtime.security.data_keys import Keys
+from ...training.state.state_dicts import Entries
 from ..ledger import Counts, Ledger, counts_in
 from ..privacy import NO_PRIVACY
 from ..schema import Schema

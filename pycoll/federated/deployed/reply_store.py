@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from ...formats import damaged
-from ...security.data_keys import Cipher
-from ...security.encrypted_streams import EncryptedReader, EncryptedWriter
+from ...base.formats import damaged
+from ...runtime.security.data_keys import Cipher
+from ...runtime.security.encrypted_streams import EncryptedReader, EncryptedWriter
 from .channel import PIECE, Channel
 
 MEMORY = 32 << 20  # bytes of all replies that wait in memory

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from ...control.connection import Denied
+from ...runtime.control.connection import Denied
 from ..protocol import CHANGES_FROZEN, NOTHING, Kind, Reply, Request
 from .channel import CONFIG, FROZEN_WEIGHTS, MOST_TEXT, NOTICE, Channel, Header, printable
 from .reply_store import pieces

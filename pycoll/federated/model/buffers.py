@@ -8,8 +8,8 @@ from fnmatch import fnmatchcase
 
 import torch
 
+from ...base.logger import log
 from ...errors import InvalidArgument
-from ...logger import log
 
 _STATISTICS = ("running_mean", "running_var")
 _SINGULAR_VECTORS = ("weight_u", "weight_v", "_u", "_v")  # of both forms of spectral_norm

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ...device_arrays import lacks_storage
+from ...base.device_arrays import lacks_storage
 from ...errors import InvalidArgument
 from .buffers import Buffers, bytes_of
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ...arguments import check_whole
+from ...base.arguments import check_whole
 from ...errors import InvalidArgument
 from ..ranges import check_bits, check_finite
 

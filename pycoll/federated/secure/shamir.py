@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable, Mapping
 
-from ...arguments import check_whole
+from ...base.arguments import check_whole
 from ...errors import Error, InvalidArgument
 
 #: The smallest prime above 2^256, so that 32 bytes are one element of the field.

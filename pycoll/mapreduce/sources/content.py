@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from ... import files
+from ...base import files
 from ...errors import InvalidArgument
 
 _HEAD = 64 << 10  # bytes that are looked at, and that are recoded at once

@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from ...base.logger import counted, log
 from ...errors import InvalidArgument
-from ...logger import counted, log
 
 _DELIMITERS = ",;\t|"
 _SAMPLE_LINES, _SAMPLE_CHARACTERS = 20, 1 << 20  # by which the delimiter is found

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from ...base.files import parse_json
 from ...errors import InvalidArgument
-from ...files import parse_json
 from .content import Content, check_encoding, is_utf8, lines_of
 from .source import Files, Source, Split, Urls, compression
 

@@ -12,7 +12,7 @@ import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ...membership.backup import Kept
+from ...runtime.membership.backup import Kept
 from ..checks.model_wrappers import advice_for_trainer
 
 

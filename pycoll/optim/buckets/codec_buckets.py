@@ -9,14 +9,14 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ...gradients.compression import Compression, clip_
-from ...gradients.compressor import Compressor
-from ...gradients.loss_scaling import all_finite
-from ...gradients.overlap import BucketOverlap
-from ...gradients.rotated_mean import RotatedMean
-from ...gradients.saved import common_feedback, load_feedback, read_feedback, save_feedback
-from ...gradients.store import FeedbackStore
-from ...rank_states.checkpoint import warn_of_residuals
+from ...training.gradients.compression import Compression, clip_
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.loss_scaling import all_finite
+from ...training.gradients.overlap import BucketOverlap
+from ...training.gradients.rotated_mean import RotatedMean
+from ...training.gradients.saved import common_feedback, load_feedback, read_feedback, save_feedback
+from ...training.gradients.store import FeedbackStore
+from ...training.state.checkpoint import warn_of_residuals
 from ..broadcast import broadcast_tensors
 from ..parameters.parameter_set import ParameterSet
 from . import Named, is_frozen, plan

@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 import torch
 
+from ...base.logger import log
 from ...comm import Communicator
-from ...gradients.compressor import Compressor
-from ...gradients.layout import FlatLayout
-from ...gradients.mean_factory import mean_for
-from ...gradients.overlap import BucketOverlap
-from ...logger import log
-from ...trace.codec_span import CodecSpan
+from ...runtime.monitor.codec_span import CodecSpan
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.layout import FlatLayout
+from ...training.gradients.mean_factory import mean_for
+from ...training.gradients.overlap import BucketOverlap
 from . import Named, drop_non_finite_
 from .base import BucketBase, Entry
 from .dense import Bucket

@@ -9,7 +9,7 @@ import torch
 
 from ...comm import Communicator
 from ...comm.internal import node_of
-from ...gradients.layout import view_of
+from ...training.gradients.layout import view_of
 from . import Named, drop_non_finite_, is_frozen
 from .base import BucketBase, Entry
 

@@ -10,9 +10,9 @@ import numpy as np
 from ...codec import Codec
 from ...comm import Communicator
 from ...comm.internal import link_speed
-from ...gradients.auto_codec import AutoCodec, is_networked
-from ...gradients.bucket_size import bucket_bytes, former_auto_bytes, is_default, least_bytes
-from ...rank_states.checkpoint import entries_of
+from ...training.gradients.auto.auto_codec import AutoCodec, is_networked
+from ...training.gradients.bucket_size import bucket_bytes, former_auto_bytes, is_default, least_bytes
+from ...training.state.checkpoint import entries_of
 from . import Named
 
 KEY, VERSION = "bucket_size", 1  # These belong to the entry in a state dict.

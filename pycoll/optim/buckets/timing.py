@@ -5,8 +5,8 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterable
 
-from ...gradients.compressor import Compressor
-from ...gradients.link_probe import Workload
+from ...training.gradients.auto.link_probe import Workload
+from ...training.gradients.compressor import Compressor
 from .base import BucketBase
 
 

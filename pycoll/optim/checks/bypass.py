@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import torch
 
-from ...torch_internals.ddp import remove_hooks
+from ...runtime.torch_internals.ddp import remove_hooks
 from .samples import sample_of
 
 _LOOKS = (4, 8, 16)  # Backward passes since the last step. Looking at each would make accumulation wait for a GPU.

@@ -10,9 +10,9 @@ import torch
 
 from ...comm import Communicator
 from ...errors import MismatchError
-from ...messages.agreement import agreement, all_equal, extremes_of
-from ...messages.fingerprint import fingerprint
-from ...rank_states.checksums import INTERVAL, Checksums
+from ...runtime.messages.agreement import agreement, all_equal, extremes_of
+from ...runtime.messages.fingerprint import fingerprint
+from ...training.state.checksums import INTERVAL, Checksums
 
 
 class OptionWatch:

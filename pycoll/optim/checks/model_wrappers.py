@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 
-from ...torch_internals.ddp import averages_any, ddp_models_of, remove_hooks, watch_ddp
-from ...torch_internals.fsdp import sharded_shapes
+from ...runtime.torch_internals.ddp import averages_any, ddp_models_of, remove_hooks, watch_ddp
+from ...runtime.torch_internals.fsdp import sharded_shapes
 
 
 class FirstPass:

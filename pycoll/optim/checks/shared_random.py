@@ -16,10 +16,10 @@ import torch
 from torch.utils._pytree import tree_flatten
 
 from ..._core import block_digest
+from ...base.device_arrays import lacks_storage
+from ...base.logger import log
 from ...comm import Communicator
-from ...device_arrays import lacks_storage
-from ...logger import log
-from ...messages.agreement import all_equal, extremes_of
+from ...runtime.messages.agreement import all_equal, extremes_of
 from ..buckets import Named
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from ...messages.state_dicts import Entries
+from ...training.state.state_dicts import Entries
 from ..checks.samples import SAMPLE_SIZE, sample_indices
 from .flat import Flat
 from .shards import is_dtensor, local

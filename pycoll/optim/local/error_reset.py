@@ -17,10 +17,10 @@ from ...codec import Codec
 from ...codec.feedback import Feedback
 from ...comm import Communicator
 from ...errors import Error
-from ...gradients.fragments import FRAGMENTS, HostMean, start_mean
-from ...gradients.masked_weights import MaskedWeights
-from ...gradients.saved import header, inherited, read_hook_states
-from ...messages.state_dicts import Entries
+from ...training.gradients.fragments import FRAGMENTS, HostMean, start_mean
+from ...training.gradients.masked_weights import MaskedWeights
+from ...training.gradients.saved import header, inherited, read_hook_states
+from ...training.state.state_dicts import Entries
 from ..buckets import Named
 from .forward_watch import ForwardWatch
 from .fragment_buffers import FragmentBuffers

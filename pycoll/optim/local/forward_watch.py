@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from ...torch_internals.dynamo import not_compiled
-from ...torch_internals.module_hooks import GLOBAL_HOOKS, add_hook, remove_hook
+from ...runtime.torch_internals.dynamo import not_compiled
+from ...runtime.torch_internals.module_hooks import GLOBAL_HOOKS, add_hook, remove_hook
 
 
 class ForwardWatch:

@@ -10,14 +10,14 @@ import numpy as np
 import torch
 
 from ...comm import Communicator
-from ...gradients.compression import Compression
-from ...gradients.layout import FlatLayout
-from ...gradients.masked_weights import CommonFlags, MaskedWeights
-from ...gradients.mean import start_encoded
-from ...gradients.store import FeedbackStore
-from ...messages.fingerprint import fingerprint
-from ...messages.state_dicts import Entries
-from ...rank_states.checkpoint import check_torch_state
+from ...runtime.messages.fingerprint import fingerprint
+from ...training.gradients.compression import Compression
+from ...training.gradients.layout import FlatLayout
+from ...training.gradients.masked_weights import CommonFlags, MaskedWeights
+from ...training.gradients.mean import start_encoded
+from ...training.gradients.store import FeedbackStore
+from ...training.state.checkpoint import check_torch_state
+from ...training.state.state_dicts import Entries
 from ..orthogonal import is_matrix
 from .flat import Flat
 from .resets import Resets

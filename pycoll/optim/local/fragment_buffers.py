@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import torch
 
-from ...gradients.fragments import FRAGMENTS, fragment_of
+from ...training.gradients.fragments import FRAGMENTS, fragment_of
 from .tensor_groups import Segments
 from .two_weights import Tensors, TwoWeights
 

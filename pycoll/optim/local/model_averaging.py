@@ -7,15 +7,15 @@ from typing import Any
 
 import torch
 
+from ...base.device_arrays import lacks_storage
 from ...codec import Codec
 from ...comm import Communicator
-from ...device_arrays import lacks_storage
 from ...errors import InvalidArgument
-from ...rank_states.checkpoint import entries_of, gather_states, states_of
-from ...torch_internals.checkpoint_callers import is_in_set_state_dict
-from ...torch_internals.checkpoint_planners import PARAMETERS
-from ...torch_internals.dynamo import compiles_callees, not_traced
-from ...torch_internals.fsdp import modules_of
+from ...runtime.torch_internals.checkpoint_callers import is_in_set_state_dict
+from ...runtime.torch_internals.checkpoint_planners import PARAMETERS
+from ...runtime.torch_internals.dynamo import compiles_callees, not_traced
+from ...runtime.torch_internals.fsdp import modules_of
+from ...training.state.checkpoint import entries_of, gather_states, states_of
 from ..broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..buckets import Named
 from ..checks.bypass import BypassWatch

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from ...arguments import check_name
+from ...base.arguments import check_name
 from ...codec.parse import named
 from ...comm import Communicator, ContinuingCommunicator, init
 from ...comm.continuing import recovery_of
-from ...environment.settings import on_divergence
 from ...errors import InvalidArgument
-from ...gradients.saved import inherited
-from ...membership.lineage import lineage_of
-from ...messages.agreement import agreement
-from ...messages.state_dicts import VERSION
-from ...rank_states.checkpoint import (
+from ...runtime.environment.settings import on_divergence
+from ...runtime.membership.lineage import lineage_of
+from ...runtime.messages.agreement import agreement
+from ...runtime.monitor.journal import journal
+from ...training.gradients.saved import inherited
+from ...training.state.checkpoint import (
     check_rank,
     check_residuals,
     check_torch_state,
@@ -28,8 +28,8 @@ from ...rank_states.checkpoint import (
     states_of,
     warn_of_loss,
 )
-from ...rank_states.checksums import Checksums
-from ...trace.journal import journal
+from ...training.state.checksums import Checksums
+from ...training.state.state_dicts import VERSION
 from ..buckets import Named
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer

@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 
+from ...base.logger import log
 from ...comm import Communicator
-from ...logger import log
-from ...messages.state_dicts import Entries
+from ...training.state.state_dicts import Entries
 from .edits import EditWatch
 from .flat import Flat
 

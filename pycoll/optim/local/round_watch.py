@@ -9,7 +9,7 @@ import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ...rank_states.checksums import Checksums
+from ...training.state.checksums import Checksums
 from ..checks.divergence import OptionWatch
 from .resets import Resets
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from ...arguments import check_number, check_whole
+from ...base.arguments import check_number, check_whole
 from ...codec import Codec
 from ...errors import InvalidArgument
 

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ...base.device_arrays import raise_version
 from ...comm import Communicator, init
-from ...device_arrays import raise_version
 from ...errors import InvalidArgument
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...messages.state_dicts import Entries
+from ...training.state.state_dicts import Entries
 from ..orthogonal import add_orthogonalized_, is_matrix, orthogonalize_
 from .flat import Flat
 from .rounds import Rounds

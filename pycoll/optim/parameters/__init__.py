@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
+from ...base.device_arrays import lacks_storage
 from ...deprecated import level_of_program
-from ...device_arrays import lacks_storage
 from ...errors import InvalidArgument
-from ...gradients.layout import is_dense
+from ...training.gradients.layout import is_dense
 from ..buckets import Named
 
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import threading
 
-from ...torch_internals.clipping import Prepare, watch_clipping
-from ...torch_internals.grad_scaler import watch_unscaling
+from ...runtime.torch_internals.clipping import Prepare, watch_clipping
+from ...runtime.torch_internals.grad_scaler import watch_unscaling
 
 _lock = threading.Lock()
 _watching = False

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ...gradients.layout import view_of
+from ...training.gradients.layout import view_of
 from ..buckets import Named
 from ..buckets.base import BucketBase, Entry, recast_error
 

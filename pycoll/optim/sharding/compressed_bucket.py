@@ -10,10 +10,10 @@ import torch
 
 from ...comm import Communicator
 from ...comm.internal import await_devices
-from ...gradients.argument import block_of
-from ...gradients.compression import Compression
-from ...gradients.compressor import Compressor
-from ...gradients.layout import FlatLayout
+from ...training.gradients.argument import block_of
+from ...training.gradients.compression import Compression
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.layout import FlatLayout
 from ..buckets import Named
 from ..checks.samples import sample_indices, sample_of
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket

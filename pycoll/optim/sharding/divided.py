@@ -14,14 +14,14 @@ import torch
 from ...comm import Communicator
 from ...comm.internal import is_invariant, node_of
 from ...errors import Error
-from ...gradients.auto_codec import read_choice
-from ...gradients.compressor import read_entry
-from ...gradients.link_probe import Workload
-from ...gradients.loss_scaling import all_finite
-from ...membership.backup import Kept
-from ...membership.confirmation import confirm
-from ...membership.replicas import keepers
-from ...rank_states.checkpoint import entries_of
+from ...runtime.membership.backup import Kept
+from ...runtime.membership.confirmation import confirm
+from ...runtime.membership.replicas import keepers
+from ...training.gradients.auto.auto_codec import read_choice
+from ...training.gradients.auto.link_probe import Workload
+from ...training.gradients.compressor import read_entry
+from ...training.gradients.loss_scaling import all_finite
+from ...training.state.checkpoint import entries_of
 from ..broadcast import on_host
 from ..buckets import Named, plan
 from ..buckets.queue import BucketQueue

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ...gradients.auto_codec import read_choice
-from ...gradients.candidates import Choice
-from ...gradients.compressor import Compressor, read_entry
-from ...gradients.saved import by_key, by_name, header, inherited, read_hook_states
-from ...gradients.store import FeedbackStore
-from ...messages.state_dicts import Entries
-from ...rank_states.checkpoint import entries_of, warn_of_loss
+from ...training.gradients.auto.auto_codec import read_choice
+from ...training.gradients.auto.candidates import Choice
+from ...training.gradients.compressor import Compressor, read_entry
+from ...training.gradients.saved import by_key, by_name, header, inherited, read_hook_states
+from ...training.gradients.store import FeedbackStore
+from ...training.state.checkpoint import entries_of, warn_of_loss
+from ...training.state.state_dicts import Entries
 from .compressed_bucket import CompressedShardedBucket
 
 _WHO = "ShardedOptimizer"

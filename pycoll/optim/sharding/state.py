@@ -10,8 +10,8 @@ from typing import Any
 import torch
 
 from ...errors import InvalidArgument
-from ...messages.state_dicts import Entries
-from ...rank_states.checkpoint import check_groups, check_rank, entries_of
+from ...training.state.checkpoint import check_groups, check_rank, entries_of
+from ...training.state.state_dicts import Entries
 from .bucket import Piece, ShardedBucket
 from .state_parts import Elements, Part, State, assemble, missing
 

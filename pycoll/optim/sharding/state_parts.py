@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import torch
 
 from ...errors import InvalidArgument
-from ...gradients.layout import view_of
+from ...training.gradients.layout import view_of
 
 State = dict[str, Any]  # of one parameter, as in torch's state_dict()["state"]
 Part = tuple[int, int, State]  # state of units begin to end of a parameter

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate, pairwise
 
-from .. import errors
+from ... import errors
+from ...errors import Error, TransportError
 from ..control.connection import Connection
-from ..errors import Error, TransportError
 
 AGAIN = b"~"  # the answer to a rank of another job, which may have the port next
 HEARD = b"="  # before the first answer; without it, a connection that ends was to a job that had no use for it

@@ -16,11 +16,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from ...base.logger import log
+from ...errors import TransportError
 from ..control.connection import Connection
 from ..control.requests import REQUESTS
 from ..environment.job import Job
-from ..errors import TransportError
-from ..logger import log
 from . import command_line, process_tree
 
 DOUBT = 3.0  # seconds in which a second job may show itself, or end

@@ -13,12 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from .. import _core
+from ... import _core
+from ...base.logger import log
+from ...base.threads import start_thread
+from ...errors import PeerFailed, Timeout
 from ..control.sockets import bind_local
 from ..environment import launcher
-from ..errors import PeerFailed, Timeout
-from ..logger import log
-from ..threads import start_thread
 
 T = TypeVar("T")
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fractions import Fraction
 from typing import NamedTuple
 
-from .. import _core
+from ... import _core
 from ..environment.cgroup import Quotas
 
 _MOST = 4  # More would mostly wait for memory.

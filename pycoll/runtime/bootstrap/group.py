@@ -14,19 +14,19 @@ from functools import cache, partial, reduce
 from operator import or_
 from typing import Any, NamedTuple
 
-from .. import _core, deprecated
-from ..device_arrays import has_kernels
+from ... import _core, deprecated
+from ...base.device_arrays import has_kernels
+from ...base.logger import counted, log
+from ...errors import Error, InvalidArgument, MismatchError, TransportError
 from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
 from ..environment.job_key import warn_of_short_secret
 from ..environment.link_speed import LinkSpeed
 from ..environment.settings import Settings
 from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched, warn_of_unnamed
-from ..errors import Error, InvalidArgument, MismatchError, TransportError
-from ..key import Key, draw
-from ..logger import counted, log
-from ..trace.journal import journal
-from ..trace.observer import observer
+from ..monitor.journal import journal
+from ..monitor.observer import observer
+from ..security.key import Key, draw
 from .codec_threads import Allowance, set_codec_threads
 from .link_extension import Extension
 from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records

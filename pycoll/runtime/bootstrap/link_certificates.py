@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from ..errors import Timeout, TransportError
+from ...errors import Timeout, TransportError
 from ..security.certificates import identity_in, subject_in
 from ..security.guard import Guard
 from .rendezvous import FEW, Rendezvous

@@ -7,7 +7,7 @@ import json
 import sys
 from dataclasses import dataclass
 
-from ..errors import TransportError
+from ...errors import TransportError
 
 _MARK = b">"
 

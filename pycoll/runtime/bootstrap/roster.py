@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from ...errors import TransportError
 from ..environment.cgroup import Quotas
 from ..environment.link_speed import LinkSpeed
-from ..errors import TransportError
 
 #: What the last search for sites has found of this process. Groups of processes that were in one search reuse it.
 found_site: dict[str, Any] = {"search": "", "site": "", "is_split": False, "speedup": 0}

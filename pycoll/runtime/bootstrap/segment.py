@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from .. import _core
-from ..errors import Error, TransportError
+from ... import _core
+from ...errors import Error, TransportError
 
 
 class SharedSegment:

@@ -23,10 +23,10 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NoReturn
 
+from ...base.logger import log
+from ...base.torch_versions import STORE, check_torch
+from ...errors import Error, Timeout, TransportError
 from ..environment.rank_state import State, note
-from ..errors import Error, Timeout, TransportError
-from ..logger import log
-from ..torch_versions import STORE, check_torch
 from .answers import in_order, pack_all, pack_record, unpack_all
 from .rendezvous import DEGREE, FEW, Rendezvous, listed
 

@@ -13,14 +13,14 @@ import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from .. import _core, errors
+from ... import _core, errors
+from ...base.logger import log
+from ...base.threads import THREAD_LIMITS
 from ..control.shared_port import share
 from ..control.sockets import allow_descriptors, is_loopback
 from ..environment.patience import limits_of
 from ..environment.settings import Settings
-from ..key import Key
-from ..logger import log
-from ..threads import THREAD_LIMITS
+from ..security.key import Key
 from .link_extension import Extension, Layout
 from .rendezvous import FEW, Rendezvous, allgather_records
 

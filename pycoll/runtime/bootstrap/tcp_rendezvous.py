@@ -19,6 +19,8 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import NoReturn
 
+from ...base.logger import log
+from ...errors import Error, Timeout, TransportError
 from ..control.connection import Connection, Refused
 from ..control.dial import dial
 from ..control.server import PATIENCE, Handler, Listener
@@ -27,9 +29,7 @@ from ..control.sockets import bind, is_loopback
 from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..environment.rank_state import State, note
-from ..errors import Error, Timeout, TransportError
-from ..key import Key, draw
-from ..logger import log
+from ..security.key import Key, draw
 from .answers import AGAIN, HEARD, PARENT, error_in, has_ended, pack_all, pack_error, send_to, unpack_all
 from .applicants import DOUBT, Applicants, Identity
 from .placement import Offer, Parent, Placement

@@ -14,6 +14,8 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 
+from ...base.logger import log
+from ...errors import Error, Timeout, TransportError
 from ..control.connection import Connection
 from ..control.dial import dial
 from ..control.server import Inner, Listener
@@ -21,9 +23,7 @@ from ..control.shared_port import shared_port
 from ..control.sockets import bind, is_loopback
 from ..environment.job import Job
 from ..environment.ports import PortSettings
-from ..errors import Error, Timeout, TransportError
-from ..key import Key
-from ..logger import log
+from ..security.key import Key
 from .answers import HEARD, error_in, has_ended, in_order, pack_all, pack_error, pack_record, send_to, unpack_all
 from .placement import Offer, Parent
 from .rendezvous import listed

@@ -18,8 +18,8 @@ import threading
 import time
 from typing import Any
 
-from ..arguments import wait_limit
-from ..key import Key
+from ...base.arguments import wait_limit
+from ..security.key import Key
 from . import requests
 
 _GREETING = struct.Struct("!6sHII16s")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from ..key import Key
+from ..security.key import Key
 from .connection import Connection
 
 

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ..errors import TransportError
-from ..key import Key, split_address
-from ..threads import start_thread
+from ...base.threads import start_thread
+from ...errors import TransportError
+from ..security.key import Key, split_address
 from .connection import Connection, Denied, Refused, prefix_of
 from .connections import connection_over
 from .shared_port import shortcut

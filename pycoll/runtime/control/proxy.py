@@ -10,9 +10,9 @@ import time
 from contextlib import ExitStack, suppress
 from functools import partial
 
-from ..errors import InvalidArgument, TransportError
-from ..key import Key
-from ..logger import log
+from ...base.logger import log
+from ...errors import InvalidArgument, TransportError
+from ..security.key import Key
 from .connection import Connection, Denied
 from .dial import dial
 from .proxy_url import ProxyUrl, parse_proxy

@@ -7,7 +7,7 @@ import socket
 import ssl
 from contextlib import ExitStack, suppress
 
-from ..threads import start_thread
+from ...base.threads import start_thread
 from .tunnel import set_deadline
 
 _PIECE = 1 << 16  # bytes

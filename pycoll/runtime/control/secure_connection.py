@@ -16,10 +16,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
-from ..arguments import wait_limit
-from ..key import Key
+from ...base.arguments import wait_limit
 from ..security.certificates import identity_in
 from ..security.guard import Denial, facts_of
+from ..security.key import Key
 from . import requests
 from .connection import HEAD_BYTES, IS_SECURE, RENDEZVOUS_PREFIX, Connection, Denied, is_prefix, is_tls
 from .tls_stream import TlsFailed, TlsStream

@@ -17,10 +17,10 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
-from ..errors import Error
-from ..key import Key
-from ..logger import log
-from ..threads import PerProcess, start_thread
+from ...base.logger import log
+from ...base.threads import PerProcess, start_thread
+from ...errors import Error
+from ..security.key import Key
 from . import requests
 from .connection import Connection, Refused, may_greet
 from .connections import connection_over

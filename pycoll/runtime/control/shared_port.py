@@ -15,9 +15,9 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple, Protocol
 
-from .. import _core
-from ..errors import TransportError
-from ..threads import PerProcess
+from ... import _core
+from ...base.threads import PerProcess
+from ...errors import TransportError
 from .connection import HEAD_BYTES, inner_named, is_prefix, is_tls, may_begin, prefix_of, size_claimed
 from .server import Acceptor, Inner
 from .sockets import LOOPBACK, bind, bind_local, call_local, inner_socket_of, receive_socket, send_socket

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from .. import _core
+from ... import _core
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from .. import _core
+from ... import _core
 
 #: Nested quotas, outermost first: a cgroup's inode, which is the same in every container, and its CPUs.
 Quotas = Sequence[tuple[int, float]]

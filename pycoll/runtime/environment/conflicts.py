@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from functools import cache
 
-from ..errors import TransportError
-from ..logger import counted, log
+from ...base.logger import counted, log
+from ...errors import TransportError
 from . import ancestors, launcher
 from .job import BY_RANK, find_job
 

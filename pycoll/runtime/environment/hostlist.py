@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..errors import InvalidArgument
-from ..files import read_text
+from ...base.files import read_text
+from ...errors import InvalidArgument
 
 MOST_ENTRIES = 200_000  # with ranges expanded; PBS writes one for each slot
 MOST_SLOTS = 100_000  # of one entry

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from ..errors import InvalidArgument
+from ...errors import InvalidArgument
 from .hostlist import parse_hosts
 
 PORT = 29500  # where nothing names one: torchrun's

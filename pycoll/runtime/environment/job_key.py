@@ -5,10 +5,10 @@ from __future__ import annotations
 import functools
 import os
 
-from ..errors import InvalidArgument
-from ..files import trimmed
-from ..key import Key, split_address
-from ..logger import log
+from ...base.files import trimmed
+from ...base.logger import log
+from ...errors import InvalidArgument
+from ..security.key import Key, split_address
 from . import variables
 
 GENERATE_SECRET = "export PYCOLL_SECRET=$(openssl rand -hex 16)"

@@ -11,8 +11,8 @@ from functools import cache
 from types import ModuleType
 from typing import Any
 
-from ..errors import TransportError
-from ..logger import log
+from ...base.logger import log
+from ...errors import TransportError
 from . import ancestors
 from .mpi_library import MPICH, OPEN_MPI, load
 from .patience import limits_of

@@ -6,8 +6,8 @@ import math
 from contextlib import suppress
 from typing import NamedTuple
 
-from ..errors import InvalidArgument
-from ..quantities import parse_rate, parse_seconds
+from ...base.quantities import parse_rate, parse_seconds
+from ...errors import InvalidArgument
 
 _MBIT = 1e6 / 8
 FASTEST = 4096 * _MBIT  # Faster links choose alike, and a short probe would only time the processors.

@@ -10,8 +10,8 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
-from ..errors import TransportError
-from ..logger import log
+from ...base.logger import log
+from ...errors import TransportError
 from . import launcher, mpi_task
 from .job import BY_RANK, BY_SLURM, PORT, Job, find_job, number_in
 from .mpi_library import MPICH, OPEN_MPI, built_for

@@ -18,9 +18,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
-from .. import _build_info
-from ..errors import TransportError
-from ..logger import log
+from ... import _build_info
+from ...base.logger import log
+from ...errors import TransportError
 from .settings import named_mpi_library
 
 OPEN_MPI, MPICH, INTEL_MPI = "Open MPI", "MPICH", "Intel MPI"

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from ..logger import log
+from ...base.logger import log
 from .mpi_library import INTEL_MPI, MPICH, OPEN_MPI, Library, is_running, loaded_library
 
 _DEVICES = Path("/sys/class")

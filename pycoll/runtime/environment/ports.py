@@ -7,7 +7,7 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 
-from ..errors import InvalidArgument
+from ...errors import InvalidArgument
 
 _LAST = 65535
 

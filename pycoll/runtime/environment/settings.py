@@ -10,10 +10,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..arguments import check_name
-from ..errors import InvalidArgument
-from ..key import Key
-from ..logger import FORMATS, log, set_format
+from ...base.arguments import check_name
+from ...base.logger import FORMATS, log, set_format
+from ...errors import InvalidArgument
+from ..security.key import Key
 from . import variables
 from .job_key import clear_key, job_key
 from .link_speed import LinkSpeed, pinned_speed

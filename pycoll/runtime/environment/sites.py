@@ -10,9 +10,9 @@ from contextlib import suppress
 from functools import cache
 from itertools import chain
 
-from .. import _core
-from ..errors import InvalidArgument
-from ..logger import log
+from ... import _core
+from ...base.logger import log
+from ...errors import InvalidArgument
 
 Listed = tuple[tuple[str, ...], ...]
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..key import Key
+from ..security.key import Key
 
 if TYPE_CHECKING:
     from .ports import PortSettings

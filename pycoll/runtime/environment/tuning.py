@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from .. import _core
-from ..errors import InvalidArgument
-from ..files import read_checked_json
-from ..formats import check_version, damaged
-from ..logger import log
-from ..quantities import parse_bytes
+from ... import _core
+from ...base.files import read_checked_json
+from ...base.formats import check_version, damaged
+from ...base.logger import log
+from ...base.quantities import parse_bytes
+from ...errors import InvalidArgument
 
 VERSION = 1
 _ADVICE = "delete it or tune again"

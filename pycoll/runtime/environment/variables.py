@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ..arguments import check_name, check_number
-from ..errors import InvalidArgument
-from ..quantities import parse_bytes, parse_count, parse_seconds
+from ...base.arguments import check_name, check_number
+from ...base.quantities import parse_bytes, parse_count, parse_seconds
+from ...errors import InvalidArgument
 
 _FLAGS = dict.fromkeys(("1", "true", "on", "yes"), True) | dict.fromkeys(("0", "false", "off", "no"), False)
 _MOST = 10**6

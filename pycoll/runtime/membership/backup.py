@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from .._core import Backup
-from ..device_arrays import lacks_storage, torch_of
-from ..errors import InvalidArgument
+from ..._core import Backup
+from ...base.device_arrays import lacks_storage, torch_of
+from ...errors import InvalidArgument
 
 
 class Kept:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, Protocol
 
-from .. import _core
+from ... import _core
 from ..bootstrap.roster import Roster
 from ..environment.settings import Settings
 from ..messages import communicator

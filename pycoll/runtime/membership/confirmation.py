@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from ..errors import PartitionLost, PeerFailed, Timeout
+from ...errors import PartitionLost, PeerFailed, Timeout
 from .communicator import Communicator
 from .survivors import Survivors
 

@@ -8,11 +8,11 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from ...base.uncaught import uncaught_exception
 from ..bootstrap.redirect import Directions, program
 from ..environment.job import Job
 from ..environment.ports import PortSettings
-from ..key import Key
-from ..uncaught import uncaught_exception
+from ..security.key import Key
 from . import former_members
 from .prober import own_host
 from .redirect_server import RedirectServer

@@ -15,12 +15,12 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
+from ...base.checksums import take_checksum, with_checksum
+from ...base.logger import log
 from ..bootstrap.redirect import Directions, program
-from ..checksums import take_checksum, with_checksum
 from ..control.dial import dial
 from ..environment.job import Job
-from ..key import Key
-from ..logger import log
+from ..security.key import Key
 
 VERSION = 2  # Version 1 is a list of host, pid and addresses, without a checksum.
 _REACH = 1.5  # seconds for a former member to prove that it lives

@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from ...base.logger import counted, log, set_rank
+from ...errors import Error, MismatchError, TransportError
 from ..bootstrap import tcp_link
 from ..bootstrap.group import make_group
 from ..bootstrap.link_extension import Extension
@@ -19,9 +21,7 @@ from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment.job import job_at
 from ..environment.rank_state import note_member
 from ..environment.settings import Settings
-from ..errors import Error, MismatchError, TransportError
-from ..logger import counted, log, set_rank
-from ..trace.journal import journal
+from ..monitor.journal import journal
 from .backoff import Candidate, choose
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm

@@ -11,16 +11,16 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
-from .. import _core
+from ... import _core
+from ...base.logger import log
+from ...errors import Error, InvalidArgument, Timeout, TransportError
 from ..bootstrap.redirect import program
 from ..control.connection import Connection, Denied
 from ..control.dial import dial
 from ..control.shared_port import shared_port
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
-from ..errors import Error, InvalidArgument, Timeout, TransportError
-from ..key import Key, split_address
-from ..logger import log
+from ..security.key import Key, split_address
 from .join_server import ASK_FIRST, PAUSED, Invitation
 from .prober import UNACKNOWLEDGED, limit_retransmission
 from .reachability import PEERS

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from .. import _core
+from ... import _core
 from ..bootstrap.group import describe_job
 from ..control.connection import Connection
 from ..control.server import Inner, Listener, reply

@@ -8,15 +8,15 @@ import weakref
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
+from ...base.logger import log
+from ...errors import InvalidArgument, PartitionLost, PeerFailed
 from ..bootstrap import tcp_link
 from ..bootstrap.group import connect
 from ..environment import launcher
 from ..environment.rank_state import State, note, note_change, publish
 from ..environment.settings import Settings
-from ..errors import InvalidArgument, PartitionLost, PeerFailed
-from ..logger import log
 from ..messages.agreement import agreement
-from ..trace.journal import journal
+from ..monitor.journal import journal
 from .communicator import Communicator
 from .confirmation import give_up_spares
 from .recovery import repeat

@@ -11,14 +11,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from .. import _core
+from ... import _core
+from ...base.threads import start_thread
+from ...errors import Error
 from ..bootstrap.tcp_link import network_namespace
 from ..control.connection import Connection, Refused
 from ..control.dial import Call
 from ..control.server import reply
-from ..errors import Error
-from ..key import Key
-from ..threads import start_thread
+from ..security.key import Key
 
 INTERVAL = 0.25  # seconds between two heartbeats, or two attempts at one address; large jobs use a multiple
 MISSED = 3  # intervals of silence after which a host no longer counts as reached

@@ -9,13 +9,13 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 
-from .. import _core
+from ... import _core
+from ...base.logger import counted
 from ..control.connection import Connection
 from ..control.server import Listener
 from ..control.shared_port import shared_port
 from ..control.sockets import LOOPBACK, allow_descriptors, bind
 from ..environment.settings import Settings
-from ..logger import counted
 from .prober import INTERVAL, MISSED, UNACKNOWLEDGED, Prober, answer_probe, limit_retransmission, own_host
 from .reachability import Peers, Report
 

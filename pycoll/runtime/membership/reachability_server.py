@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from ...errors import TransportError
 from ..control.connection import Connection
 from ..control.server import reply
-from ..errors import TransportError
-from ..key import Key
+from ..security.key import Key
 from .directory import Directory
 from .prober import INTERVAL, MISSED, Prober, limit_retransmission
 from .reachability import PEERS, Peers, Report, Status

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from ..errors import Error, Timeout
-from ..logger import log
+from ...base.logger import log
+from ...errors import Error, Timeout
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm
 

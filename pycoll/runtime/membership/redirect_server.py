@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
 
+from ...base.threads import start_thread
 from ..bootstrap.redirect import Directions
 from ..bootstrap.tcp_rendezvous import listen_at
 from ..control.connection import Connection
@@ -19,8 +20,7 @@ from ..control.server import Listener, reply
 from ..control.sockets import is_own
 from ..environment.job import Job
 from ..environment.ports import PortSettings
-from ..key import Key
-from ..threads import start_thread
+from ..security.key import Key
 
 _PATIENCE = 1.0  # seconds for one who is called
 _CALLS = 12  # a second, by all members together

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from .. import _core
+from ... import _core
 from ..bootstrap.rendezvous import Rendezvous
 from ..environment.patience import patience_of
 from .communicator import Communicator

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..errors import Error, InvalidArgument, MismatchError
+from ...errors import Error, InvalidArgument, MismatchError
 from .communicator import Communicator
 from .fingerprint import fingerprint
 

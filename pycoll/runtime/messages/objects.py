@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from .. import _core
-from ..errors import InvalidArgument
+from ... import _core
+from ...errors import InvalidArgument
 from .communicator import Communicator
 from .pickling import dumps, loads
 

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..arguments import wait_limit
-from ..errors import Error, Timeout
-from ..threads import start_thread
+from ...base.arguments import wait_limit
+from ...base.threads import start_thread
+from ...errors import Error, Timeout
 from .communicator import Communicator
 
 _REQUEST, _REPLY = 0, 2  # tags of a message's size; the message has the next one

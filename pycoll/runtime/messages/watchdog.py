@@ -9,8 +9,8 @@ from typing import TypeVar
 
 import numpy as np
 
-from ..errors import Error
-from ..threads import start_thread
+from ...base.threads import start_thread
+from ...errors import Error
 from .agreement import describe
 from .communicator import Communicator
 

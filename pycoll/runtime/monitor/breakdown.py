@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ..logger import counted
+from ...base.logger import counted
 from .events import ALL_SUMS, codec_time_of
 from .report import Report
 from .units import duration, size

@@ -11,7 +11,7 @@ from typing import Any
 
 from ..control.connection import Denied
 from ..control.dial import Call
-from ..key import Key
+from ..security.key import Key
 from . import clock
 from .monitor import Address
 

@@ -18,10 +18,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
+from ...base.files import folder_lock
+from ...base.logger import log
 from ..control.server import is_replying
 from ..environment.trace_settings import TraceSettings
-from ..files import folder_lock
-from ..logger import log
 from . import timeline
 from .breakdown import breakdown
 from .client import Client

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from .. import _core
+from ... import _core
 
 #: Those that the core times; the rest of an operation is "wire".
 PHASES = ("meet", "encode", "wait", "reduce", "decode")

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from ..arguments import check_whole
+from ...base.arguments import check_whole
+from ...errors import InvalidArgument
 from ..control.server import Listener, reply
 from ..control.sockets import bind
-from ..errors import InvalidArgument
-from ..key import Key
+from ..security.key import Key
 from .journal import Journal, journal
 from .metrics import metrics_of
 

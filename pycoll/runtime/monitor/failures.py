@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ..logger import named_ranks
+from ...base.logger import named_ranks
 from .events import DONE, FAILED, REFUSED, SEND, call_of, describe
 from .report import NEWS, GroupReport, Report
 from .verdict import Verdict, Views, by_group

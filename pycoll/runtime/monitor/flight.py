@@ -17,10 +17,10 @@ from typing import Any
 
 import numpy as np
 
-from .. import files
-from ..errors import InvalidArgument
-from ..files import replacing
-from ..formats import check_version, damaged
+from ...base import files
+from ...base.files import replacing
+from ...base.formats import check_version, damaged
+from ...errors import InvalidArgument
 from .events import DTYPES, FAILED, SEND, as_dicts, elements
 from .record_check import check_report
 from .report import GroupReport, Report

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from .. import _core
+from ... import _core
 from . import clock
 from .events import EVENT, SEND, SERIES, SUMS, TRANSFER
 from .report import Failure, GroupReport

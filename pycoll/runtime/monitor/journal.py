@@ -15,8 +15,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ..errors import InvalidArgument
-from ..logger import log
+from ...base.logger import log
+from ...errors import InvalidArgument
 from . import clock
 from .events import SPAN_SUMS, SUMS, Span, as_dicts, describe
 from .group import ALL, TracedGroup
@@ -26,7 +26,7 @@ _CLOSED = 8  # communicators whose events are kept after their end
 _STEPS = 100_000  # whose ends are kept
 _HISTORY_BYTES = 32 << 20  # of events, for a timeline
 _SPANS, _SPAN_BYTES = 4000, 256  # that are kept without a timeline; what one takes
-_LIBRARIES = (f"{Path(__file__).parents[1]}/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
+_LIBRARIES = (f"{Path(__file__).parents[2]}/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
 
 
 class Journal:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from .. import _core
+from ... import _core
 from .events import ALL_SUMS, PHASES, SPAN_SUMS, bus_factor, codec_time_of
 from .group import TracedGroup
 from .journal import Journal

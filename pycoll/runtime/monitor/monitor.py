@@ -16,14 +16,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ...base.logger import log
+from ...base.threads import start_thread
+from ...errors import TransportError
 from ..control.connection import Connection
 from ..control.server import PATIENCE, Inner, Listener, reply
 from ..control.shared_port import SharedPort
 from ..control.sockets import bind_each, bind_local
-from ..errors import TransportError
-from ..key import Key
-from ..logger import log
-from ..threads import start_thread
+from ..security.key import Key
 from . import clock
 
 _PREFIX = "pycoll-monitor-"

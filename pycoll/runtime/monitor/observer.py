@@ -21,16 +21,16 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from .. import _core
+from ... import _core
+from ...base.files import replacing
+from ...base.logger import log, named_ranks
+from ...base.threads import PerProcess, start_thread
+from ...errors import Error
 from ..control.shared_port import shared_port
 from ..control.sockets import LOOPBACK
 from ..environment.trace_settings import TraceSettings
-from ..errors import Error
-from ..files import replacing
-from ..key import Key
-from ..logger import log, named_ranks
 from ..messages.agreement import headline
-from ..threads import PerProcess, start_thread
+from ..security.key import Key
 from . import clock, flight, relay
 from .child_error import call_at_childs_end, childs_error
 from .client import Client

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from .. import _core
+from ... import _core
 from .events import FAILED, PHASES, SEND, UNDER_WAY, call_of
 from .report import GroupReport, Report
 

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from .. import _core
-from ..logger import log, named_ranks
+from ... import _core
+from ...base.logger import log, named_ranks
 from .units import duration
 from .verdict import Verdict
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..logger import named_ranks
+from ...base.logger import named_ranks
 from .events import FAILED, RECV, SEND, describe
 from .failures import is_current
 from .report import NEWS, GroupReport, Report

@@ -18,8 +18,8 @@ from typing import Any
 
 import numpy as np
 
-from ..checksums import closed_with_checksum
-from ..files import MOST_BYTES, folder_lock, parse_json, replacing
+from ...base.checksums import closed_with_checksum
+from ...base.files import MOST_BYTES, folder_lock, parse_json, replacing
 from .clock import Alignment, Sample, align
 from .events import DTYPES, SEND, as_dicts, codec_time_of, elements
 from .report import PROGRAM, GroupReport, Report

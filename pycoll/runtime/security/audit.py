@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..files import replacing
-from ..logger import log
+from ...base.files import replacing
+from ...base.logger import log
 from . import audit_format as form
 from .certificates import DER, now
 from .chains import ders_of

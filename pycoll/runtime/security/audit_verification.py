@@ -12,8 +12,8 @@ from typing import Any
 
 from cryptography import x509
 
-from ..errors import Error
-from ..formats import check_version
+from ...base.formats import check_version
+from ...errors import Error
 from . import audit_format as form
 from .certificates import fingerprint, identity_of
 from .chains import anchor_of

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ed448, ed25519, padding
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from ..files import trimmed
+from ...base.files import trimmed
 from .certificates import extension, fingerprint, has_pss_key, now
 from .revocations import is_removal
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from ..errors import InvalidArgument
-from ..logger import log
+from ...base.logger import log
+from ...errors import InvalidArgument
 from . import certificates
 from .authority import Authority, new_key
 from .certificates import AUTHORITY, REVOCATIONS, fingerprint, identity_of, write_public

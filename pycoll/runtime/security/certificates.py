@@ -17,8 +17,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import NameOID, PublicKeyAlgorithmOID
 
-from ..errors import InvalidArgument
-from ..files import read_text, replacing, trimmed
+from ...base.files import read_text, replacing, trimmed
+from ...errors import InvalidArgument
 from . import der
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ import _ssl
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
-from .. import _core
+from ... import _core
 from .certificates import AUTHORITY, CERTIFICATE, DER, moment
 
 #: OpenSSL's names. "" ignores key purposes and dates, as is right for a signature made in the past.

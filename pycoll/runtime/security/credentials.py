@@ -12,8 +12,8 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from ..errors import InvalidArgument
-from ..logger import log
+from ...base.logger import log
+from ...errors import InvalidArgument
 from . import certificates
 from .authority import Authority, new_key
 from .certificates import AUTHORITY, CERTIFICATE, KEY, REVOCATIONS, fingerprint, identity_of

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ..errors import InvalidArgument
-from ..files import detect_encoding
-from ..formats import damaged
+from ...base.files import detect_encoding
+from ...base.formats import damaged
+from ...errors import InvalidArgument
 
 KEY_BYTES = 32
 OVERHEAD = 56  # bytes of a message's salt and commitment

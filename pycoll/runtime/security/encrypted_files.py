@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, cast
 
-from ..errors import InvalidArgument
-from ..formats import check_version, damaged
+from ...base.formats import check_version, damaged
+from ...errors import InvalidArgument
 from .data_keys import WRAP_BYTES, Cipher, Keys, WrongKey
 from .encrypted_streams import EncryptedReader, EncryptedWriter
 

@@ -10,7 +10,7 @@ import io
 import os
 from typing import IO, Any
 
-from ..formats import damaged
+from ...base.formats import damaged
 from .data_keys import CHUNK, OVERHEAD, TAG_BYTES, Cipher
 
 SEGMENT = 1 << 20

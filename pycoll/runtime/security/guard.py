@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 
-from .. import _core
-from ..errors import InvalidArgument
-from ..logger import log
+from ... import _core
+from ...base.logger import log
+from ...errors import InvalidArgument
 from .audit import AuditLog
 from .authority import Authority, number_of
 from .certificates import DER, Identity, fingerprint, identity_in, identity_of, moment, now

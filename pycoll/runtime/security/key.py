@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
-    from .security.guard import Guard
+    from .guard import Guard
 
 #: given: by the user, in PYCOLL_SECRET. drawn: by pycoll. local: drawn for a job that met at a loopback address, which
 #: stays on its machine. open: the job has no key. unknown: this process has yet to learn it.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from ..errors import InvalidArgument
-from ..logger import log
+from ...base.logger import log
+from ...errors import InvalidArgument
 from .certificates import check_party
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
-from ..errors import InvalidArgument
-from ..files import parse_json, read_text
-from ..logger import log
+from ...base.files import parse_json, read_text
+from ...base.logger import log
+from ...errors import InvalidArgument
 from .certificates import ROLES, Identity
 
 POLICY = "policy.json"

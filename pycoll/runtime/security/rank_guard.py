@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..errors import Error, InvalidArgument
-from ..logger import log
-from ..threads import PerProcess, start_thread
+from ...base.logger import log
+from ...base.threads import PerProcess, start_thread
+from ...errors import Error, InvalidArgument
 from .audit import AuditLog, owner_of
 from .audit_format import DRAWN, SIGNING_ROLES
 from .authority import Authority

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 
-from ..logger import log
+from ...base.logger import log
 from . import der
 from .certificates import AUTHORITY, CERTIFICATE, Identity
 from .chains import ders_of

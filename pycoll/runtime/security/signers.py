@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
-from ..formats import damaged
-from ..logger import log
+from ...base.formats import damaged
+from ...base.logger import log
 from .certificates import extension, fingerprint
 
 

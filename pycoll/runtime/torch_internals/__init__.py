@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import sys
 
-from ..logger import log
+from ...base.logger import log
 
 
 @functools.cache

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.distributed import distributed_c10d as c10d
 
-from .._core import allreduce_plain, call_plain
+from ..._core import allreduce_plain, call_plain
 from . import warn_unsupported
 from .dynamo import not_compiled
 from .modes import OBSERVERS

@@ -19,8 +19,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..errors import TransportError
-from ..threads import start_thread
+from ...base.threads import start_thread
+from ...errors import TransportError
 
 _TESTED = ("2.8.0", "2.13.0")  # Try a further release with tests/torch_backend/test_group_life.py.
 _PAUSE = 0.02  # seconds between two looks at what is kept

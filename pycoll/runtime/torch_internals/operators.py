@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ..errors import Error
+from ...errors import Error
 from .dynamo import not_compiled
 from .modes import unobserved
 

@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ..errors import Error
+from ...errors import Error
 
 
 def _require(holds: object, otherwise: str) -> None:
@@ -259,7 +259,7 @@ def _functional() -> None:
 
 
 def _registration() -> None:
-    from _pycoll_torch import register
+    from _pycoll_startup.torch import register
 
     register()
     _require("PYCOLL" in dist.Backend._plugins, "the backend is not registered")

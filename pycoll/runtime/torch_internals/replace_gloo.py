@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from torch.distributed import distributed_c10d as c10d
 
+from ...base.torch_versions import BACKEND, check_torch
+from ...errors import Error
 from ..environment import variables
 from ..environment.job_key import is_secure
 from ..environment.settings import replaces_gloo
-from ..errors import Error
-from ..torch_versions import BACKEND, check_torch
 
 #: What pycoll's backend gets as its options when it takes Gloo's place.
 IN_PLACE_OF_GLOO = object()

@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
-from ...gradients.compressor import Compressor
-from ...gradients.link_probe import Workload
-from ...gradients.loss_scaling import all_finite
+from ...training.gradients.auto.link_probe import Workload
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.loss_scaling import all_finite
 from ..work import Work
 from .bucket_work import bucket_future
 from .carriers import Carrier, Gradients

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ...gradients.rotated_mean import RotatedWork
+from ...training.gradients.rotated_mean import RotatedWork
 from ..work import Marks, Work, mark
 
 

@@ -11,18 +11,18 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ...bootstrap import group as bootstrap
 from ...comm import Communicator, ContinuingCommunicator
 from ...comm.internal import call
 from ...errors import InvalidArgument, MismatchError
-from ...gradients.compression import Compression
-from ...gradients.compressor import Compressor
-from ...gradients.layout import RowMajorLayout
-from ...gradients.low_rank_mean import LowRankMean
-from ...gradients.mean_factory import mean_for
-from ...gradients.overlap import BucketOverlap
-from ...gradients.store import View
-from ...messages.agreement import agreement
+from ...runtime.bootstrap import group as bootstrap
+from ...runtime.messages.agreement import agreement
+from ...training.gradients.compression import Compression
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.layout import RowMajorLayout
+from ...training.gradients.low_rank_mean import LowRankMean
+from ...training.gradients.mean_factory import mean_for
+from ...training.gradients.overlap import BucketOverlap
+from ...training.gradients.store import View
 from ..backend import RoutedGroup
 from ..group import ProcessGroup, make_group
 from ..payloads.buffers import BufferPool

@@ -16,23 +16,23 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ...arguments import check_name
+from ...base.arguments import check_name
+from ...base.logger import log
 from ...codec import Codec
 from ...comm import Communicator
 from ...errors import DeviceError, InvalidArgument
-from ...gradients.argument import hook_compression_or_none
-from ...gradients.attached import ModelFeedback
-from ...gradients.auto_codec import read_choice
-from ...gradients.candidates import AVERAGING
-from ...gradients.compression import Compression
-from ...gradients.compressor import Compressor
-from ...gradients.rotation import check_sketches
-from ...gradients.saved import header, inherited, read_hook_states
-from ...gradients.warnings import warn_if_idle, warn_if_sparse
-from ...logger import log
-from ...rank_states.checkpoint import entries_of, full_state
-from ...torch_internals.checkpoint_planners import per_rank
-from ...trace.journal import journal
+from ...runtime.monitor.journal import journal
+from ...runtime.torch_internals.checkpoint_planners import per_rank
+from ...training.gradients.argument import hook_compression_or_none
+from ...training.gradients.attached import ModelFeedback
+from ...training.gradients.auto.auto_codec import read_choice
+from ...training.gradients.auto.candidates import AVERAGING
+from ...training.gradients.compression import Compression
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.rotation import check_sketches
+from ...training.gradients.saved import header, inherited, read_hook_states
+from ...training.gradients.warnings import warn_if_idle, warn_if_sparse
+from ...training.state.checkpoint import entries_of, full_state
 from ..payloads.group_mean import start_as_ddp
 from ..payloads.kernel_check import why_no_kernels
 from .averaging import HookAveraging

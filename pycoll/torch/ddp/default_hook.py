@@ -13,16 +13,16 @@ from typing import Any, cast
 import numpy as np
 import torch
 
+from ...base.torch_versions import release_of
 from ...codec import parse
 from ...comm import Communicator
-from ...environment.link_speed import LinkSpeed
-from ...environment.settings import CODEC
 from ...errors import InvalidArgument
-from ...gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, least_bytes
-from ...gradients.link_probe import latency_of
-from ...rank_states.equal_tensors import EqualTensors, Send
-from ...torch_internals.codec_option import Option, stepped_optimizers
-from ...torch_versions import release_of
+from ...runtime.environment.link_speed import LinkSpeed
+from ...runtime.environment.settings import CODEC
+from ...runtime.torch_internals.codec_option import Option, stepped_optimizers
+from ...training.gradients.auto.link_probe import latency_of
+from ...training.gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, least_bytes
+from ...training.state.equal_tensors import EqualTensors, Send
 from ..group import ProcessGroup
 from ..payloads import copies
 from ..payloads.link import GroupLink, is_capturing, is_known_on_one_host, on_any_rank, spans_hosts, timeout_of

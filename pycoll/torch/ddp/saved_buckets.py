@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ...torch_internals.ddp import ddp_models_of, remove_hooks, watch_ddp
+from ...runtime.torch_internals.ddp import ddp_models_of, remove_hooks, watch_ddp
 
 watch_ddp()
 

@@ -9,10 +9,10 @@ import numpy as np
 import torch
 
 from ...comm import Communicator
-from ...gradients.auto_codec import is_networked
-from ...gradients.compression import Compression
-from ...gradients.compressor import Compressor
-from ...gradients.link_probe import Workload
+from ...training.gradients.auto.auto_codec import is_networked
+from ...training.gradients.auto.link_probe import Workload
+from ...training.gradients.compression import Compression
+from ...training.gradients.compressor import Compressor
 from .buffers import Packing
 
 

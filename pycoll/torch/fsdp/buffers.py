@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from ...comm import Communicator
-from ...gradients.argument import block_of
-from ...gradients.compression import Compression
+from ...training.gradients.argument import block_of
+from ...training.gradients.compression import Compression
 
 
 @dataclass(frozen=True)

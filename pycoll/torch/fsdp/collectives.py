@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 from ...comm import Communicator
-from ...gradients.auto_codec import AutoCodec
-from ...gradients.compression import Compression
-from ...torch_internals.fsdp import has_own_all_gather, reduced_parameters
+from ...runtime.torch_internals.fsdp import has_own_all_gather, reduced_parameters
+from ...training.gradients.auto.auto_codec import AutoCodec
+from ...training.gradients.compression import Compression
 from ..reduce_op import operator_of
 from .auto import AutoReductions
 from .buffers import Packing, SymmetricBuffers

@@ -9,8 +9,8 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from ...comm import Communicator
-from ...gradients.auto_codec import AutoCodec
-from ...gradients.compression import Compression
+from ...training.gradients.auto.auto_codec import AutoCodec
+from ...training.gradients.compression import Compression
 from ..group import make_group
 from .auto import AutoReductions
 from .collectives import Link

@@ -12,10 +12,10 @@ import torch.distributed as dist
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
 from ...errors import DeviceError
-from ...gradients.argument import without_residual
-from ...gradients.compression import Compression
-from ...torch_internals.codec_option import Option, stepped_optimizers
-from ...torch_internals.ddp import remove_hooks
+from ...runtime.torch_internals.codec_option import Option, stepped_optimizers
+from ...runtime.torch_internals.ddp import remove_hooks
+from ...training.gradients.argument import without_residual
+from ...training.gradients.compression import Compression
 from ..payloads import copies
 from ..payloads.kernel_check import why_no_kernels
 from ..payloads.link import GroupLink, is_capturing, on_any_rank, spans_hosts, timeout_of

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from ...comm import Communicator
-from ...gradients.compression import Compression
+from ...training.gradients.compression import Compression
 from ..reduce_op import operator_of
 from .auto import AutoReductions
 from .buffers import Packing

@@ -10,8 +10,8 @@ import torch
 
 from ...codec.feedback import Feedback
 from ...codec.zero_pages import assign, torch_zeros
-from ...gradients.compression import Compression
-from ...gradients.compressor import Compressor
+from ...training.gradients.compression import Compression
+from ...training.gradients.compressor import Compressor
 from .buffers import Packing, Span
 
 

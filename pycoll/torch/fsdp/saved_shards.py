@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
-from ...messages.parameter_names import match_names
-from ...rank_states.checkpoint import entries_of, warn_of_loss
+from ...training.state.checkpoint import entries_of, warn_of_loss
+from ...training.state.parameter_names import match_names
 
 
 def shard_of(parameter: Any) -> list[int]:

@@ -14,21 +14,26 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ...arguments import check_number
+from ...base.arguments import check_number
 from ...codec import Codec
 from ...errors import Error, InvalidArgument, MismatchError
-from ...gradients.argument import check_keeps_weights, replica_compression, scatter_compression, shard_compression
-from ...gradients.attached import ModelFeedback
-from ...gradients.auto_codec import read_choice
-from ...gradients.compression import Compression
-from ...gradients.saved import header, inherited, read_hook_states
-from ...gradients.warnings import warn_if_sparse
-from ...messages.agreement import agreement
-from ...messages.state_dicts import Entries
-from ...rank_states.checkpoint import check_residuals, entries_of, full_state
-from ...torch_internals.checkpoint_planners import per_rank
-from ...torch_internals.fsdp import param_groups_of
-from ...trace.journal import journal
+from ...runtime.messages.agreement import agreement
+from ...runtime.monitor.journal import journal
+from ...runtime.torch_internals.checkpoint_planners import per_rank
+from ...runtime.torch_internals.fsdp import param_groups_of
+from ...training.gradients.argument import (
+    check_keeps_weights,
+    replica_compression,
+    scatter_compression,
+    shard_compression,
+)
+from ...training.gradients.attached import ModelFeedback
+from ...training.gradients.auto.auto_codec import read_choice
+from ...training.gradients.compression import Compression
+from ...training.gradients.saved import header, inherited, read_hook_states
+from ...training.gradients.warnings import warn_if_sparse
+from ...training.state.checkpoint import check_residuals, entries_of, full_state
+from ...training.state.state_dicts import Entries
 from .buffers import copied_parameters
 from .collectives import AllGather, Passes, ReduceScatter
 from .connections import Connections

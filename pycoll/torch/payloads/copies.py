@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ...rank_states.equal_tensors import digest_of
+from ...training.state.equal_tensors import digest_of
 from .link import on_any_rank
 
 _HAS_COPIES = (

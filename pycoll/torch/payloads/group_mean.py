@@ -16,9 +16,9 @@ import torch.distributed as dist
 
 from ... import _core
 from ...codec import Codec, Int8, decode, encode, most_bytes
-from ...gradients.compressor import Compressor
-from ...gradients.layout import FlatLayout, PartialLayout, RowMajorLayout
-from ...gradients.store import View
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.layout import FlatLayout, PartialLayout, RowMajorLayout
+from ...training.gradients.store import View
 from .buffers import BufferPool, Buffers
 from .transfers import Steps, all_gather, finish, run_in_pairs
 from .two_shots import Encoding, TwoShots

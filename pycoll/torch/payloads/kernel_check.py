@@ -9,7 +9,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from ...device_arrays import BUILD_KERNELS
+from ...base.device_arrays import BUILD_KERNELS
 from ..staging import can_reach
 
 

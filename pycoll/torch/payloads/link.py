@@ -15,12 +15,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ...bootstrap import group as bootstrap
 from ...codec import Codec
 from ...errors import Timeout
-from ...gradients.compression import Compression
-from ...gradients.compressor import Compressor
-from ...gradients.layout import FlatLayout
+from ...runtime.bootstrap import group as bootstrap
+from ...training.gradients.compression import Compression
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.layout import FlatLayout
 from ..group import codec_variable, without_variable
 from .group_mean import GroupMean
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from ..codec import Codec
-from ..codec.parse import named
-from ..comm import Communicator
-from ..errors import InvalidArgument
-from .auto_codec import STOCHASTIC, AutoCodec, is_auto, is_networked
-from .candidates import AVERAGING
+from ...codec import Codec
+from ...codec.parse import named
+from ...comm import Communicator
+from ...errors import InvalidArgument
+from .auto.auto_codec import STOCHASTIC, AutoCodec, is_auto, is_networked
+from .auto.candidates import AVERAGING
 from .compression import Compression
 
 

@@ -5,7 +5,7 @@ Small ones start to travel early in the backward pass, and little is left to sen
 
 from __future__ import annotations
 
-from ..environment.link_speed import LinkSpeed
+from ...runtime.environment.link_speed import LinkSpeed
 
 MIB = 1 << 20
 

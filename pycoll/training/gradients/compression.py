@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ..arguments import check_name, check_number
-from ..codec import Codec
-from ..codec.parse import named
-from ..deprecated import has_former_fields
-from ..errors import InvalidArgument
-from ..formats import Versioned
+from ...base.arguments import check_name, check_number
+from ...base.formats import Versioned
+from ...codec import Codec
+from ...codec.parse import named
+from ...deprecated import has_former_fields
+from ...errors import InvalidArgument
 
 if TYPE_CHECKING:
     import torch

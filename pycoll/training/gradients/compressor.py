@@ -7,16 +7,16 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ..codec.factored_bucket import FIRST_RULE, LATEST_RULE
-from ..codec.feedback import Feedback
-from ..codec.parse import named
-from ..comm import Communicator
-from ..messages.state_dicts import Entries
-from .auto_codec import AutoCodec
-from .candidates import AVERAGING, LOW_RANK, Choice, is_muon
+from ...codec.factored_bucket import FIRST_RULE, LATEST_RULE
+from ...codec.feedback import Feedback
+from ...codec.parse import named
+from ...comm import Communicator
+from ..state.state_dicts import Entries
+from .auto.auto_codec import AutoCodec
+from .auto.candidates import AVERAGING, LOW_RANK, Choice, is_muon
+from .auto.link_probe import Workload
 from .compression import Compression
 from .feedback_rule import FEED, FeedbackRule, holds_back, rule_for
-from .link_probe import Workload
 from .store import FeedbackStore, Tensors, View
 
 if TYPE_CHECKING:

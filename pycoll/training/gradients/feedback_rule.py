@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..codec import Codec, Elias
+from ...codec import Codec, Elias
 
 # From two bits on, ordinary gradients leave far shorter residuals than these.
 _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.

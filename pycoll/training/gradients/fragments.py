@@ -6,12 +6,12 @@ import dataclasses
 import functools
 from typing import Any
 
-from ..codec import Codec, TileTopK
-from ..codec.feedback import Feedback
-from ..comm import Communicator
-from ..comm.internal import await_devices, error_reset_per_rank, expects_losses, node_of, site_of
-from ..errors import PeerFailed
-from ..logger import log
+from ...base.logger import log
+from ...codec import Codec, TileTopK
+from ...codec.feedback import Feedback
+from ...comm import Communicator
+from ...comm.internal import await_devices, error_reset_per_rank, expects_losses, node_of, site_of
+from ...errors import PeerFailed
 
 # A step sends from one of so many fragments, at as many times the ratio. Positions then take fewer bits, and the
 # buffers of the exchange are smaller. docs/performance/training.md has the losses.

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 import torch
 
-from ..codec.zero_pages import assign, torch_zeros
+from ...codec.zero_pages import assign, torch_zeros
 
 
 class Layout(Protocol):

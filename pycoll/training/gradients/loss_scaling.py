@@ -9,8 +9,14 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..torch_internals.grad_scaler import in_backward_pass, iterations, scale_on_gpu, scaler_of_pass, watch_scalers
+from ...comm import Communicator
+from ...runtime.torch_internals.grad_scaler import (
+    in_backward_pass,
+    iterations,
+    scale_on_gpu,
+    scaler_of_pass,
+    watch_scalers,
+)
 
 
 class LossScaling:

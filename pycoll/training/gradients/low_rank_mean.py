@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from ..codec.low_rank import LowRankRun
-from ..comm import Communicator
-from ..errors import Error
+from ...codec.low_rank import LowRankRun
+from ...comm import Communicator
+from ...errors import Error
 from .compressor import Compressor
 from .layout import is_dense, stored_shape
 from .mean import CompressedMean

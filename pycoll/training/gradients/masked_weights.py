@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from ..codec import Codec, decode, encode
-from ..comm import Communicator
+from ...codec import Codec, decode, encode
+from ...comm import Communicator
 
 
 class CommonFlags:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ..comm import Communicator
-from ..trace.codec_span import CodecSpan
+from ...comm import Communicator
+from ...runtime.monitor.codec_span import CodecSpan
 from .compressor import Compressor
 from .store import View
 

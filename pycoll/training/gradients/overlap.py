@@ -15,8 +15,8 @@ from typing import Any
 
 import torch
 
-from ..comm import Communicator
-from .auto_codec import is_networked
+from ...comm import Communicator
+from .auto.auto_codec import is_networked
 from .compression import Compression
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..errors import MismatchError
-from ..trace.codec_span import CodecSpan
+from ...comm import Communicator
+from ...errors import MismatchError
+from ...runtime.monitor.codec_span import CodecSpan
 from .compressor import Compressor
 from .layout import stored_shape
 from .mean import CompressedMean

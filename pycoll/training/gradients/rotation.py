@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from .. import _core
-from ..formats import check_version
+from ... import _core
+from ...base.formats import check_version
 
 VERSION = 1  # It is that of a sketch, which has it in its first element.
 DIRECTIONS = 16
@@ -26,7 +26,7 @@ _LEAST = 2.0**-40  # Smaller numbers could depend on whether a thread flushes su
 def _add_product(out: torch.Tensor, a: torch.Tensor, b: torch.Tensor, *, is_transposed: bool = False) -> torch.Tensor:
     """out += a @ b, or a.T @ b."""
     if out.is_cuda:
-        from .. import _cuda
+        from ... import _cuda
 
         _cuda.add_product(out, a, b, is_transposed, torch.cuda.current_stream(out.device).cuda_stream)
     else:

@@ -7,10 +7,8 @@ from typing import Any, Protocol
 
 import torch
 
-from ..errors import InvalidArgument
-from ..messages.parameter_names import match_names
-from ..messages.state_dicts import VERSION, Entries
-from ..rank_states.checkpoint import (
+from ...errors import InvalidArgument
+from ..state.checkpoint import (
     check_rank,
     check_residuals,
     check_torch_state,
@@ -19,6 +17,8 @@ from ..rank_states.checkpoint import (
     warn_of_loss,
     warn_of_residuals,
 )
+from ..state.parameter_names import match_names
+from ..state.state_dicts import VERSION, Entries
 from .compressor import Compressor, read_entry
 from .rotation import check_sketches
 from .store import FeedbackStore, Tensors

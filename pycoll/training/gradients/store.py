@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from .. import _core
-from ..codec.feedback import Feedback
-from ..codec.zero_pages import clear, torch_zeros, used_parts
-from ..membership.backup import Kept
+from ... import _core
+from ...codec.feedback import Feedback
+from ...codec.zero_pages import clear, torch_zeros, used_parts
+from ...runtime.membership.backup import Kept
 from .compression import Compression
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from ..comm import Communicator
-from ..deprecated import level_of_program
-from ..messages.state_dicts import Entries
-from ..torch_internals.checkpoint_planners import BY_RANK
+from ...comm import Communicator
+from ...deprecated import level_of_program
+from ...runtime.torch_internals.checkpoint_planners import BY_RANK
+from .state_dicts import Entries
 from .torch_checkpoint import unpack
 
 State = dict[str, Any]

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ..comm import Communicator
-from ..deprecated import level_of_program
-from ..environment.settings import on_divergence
-from ..errors import MismatchError
-from ..logger import counted, named_ranks
+from ...base.logger import counted, named_ranks
+from ...comm import Communicator
+from ...deprecated import level_of_program
+from ...errors import MismatchError
+from ...runtime.environment.settings import on_divergence
 
 if TYPE_CHECKING:
     import torch

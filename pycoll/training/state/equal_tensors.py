@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from .._core import block_digest
+from ..._core import block_digest
 
 # These are bytes.
 _LEAST_TENSOR, _LEAST = 256, 32 << 10  # Less is sent without a look.

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from ..errors import InvalidArgument
-from ..formats import check_version, damaged
+from ...base.formats import check_version, damaged
+from ...errors import InvalidArgument
 
 VERSION = 4  # layouts 1 and 2 have no number
 

@@ -10,9 +10,16 @@ from typing import Any
 
 import torch
 
-from ..errors import InvalidArgument
-from ..torch_internals.checkpoint_callers import get_state_dict_options, is_in_set_state_dict
-from ..torch_internals.checkpoint_planners import BY_RANK, OPTIONAL, PARAMETERS, is_loaded, per_rank, world_position
+from ...errors import InvalidArgument
+from ...runtime.torch_internals.checkpoint_callers import get_state_dict_options, is_in_set_state_dict
+from ...runtime.torch_internals.checkpoint_planners import (
+    BY_RANK,
+    OPTIONAL,
+    PARAMETERS,
+    is_loaded,
+    per_rank,
+    world_position,
+)
 
 State = dict[str, Any]
 

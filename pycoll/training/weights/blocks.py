@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from .. import _core
-from ..device_arrays import torch_of
+from ... import _core
+from ...base.device_arrays import torch_of
 from .aliases import in_shared_memory, overlapping
 from .tensors import Tensor
 

@@ -6,15 +6,15 @@ from typing import Any
 
 import numpy as np
 
-from ..arguments import check_whole
-from ..comm import Communicator, ContinuingCommunicator
-from ..comm.continuing import recovery_of
-from ..comm.world import torchs_world
-from ..errors import Error, InvalidArgument, MismatchError, PartitionLost, PeerFailed, Timeout, TransportError
-from ..logger import log
-from ..membership.lineage import lineage_of
-from ..messages.agreement import agreement
-from ..messages.requests import announce
+from ...base.arguments import check_whole
+from ...base.logger import log
+from ...comm import Communicator, ContinuingCommunicator
+from ...comm.continuing import recovery_of
+from ...comm.world import torchs_world
+from ...errors import Error, InvalidArgument, MismatchError, PartitionLost, PeerFailed, Timeout, TransportError
+from ...runtime.membership.lineage import lineage_of
+from ...runtime.messages.agreement import agreement
+from ...runtime.messages.requests import announce
 from .aliases import tied_groups, ties_of
 from .blocks import Block, blocks_of
 from .receiver import Receiver

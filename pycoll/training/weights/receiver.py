@@ -7,7 +7,7 @@ from functools import partial
 
 import numpy as np
 
-from ..device_arrays import raise_version
+from ...base.device_arrays import raise_version
 from .blocks import Block
 from .sender import Delta
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .. import _core
+from ... import _core
 from .blocks import BLOCK_BYTES, Block
 
 

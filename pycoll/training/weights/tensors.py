@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..device_arrays import is_sharded, lacks_storage, torch_of
-from ..errors import InvalidArgument
-from ..messages.parameter_names import by_plain_name
+from ...base.device_arrays import is_sharded, lacks_storage, torch_of
+from ...errors import InvalidArgument
+from ..state.parameter_names import by_plain_name
 
 _GATHER = "with full_tensor() or a full state dict"
 

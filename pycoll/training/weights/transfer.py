@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from .._core import Work
-from ..comm import Communicator
+from ..._core import Work
+from ...comm import Communicator
 from .blocks import Block
 from .receiver import Receiver
 from .sender import Delta, Sender

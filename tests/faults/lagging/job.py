@@ -17,7 +17,7 @@ from cuda_stand_in import arrays, runtime
 from support.waiting import NEVER
 
 import pycoll
-from pycoll.device_arrays import is_on_device
+from pycoll.base.device_arrays import is_on_device
 
 from .workloads import Workload
 

@@ -10,7 +10,7 @@ from typing import Literal
 
 from support.namespaces import Hosts
 
-from pycoll.environment.job_key import is_secure
+from pycoll.runtime.environment.job_key import is_secure
 
 from ..verdict import Verdict
 from .job import FULL_MESH, Layout

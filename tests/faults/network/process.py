@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 import pycoll
-from pycoll.membership import join
+from pycoll.runtime.membership import join
 
 from ..events import note
 from ..workload import WrongResult, numbers, want

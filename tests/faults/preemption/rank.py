@@ -18,8 +18,8 @@ import torch
 
 import pycoll
 from pycoll.elastic.snapshot import snapshot
-from pycoll.trace.exporters import samples_of
-from pycoll.trace.journal import journal
+from pycoll.runtime.monitor.exporters import samples_of
+from pycoll.runtime.monitor.journal import journal
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "preemptible.py"
 FOLDER = Path(sys.argv.pop(1))
@@ -89,7 +89,7 @@ def check_metrics(member):
     seen["scrapes"], port = 1, 9500 + int(os.environ.get("LOCAL_RANK", "0"))
     try:
         if os.environ.get("PYCOLL_SECURE"):  # A scrape would need a certificate.
-            assert pycoll.trace.observer.observer()._prometheus.port == port
+            assert pycoll.runtime.monitor.observer.observer()._prometheus.port == port
         else:
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{port}") as page:
                 assert f'rank="{member}"' in page.read().decode()

@@ -4,7 +4,7 @@ import secrets
 
 import pytest
 
-from pycoll.bootstrap.arrivals import Arrivals
+from pycoll.runtime.bootstrap.arrivals import Arrivals
 
 
 @pytest.mark.parametrize("folder", ["/tmp", "/scratch" * 30], ids=["short", "long"])

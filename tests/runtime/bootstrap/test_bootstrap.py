@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from support.launch import available, mpi_kind, run_command, run_ranks
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
-WORKER = Path(__file__).parents[1] / "workers" / "start.py"
+WORKER = Path(__file__).parents[2] / "workers" / "start.py"
 LAUNCHED = re.compile("OMPI_|PMI|PMIX|PRTE|PYCOLL_(?!TEST_)|RANK$|WORLD_SIZE|MASTER_")
 mpi = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
 over_mpi = [pytest.param(launcher, marks=mpi) for launcher in ("shm", "mpi")]

@@ -22,7 +22,7 @@ def hidden(*command):
     """Runs a command there."""
     if os.geteuid() or subprocess.run([*HIDDEN, "true"], capture_output=True, timeout=30).returncode:
         pytest.skip("only root can hide /proc")
-    env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
+    env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
     env["LD_ORIGIN_PATH"] = str(Path(sys.executable).resolve().parent)  # conda's Python finds its libraries by $ORIGIN.
     return run_command([*HIDDEN, *command], 100, env=env)
 

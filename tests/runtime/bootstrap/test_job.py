@@ -6,11 +6,11 @@ import threading
 
 import pytest
 
-from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
-from pycoll.control.sockets import free_port
-from pycoll.environment.job import Job, find_job, first_host, job_at
 from pycoll.errors import InvalidArgument, Timeout, TransportError
-from pycoll.key import Key
+from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.job import Job, find_job, first_host, job_at
+from pycoll.runtime.security.key import Key
 
 TORCHRUN = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "a", "MASTER_PORT": "5"}
 

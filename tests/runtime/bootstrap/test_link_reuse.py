@@ -6,8 +6,8 @@ import numpy as np
 from support.launch import FileRendezvous, run_group
 
 import pycoll
-from pycoll.bootstrap import group
-from pycoll.environment.settings import Settings
+from pycoll.runtime.bootstrap import group
+from pycoll.runtime.environment.settings import Settings
 
 
 def test_the_older_group_may_close_while_the_ranks_meet(tmp_path):

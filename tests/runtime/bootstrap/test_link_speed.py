@@ -8,12 +8,13 @@ from support.launch import run_group
 from support.namespaces import missing, run_on_hosts
 
 import pycoll
-from pycoll.bootstrap.group import _known_speed
-from pycoll.bootstrap.roster import found_speed
-from pycoll.comm import site_probe, speed_probe
+from pycoll.comm import site_probe
 from pycoll.comm.internal import link_speed
-from pycoll.comm.pair_probe import Link
-from pycoll.environment.link_speed import FASTEST, LinkSpeed, pinned_speed
+from pycoll.runtime.bootstrap.group import _known_speed
+from pycoll.runtime.bootstrap.roster import found_speed
+from pycoll.runtime.environment.link_speed import FASTEST, LinkSpeed, pinned_speed
+from pycoll.runtime.probes import speed_probe
+from pycoll.runtime.probes.pair_probe import Link
 
 MBIT = 1e6 / 8
 on_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")

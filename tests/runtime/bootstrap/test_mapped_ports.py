@@ -9,7 +9,7 @@ import pytest
 from support.launch import check_command
 from support.namespaces import Hosts, missing
 
-WORKER = str(Path(__file__).parents[1] / "workers" / "mapped_ports.py")
+WORKER = str(Path(__file__).parents[2] / "workers" / "mapped_ports.py")
 LACKING = missing() or ("" if shutil.which("nft") else "mapping ports needs nft")
 pytestmark = pytest.mark.skipif(bool(LACKING), reason=LACKING)
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from support.launch import run_command
 
-from pycoll.control.sockets import free_port
-from pycoll.environment.mpi_library import PACKAGES
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.mpi_library import PACKAGES
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 ENVIRONMENTS = {"Open MPI": ROOT / ".venv", "MPICH": ROOT / ".venv-mpich"}
 FLAGS = {"Open MPI": ["--map-by", ":OVERSUBSCRIBE"], "MPICH": []}
 PROGRAM = """

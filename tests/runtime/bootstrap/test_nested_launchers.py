@@ -8,8 +8,8 @@ from support.launch import IMPORTS_TORCH, command_for, mpi_kind, run_ranks
 from support.nesting import TABLE, WORKER, Nesting
 
 from pycoll.cli.run.mpirun import AS_ROOT
-from pycoll.control.sockets import free_port
-from pycoll.environment import mpi_task
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment import mpi_task
 
 pytest.importorskip("torch")
 

@@ -16,13 +16,13 @@ from support.secure_jobs import SECRET, ends, well
 from support.waiting import DEADLINE, until
 
 import pycoll
-from pycoll.bootstrap import command_line, placement, tcp_rendezvous, tree
-from pycoll.bootstrap.placement import Offer, Placement
-from pycoll.bootstrap.rendezvous import listed
-from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
-from pycoll.control.sockets import free_port
-from pycoll.environment.job import Job
-from pycoll.key import Key
+from pycoll.runtime.bootstrap import command_line, placement, tcp_rendezvous, tree
+from pycoll.runtime.bootstrap.placement import Offer, Placement
+from pycoll.runtime.bootstrap.rendezvous import listed
+from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.job import Job
+from pycoll.runtime.security.key import Key
 
 SIZE = 20
 ALL = [b"%d" % rank for rank in range(SIZE)]

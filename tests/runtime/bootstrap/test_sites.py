@@ -9,15 +9,23 @@ import pytest
 from support.launch import run_group
 
 from pycoll import InvalidArgument, TransportError
-from pycoll.bootstrap.group import _sites_of, _speedup_of
-from pycoll.bootstrap.roster import Peer, Roster
 from pycoll.cli.run.hosts import commands
 from pycoll.cli.run.variables import sites_of
-from pycoll.comm import pair_probe, site_probe
-from pycoll.comm.pair_probe import Effort, Link
-from pycoll.comm.site_search import find_sites
-from pycoll.environment.hostlist import parse_hosts, place
-from pycoll.environment.sites import listed_sites, own_entries, own_site, setting_for, warn_of_case, warn_of_unmatched
+from pycoll.comm import site_probe
+from pycoll.runtime.bootstrap.group import _sites_of, _speedup_of
+from pycoll.runtime.bootstrap.roster import Peer, Roster
+from pycoll.runtime.environment.hostlist import parse_hosts, place
+from pycoll.runtime.environment.sites import (
+    listed_sites,
+    own_entries,
+    own_site,
+    setting_for,
+    warn_of_case,
+    warn_of_unmatched,
+)
+from pycoll.runtime.probes import pair_probe
+from pycoll.runtime.probes.pair_probe import Effort, Link
+from pycoll.runtime.probes.site_search import find_sites
 
 MBIT = 1e6 / 8
 
@@ -215,7 +223,9 @@ def test_the_logged_setting_repeats_the_sites(hosts, monkeypatch):
 @pytest.fixture
 def warnings(monkeypatch):
     said = []
-    monkeypatch.setattr("pycoll.environment.sites.log.warning", lambda text, *args, **_: said.append(text % args))
+    monkeypatch.setattr(
+        "pycoll.runtime.environment.sites.log.warning", lambda text, *args, **_: said.append(text % args)
+    )
     return said
 
 

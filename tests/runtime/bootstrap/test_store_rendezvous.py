@@ -11,8 +11,8 @@ from support.waiting import until
 dist = pytest.importorskip("torch.distributed")
 
 from pycoll import MismatchError, Timeout  # noqa: E402
-from pycoll.bootstrap import store_rendezvous  # noqa: E402
-from pycoll.bootstrap.store_rendezvous import StoreRendezvous  # noqa: E402
+from pycoll.runtime.bootstrap import store_rendezvous  # noqa: E402
+from pycoll.runtime.bootstrap.store_rendezvous import StoreRendezvous  # noqa: E402
 
 SIZE = 3
 

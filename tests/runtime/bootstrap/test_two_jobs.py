@@ -21,12 +21,12 @@ from support.launch import run_command, run_group
 from support.waiting import until
 
 import pycoll
-from pycoll.bootstrap import command_line, process_tree, tcp_rendezvous
-from pycoll.bootstrap.applicants import Applicants, Identity
-from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
-from pycoll.control.sockets import free_port
-from pycoll.environment.job import Job, launchers_id
-from pycoll.key import Key
+from pycoll.runtime.bootstrap import command_line, process_tree, tcp_rendezvous
+from pycoll.runtime.bootstrap.applicants import Applicants, Identity
+from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.job import Job, launchers_id
+from pycoll.runtime.security.key import Key
 
 KEY = Key("ours", "given")
 
@@ -154,7 +154,7 @@ print(runpy.run_path({command_line.__file__!r})["tells_rank"](1))"""
 
 def test_different_programs_of_one_launcher_do_not_wait() -> None:
     program = f"""import sys, pycoll
-from pycoll.bootstrap import tcp_rendezvous
+from pycoll.runtime.bootstrap import tcp_rendezvous
 tcp_rendezvous.DOUBT = 30
 pycoll.init(60, rank=int(sys.argv[1] == "worker"), size=2, address="127.0.0.1:{free_port()}").barrier()
 print("ready")"""

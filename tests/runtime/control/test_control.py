@@ -11,15 +11,15 @@ import pytest
 from support.launch import run_group
 from support.waiting import NEVER, until
 
-from pycoll.control import server
-from pycoll.control.connection import Connection, Refused
-from pycoll.control.dial import dial
-from pycoll.control.requests import REQUESTS
-from pycoll.control.sockets import bind, free_port, master_port
-from pycoll.key import Key, draw
-from pycoll.trace.client import Client
-from pycoll.trace.monitor import Monitor
-from pycoll.trace.observer import observer
+from pycoll.runtime.control import server
+from pycoll.runtime.control.connection import Connection, Refused
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.requests import REQUESTS
+from pycoll.runtime.control.sockets import bind, free_port, master_port
+from pycoll.runtime.monitor.client import Client
+from pycoll.runtime.monitor.monitor import Monitor
+from pycoll.runtime.monitor.observer import observer
+from pycoll.runtime.security.key import Key, draw
 
 KEY = Key("ours", "given")
 NOBODY = 65534
@@ -140,7 +140,7 @@ def test_only_requests_of_the_table_are_taken(echo, request_, body):
 
 
 def test_the_table_is_documented():
-    page = (Path(__file__).parents[2] / "docs" / "wire.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "wire.md").read_text()
     for service, requests in REQUESTS.items():
         for name, request in requests.items():
             row = service, f"`{name}`", request.body or "–", f"{request.most_bytes:,}", request.reply

@@ -13,15 +13,15 @@ from support.launch import run_group
 from support.waiting import Flags, is_stopped, until
 
 import pycoll
-from pycoll.control import server
-from pycoll.control.connection import prefix_of
-from pycoll.control.dial import dial
-from pycoll.control.shared_port import share, shared_port
-from pycoll.control.sockets import free_port
-from pycoll.environment.ports import PortSettings, parse_ports
-from pycoll.environment.settings import Settings
-from pycoll.key import Key
-from pycoll.membership.join_server import JoinServer
+from pycoll.runtime.control import server
+from pycoll.runtime.control.connection import prefix_of
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.shared_port import share, shared_port
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.ports import PortSettings, parse_ports
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.membership.join_server import JoinServer
+from pycoll.runtime.security.key import Key
 
 KEY = Key("ours", "given")
 
@@ -101,7 +101,7 @@ def test_the_first_free_port_is_taken_and_none_of_another_program() -> None:
     def body(_: pycoll.Communicator) -> None:
         with socket.create_server(("", 0)) as other:
             taken = other.getsockname()[1]
-            pycoll.control.shared_port._PATIENCE = 0
+            pycoll.runtime.control.shared_port._PATIENCE = 0
             with pytest.raises(pycoll.TransportError, match=f"cannot listen on port {taken}: Address already in use"):
                 shared_port(PortSettings(range(taken, taken + 1)))
             shared = shared_port(PortSettings(range(taken, min(taken + 50, 65536)), "localhost", -1000))

@@ -15,7 +15,7 @@ from support.launch import run_group
 
 import pycoll
 from pycoll import _core
-from pycoll.environment import cgroup
+from pycoll.runtime.environment import cgroup
 
 
 @contextmanager
@@ -70,9 +70,9 @@ def test_a_parents_quota_limits_the_cores(file: str, monkeypatch: pytest.MonkeyP
     with nested_cgroups("cpu", file) as (quota, processes):
         quota.write_text("100000")
         monkeypatch.setattr(
-            "pycoll.bootstrap.group.cpu_quotas", lambda: processes.write_text("0") and cgroup.cpu_quotas()
+            "pycoll.runtime.bootstrap.group.cpu_quotas", lambda: processes.write_text("0") and cgroup.cpu_quotas()
         )
-        monkeypatch.setattr("pycoll.logger.log.info", lambda text, *values: print(text % values))
+        monkeypatch.setattr("pycoll.base.logger.log.info", lambda text, *values: print(text % values))
         assert "1 core here" in run_group(2, lambda comm: comm.barrier())[0]
 
 

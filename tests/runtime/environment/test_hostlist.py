@@ -13,7 +13,7 @@ from pycoll import InvalidArgument
 from pycoll.cli.doctor import check_hosts
 from pycoll.cli.run import launch
 from pycoll.cli.run.mpirun import Mpi
-from pycoll.environment.hostlist import LONGEST_LINE, MOST_ENTRIES, Host, parse_hosts, place, read_hostfile
+from pycoll.runtime.environment.hostlist import LONGEST_LINE, MOST_ENTRIES, Host, parse_hosts, place, read_hostfile
 
 TWO = "a:2,b:2"
 

@@ -11,7 +11,7 @@ from support.launch import available, check_command, mpi_kind, run_ranks
 
 from pycoll.cli.doctor import check_mpi
 from pycoll.cli.run.mpirun import Mpi
-from pycoll.environment import mpi_network
+from pycoll.runtime.environment import mpi_network
 
 pytestmark = pytest.mark.cold("pycoll")
 MOCK = """
@@ -26,8 +26,8 @@ int MPI_Finalized(int* flag) { return *flag = 0, 0; }
 """
 PRELUDE = """
 import ctypes, os, sys, pycoll
-from pycoll.environment import mpi_library
-from pycoll.environment.mpi_network import describe_mpi
+from pycoll.runtime.environment import mpi_library
+from pycoll.runtime.environment.mpi_network import describe_mpi
 """
 CRAY = "MPI VERSION    : CRAY MPICH version 8.1.25 (ANL base 3.4a2)"
 

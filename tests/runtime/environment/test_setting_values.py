@@ -11,14 +11,14 @@ import pytest
 
 import pycoll
 import pycoll.cli
-from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.base.logger import log, set_format
 from pycoll.cli import tune
 from pycoll.cli.run import history
-from pycoll.control.sockets import free_port
-from pycoll.environment.job import Job
-from pycoll.environment.settings import Settings
-from pycoll.environment.tuning import load_rules
-from pycoll.logger import log, set_format
+from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.job import Job
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.environment.tuning import load_rules
 
 ENTRY = {"collective": "allreduce", "transport": "shm", "ranks": 2, "bytes": 64, "algo": "ring"}
 RULE = ("allreduce", "shm", 2, 64, "ring", False)

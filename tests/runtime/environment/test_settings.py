@@ -7,9 +7,9 @@ from pathlib import Path
 
 from support.launch import check_command
 
-from pycoll.environment.settings import FROM_COMMAND, NAMES
+from pycoll.runtime.environment.settings import FROM_COMMAND, NAMES
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def found(folder, endings, pattern):
@@ -23,8 +23,10 @@ def test_what_is_read_is_declared():
     in_python = found("pycoll", (".py", ".sh"), r"\b(PYCOLL_[A-Z_]*[A-Z])\b(?!=pypi)")  # That is advice for a build.
     assert in_core | in_python <= {*NAMES, *FROM_COMMAND}
     # What nobody reads elsewhere is read in settings.py itself, or where the job's key is made.
-    readers = "".join((ROOT / "pycoll/environment" / name).read_text() for name in ("settings.py", "job_key.py"))
-    readers += (ROOT / "pycoll/security/certificates.py").read_text()  # It may not import environment/.
+    readers = "".join(
+        (ROOT / "pycoll/runtime/environment" / name).read_text() for name in ("settings.py", "job_key.py")
+    )
+    readers += (ROOT / "pycoll/runtime/security/certificates.py").read_text()  # It may not import environment/.
     own = set(re.findall(r'\w\("(PYCOLL_[A-Z_]+[A-Z])"', readers))
     assert {*NAMES, *FROM_COMMAND} == in_core | own | {name for name in in_python if name in FROM_COMMAND}
 

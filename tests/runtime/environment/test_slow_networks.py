@@ -9,13 +9,13 @@ import pytest
 from support.commands import run
 from support.launch import IMPORTS_TORCH, available, mpi_kind, run_ranks
 
-from pycoll.control.sockets import free_port
+from pycoll.runtime.control.sockets import free_port
 
 # Each rank is a host of its own, with the adapters of the folder "devices".
 PRELUDE = """
 import os, pathlib, pycoll
-from pycoll.bootstrap import group
-from pycoll.environment import mpi_network
+from pycoll.runtime.bootstrap import group
+from pycoll.runtime.environment import mpi_network
 mpi_network._DEVICES = pathlib.Path("devices")
 if "ONE_HOST" not in os.environ:
     group.node_key = lambda: str(os.getpid())

@@ -17,9 +17,9 @@ import pycoll
 from pycoll import gossip, mapreduce
 from pycoll.mapreduce.output import Output
 from pycoll.mapreduce.phases import Phases
-from pycoll.membership import join, recovery
 from pycoll.optim.buckets.dense import Bucket
 from pycoll.optim.sharding.bucket import ShardedBucket
+from pycoll.runtime.membership import join, recovery
 
 LIMIT = "interrupted 3 times in one operation although all 2 ranks are alive"
 FAR_MORE = 20  # Without a limit the work then succeeds, so that the test fails and does not hang.

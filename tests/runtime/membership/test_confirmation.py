@@ -20,9 +20,9 @@ from support.launch import run_group
 
 import pycoll
 from pycoll import gossip
-from pycoll.bootstrap.rendezvous import GroupRendezvous
 from pycoll.comm.continuing import recovery_of
-from pycoll.membership.survivors import Survivors
+from pycoll.runtime.bootstrap.rendezvous import GroupRendezvous
+from pycoll.runtime.membership.survivors import Survivors
 
 
 def split_at(thing: Any, method: str, comm: Any, line: pycoll.Communicator, skip: int = 0) -> None:

@@ -11,10 +11,10 @@ from support.launch import patience, run_group
 from support.waiting import Flags
 
 import pycoll
-from pycoll.bootstrap import group, tcp_link
-from pycoll.environment.settings import Settings
-from pycoll.membership import backoff, join, join_client
-from pycoll.membership.backoff import Backoff, Candidate, choose
+from pycoll.runtime.bootstrap import group, tcp_link
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.membership import backoff, join, join_client
+from pycoll.runtime.membership.backoff import Backoff, Candidate, choose
 
 
 def test_pauses_double_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ def inject(*arguments: str) -> str:
     """What the driver prints. A process of its own: it adopts what its ranks leave behind."""
     within = str(0.9 * LONG)  # not by an operation's deadline
     command = [sys.executable, "-m", "faults", "--seed", str(SEED), "--within", within, *arguments]
-    ended = run_command(command, LIMIT, cwd=Path(__file__).parents[1])
+    ended = run_command(command, LIMIT, cwd=Path(__file__).parents[2])
     assert not ended.stderr, ended.stderr
     return ended.stdout
 

@@ -21,13 +21,13 @@ from support.waiting import Flags
 import pycoll
 from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic
 from pycoll.comm.internal import site_of
-from pycoll.environment.settings import Settings
-from pycoll.key import Key
-from pycoll.membership.join import join
-from pycoll.membership.join_client import knock
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.membership.join import join
+from pycoll.runtime.membership.join_client import knock
+from pycoll.runtime.security.key import Key
 
-WORKER = Path(__file__).parents[1] / "workers" / "elastic.py"
-EXAMPLE = Path(__file__).parents[2] / "examples" / "elastic_digits.py"
+WORKER = Path(__file__).parents[2] / "workers" / "elastic.py"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "elastic_digits.py"
 
 
 def grown(comm: pycoll.Communicator, size: int) -> pycoll.Communicator:
@@ -92,7 +92,9 @@ def test_joins_and_recovery_keep_the_sites(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_newcomer_that_splits_a_flat_job_is_reported(monkeypatch, members, newcomer, warnings):
     said = []
     monkeypatch.setattr("support.launch.SITES", (tuple(members),) if members else ())
-    monkeypatch.setattr("pycoll.environment.sites.log.warning", lambda text, *args, **_: said.append(text % args))
+    monkeypatch.setattr(
+        "pycoll.runtime.environment.sites.log.warning", lambda text, *args, **_: said.append(text % args)
+    )
 
     def body(comm):
         part = comm.split(0 if comm.rank < 2 else None)

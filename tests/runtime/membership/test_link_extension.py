@@ -10,9 +10,9 @@ from support.waiting import DEADLINE, Flags, until
 
 import pycoll
 from pycoll import _core
-from pycoll.bootstrap import tcp_link
-from pycoll.control.sockets import free_port
-from pycoll.membership import backoff, join
+from pycoll.runtime.bootstrap import tcp_link
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.membership import backoff, join
 
 
 def start(rank, members, port, file):
@@ -51,7 +51,7 @@ def test_control_connections_keep_their_ports(tmp_path, members, secure, shares_
         if rank < members:
             tcp_link._await_joined = note
         if shares_port:
-            pycoll.bootstrap.group.network_namespace = lambda: f"host {rank % 2}"
+            pycoll.runtime.bootstrap.group.network_namespace = lambda: f"host {rank % 2}"
         comm = start(rank, members, port, tmp_path / "address")
         link = comm._roster.tcp_link
         comm = grown(comm, members + 2)
@@ -91,7 +91,7 @@ def test_a_link_that_cannot_be_extended_is_replaced(tmp_path, why):
     def body(rank):
         if rank == 3:
             if why == "loopback":
-                pycoll.bootstrap.group.network_namespace = lambda: "another host"
+                pycoll.runtime.bootstrap.group.network_namespace = lambda: "another host"
             return grown(start(rank, 3, port, tmp_path / "part"), 3 + (why == "loopback"))
         comm = start(rank, 3, port, tmp_path / "world")
         if not (part := comm.split(None if (rank, why) == (2, "subgroup") else 0)):

@@ -15,13 +15,13 @@ from support.namespaces import Forks, Hosts, missing
 from support.waiting import DEADLINE, NEVER, Flags, until
 
 import pycoll
-from pycoll.control.dial import dial
-from pycoll.environment.settings import Settings
-from pycoll.key import Key
-from pycoll.membership import backoff, join, join_client, reachability_server
-from pycoll.membership.join_server import JoinServer
-from pycoll.membership.prober import Prober
-from pycoll.membership.reachability import Report, Status, connected
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.membership import backoff, join, join_client, reachability_server
+from pycoll.runtime.membership.join_server import JoinServer
+from pycoll.runtime.membership.prober import Prober
+from pycoll.runtime.membership.reachability import Report, Status, connected
+from pycoll.runtime.security.key import Key
 
 KEY = Key("0123456789abcdef" * 2, "given")
 HEALED, TIMED_OUT, HELD_BACK = range(3)

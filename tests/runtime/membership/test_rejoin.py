@@ -20,20 +20,20 @@ from support.stops import resume, stop
 from support.waiting import Flags, is_stopped, until
 
 import pycoll
-from pycoll.bootstrap.redirect import Directions, UnderWay, program
-from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
-from pycoll.control.dial import dial
-from pycoll.control.sockets import free_port
-from pycoll.environment.job import Job, job_at
-from pycoll.environment.settings import Settings
-from pycoll.key import Key
-from pycoll.membership import former_members, join_client
-from pycoll.membership.directory import Directory
-from pycoll.membership.join_server import Invitation, JoinServer
-from pycoll.membership.redirect_server import RedirectServer
-from pycoll.trace.journal import journal
+from pycoll.runtime.bootstrap.redirect import Directions, UnderWay, program
+from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.job import Job, job_at
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.membership import former_members, join_client
+from pycoll.runtime.membership.directory import Directory
+from pycoll.runtime.membership.join_server import Invitation, JoinServer
+from pycoll.runtime.membership.redirect_server import RedirectServer
+from pycoll.runtime.monitor.journal import journal
+from pycoll.runtime.security.key import Key
 
-WORKER = Path(__file__).parents[1] / "workers" / "restarted.py"
+WORKER = Path(__file__).parents[2] / "workers" / "restarted.py"
 
 
 def free_address() -> str:

@@ -7,8 +7,8 @@ import pytest
 
 import pycoll
 from pycoll import loopback
-from pycoll.messages.agreement import agreement
-from pycoll.messages.fingerprint import fingerprint
+from pycoll.runtime.messages.agreement import agreement
+from pycoll.runtime.messages.fingerprint import fingerprint
 
 
 def raised(size, call):

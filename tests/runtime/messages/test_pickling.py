@@ -1,9 +1,9 @@
-"""pycoll.messages.pickling: objects as one array of bytes."""
+"""pycoll.runtime.messages.pickling: objects as one array of bytes."""
 
 import numpy as np
 import pytest
 
-from pycoll.messages.pickling import dumps, loads
+from pycoll.runtime.messages.pickling import dumps, loads
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, 40])

@@ -1,4 +1,4 @@
-"""pycoll.messages.requests: who asks, who replies, who is gone, and after how long."""
+"""pycoll.runtime.messages.requests: who asks, who replies, who is gone, and after how long."""
 
 import os
 import signal
@@ -11,9 +11,9 @@ from support.waiting import NEVER, Flags, until
 
 import pycoll
 from pycoll import loopback
-from pycoll.messages import requests
-from pycoll.messages.pickling import dumps, loads
-from pycoll.messages.requests import Requester, Responder
+from pycoll.runtime.messages import requests
+from pycoll.runtime.messages.pickling import dumps, loads
+from pycoll.runtime.messages.requests import Requester, Responder
 
 
 def ask(requester, content, to):

@@ -5,10 +5,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pycoll.trace.clock import Sample, align
-from pycoll.trace.diagnosis import diagnose_live
-from pycoll.trace.events import DONE, EVENT, TRANSFER
-from pycoll.trace.report import Failure, GroupReport, Report
+from pycoll.runtime.monitor.clock import Sample, align
+from pycoll.runtime.monitor.diagnosis import diagnose_live
+from pycoll.runtime.monitor.events import DONE, EVENT, TRANSFER
+from pycoll.runtime.monitor.report import Failure, GroupReport, Report
 
 MS, RANKS, STEPS = 1_000_000, 4, 6
 

@@ -15,12 +15,12 @@ from support.waiting import DEADLINE, NEVER, until
 
 from pycoll.cli.run.outputs import last_lines
 from pycoll.cli.timeline import read
-from pycoll.control import server
-from pycoll.environment.trace_settings import TraceSettings
-from pycoll.trace import ending
-from pycoll.trace.client import Client
-from pycoll.trace.journal import journal
-from pycoll.trace.monitor import Monitor
+from pycoll.runtime.control import server
+from pycoll.runtime.environment.trace_settings import TraceSettings
+from pycoll.runtime.monitor import ending
+from pycoll.runtime.monitor.client import Client
+from pycoll.runtime.monitor.journal import journal
+from pycoll.runtime.monitor.monitor import Monitor
 
 
 def forked(body):

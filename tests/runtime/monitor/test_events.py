@@ -18,9 +18,9 @@ from support.launch import run_command, run_group
 from support.waiting import Flags
 
 import pycoll
-from pycoll.control.sockets import free_port
-from pycoll.trace.exporters import METRICS, samples_of
-from pycoll.trace.journal import journal
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.monitor.exporters import METRICS, samples_of
+from pycoll.runtime.monitor.journal import journal
 
 TRANSPORTS = pytest.mark.parametrize("transport", ["auto", "tcp"])
 
@@ -171,7 +171,7 @@ def test_steps_are_counted_after_a_fork_and_after_an_optimizer_is_replaced():
         second.step()
         assert comm.metrics()["steps"] == 2
 
-    pycoll.trace.torch_hooks.install()
+    pycoll.runtime.monitor.torch_hooks.install()
     of_parent = stepped()
     for _ in range(9):
         of_parent.step()
@@ -230,7 +230,7 @@ def test_tensorboard(tmp_path):
 
 
 def test_every_metric_is_documented():
-    text = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
+    text = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
     assert not [name for name in METRICS if f"`{name}`" not in text]
 
 

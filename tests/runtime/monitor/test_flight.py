@@ -15,8 +15,8 @@ from support.waiting import Flags, until
 from support.watching import CULPRIT, command, faulty_job, view_with
 
 import pycoll
-from pycoll.control.sockets import free_port
-from pycoll.trace import flight
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.monitor import flight
 
 HERE = next(f"culprit.py:{i}" for i, line in enumerate(CULPRIT.read_text().splitlines(), 1) if "# here" in line)
 
@@ -75,9 +75,9 @@ def ask():
         os.kill(os.getpid(), 9)
 
 import pycoll
-from pycoll.environment import launcher
-from pycoll.trace.journal import journal
-from pycoll.trace.observer import observer
+from pycoll.runtime.environment import launcher
+from pycoll.runtime.monitor.journal import journal
+from pycoll.runtime.monitor.observer import observer
 launcher.finalize = lambda *_: ask()  # what a rank does after its own record
 pycoll.init()
 raise KeyError("label")

@@ -15,14 +15,14 @@ from support.launch import run_group
 from support.waiting import DEADLINE
 
 from pycoll.cli.top import job as top
-from pycoll.environment.trace_settings import TraceSettings
-from pycoll.key import Key
-from pycoll.membership.directory import Directory
-from pycoll.trace import ending, relay
-from pycoll.trace.client import Client
-from pycoll.trace.journal import journal
-from pycoll.trace.monitor import Address, Monitor
-from pycoll.trace.observer import observer
+from pycoll.runtime.environment.trace_settings import TraceSettings
+from pycoll.runtime.membership.directory import Directory
+from pycoll.runtime.monitor import ending, relay
+from pycoll.runtime.monitor.client import Client
+from pycoll.runtime.monitor.journal import journal
+from pycoll.runtime.monitor.monitor import Address, Monitor
+from pycoll.runtime.monitor.observer import observer
+from pycoll.runtime.security.key import Key
 
 SIZE = 40
 

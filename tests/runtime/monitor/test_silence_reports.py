@@ -15,8 +15,8 @@ from support.namespaces import Hosts, missing
 from support.waiting import DEADLINE, until
 from support.watching import PYCOLL
 
-from pycoll.trace import observer
-from pycoll.trace.silences import Silence, SilenceLog, silence_of
+from pycoll.runtime.monitor import observer
+from pycoll.runtime.monitor.silences import Silence, SilenceLog, silence_of
 
 # A line of input is a command; the end of the input ends the job.
 RANK = """

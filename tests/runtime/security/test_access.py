@@ -18,14 +18,14 @@ from support.ports import listening
 from support.waiting import Flags, until
 
 import pycoll
-from pycoll.control.connection import Refused
-from pycoll.control.dial import dial
-from pycoll.control.sockets import free_port
-from pycoll.environment import rank_state
-from pycoll.key import Key, split_address
+from pycoll.runtime.control.connection import Refused
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment import rank_state
+from pycoll.runtime.security.key import Key, split_address
 
-WORKER = str(Path(__file__).parents[1] / "workers" / "listening.py")
-PAGE = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
+WORKER = str(Path(__file__).parents[2] / "workers" / "listening.py")
+PAGE = (Path(__file__).parents[3] / "docs" / "security.md").read_text()
 RUN = [sys.executable, "-m", "pycoll.cli", "run", "--quiet"]
 
 
@@ -204,7 +204,7 @@ def test_ranks_of_one_machine_draw_a_key_while_they_meet():
 
 OPEN = """
 import os, sys, pycoll
-from pycoll.bootstrap import group
+from pycoll.runtime.bootstrap import group
 group.node_key = lambda: str(os.getpid())
 comm = pycoll.init(60, rank=int(sys.argv[1]), size=2, address=sys.argv[2])
 print("began", file=sys.stderr)

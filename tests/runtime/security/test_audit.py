@@ -9,14 +9,14 @@ import pytest
 from faults.audit import outcomes, write_log
 from support.secure_jobs import SECRET, command, ends, events
 
-from pycoll.security import audit, audit_format
-from pycoll.security.audit import AuditLog
-from pycoll.security.audit_verification import Altered, verify
-from pycoll.security.authority import Authority
-from pycoll.security.credentials import Credentials
+from pycoll.runtime.security import audit, audit_format
+from pycoll.runtime.security.audit import AuditLog
+from pycoll.runtime.security.audit_verification import Altered, verify
+from pycoll.runtime.security.authority import Authority
+from pycoll.runtime.security.credentials import Credentials
 
 AUTHORITY = Authority.of_secret(SECRET)
-SAMPLE = Path(__file__).parents[1] / "released" / "audit-1" / "audit.jsonl"
+SAMPLE = Path(__file__).parents[2] / "released" / "audit-1" / "audit.jsonl"
 
 
 @pytest.fixture

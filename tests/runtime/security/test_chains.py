@@ -10,16 +10,16 @@ from support.secure_jobs import command, ends, keys, parties, well
 from support.waiting import DEADLINE
 
 import pycoll
-from pycoll.control.connection import Denied
-from pycoll.control.dial import dial
-from pycoll.control.server import Listener
-from pycoll.control.sockets import bind
-from pycoll.key import Key
-from pycoll.security.audit import AuditLog
-from pycoll.security.audit_verification import verify
-from pycoll.security.certificates import DER, write_key, write_public
-from pycoll.security.credentials import Credentials
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.control.connection import Denied
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.server import Listener
+from pycoll.runtime.control.sockets import bind
+from pycoll.runtime.security.audit import AuditLog
+from pycoll.runtime.security.audit_verification import verify
+from pycoll.runtime.security.certificates import DER, write_key, write_public
+from pycoll.runtime.security.credentials import Credentials
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 ROOT, PARTNER = certified("CN=root"), certified("CN=partner")
 MIDDLE, SIBLING = certified("CN=middle", ROOT), certified("CN=sibling", ROOT)

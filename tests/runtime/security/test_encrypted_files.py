@@ -18,8 +18,8 @@ from support.launch import run_group
 import pycoll
 from pycoll import _records, cli, loopback, mapreduce
 from pycoll.mapreduce.memory import resident
-from pycoll.security.data_keys import Cipher, Keys
-from pycoll.security.encrypted_streams import SEGMENT, STORED_SEGMENT, EncryptedReader, EncryptedWriter
+from pycoll.runtime.security.data_keys import Cipher, Keys
+from pycoll.runtime.security.encrypted_streams import SEGMENT, STORED_SEGMENT, EncryptedReader, EncryptedWriter
 
 KEY, OTHER = bytes(range(100, 132)), bytes(range(101, 133))
 

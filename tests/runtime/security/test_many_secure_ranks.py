@@ -7,10 +7,10 @@ from support.secure_jobs import ends, events, keys, last_words, parties, well
 from support.waiting import DEADLINE, Flags, until
 
 import pycoll
-from pycoll.bootstrap.group import make_group
-from pycoll.environment.settings import Settings
-from pycoll.security.certificates import DER
-from pycoll.security.credentials import read_revocations
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.security.certificates import DER
+from pycoll.runtime.security.credentials import read_revocations
 
 SIZE, BOB, CAROL = 20, 7, 13  # Neither is a neighbour of rank 0.
 

@@ -6,9 +6,9 @@ import pytest
 from support.secure_jobs import parties
 from support.waiting import until
 
-from pycoll.security.certificates import Identity
-from pycoll.security.policy import Policy
-from pycoll.security.rank_guard import Sources, guard_of_caller, guard_of_rank
+from pycoll.runtime.security.certificates import Identity
+from pycoll.runtime.security.policy import Policy
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller, guard_of_rank
 
 NAMES = ["a", "b", "A", "a b", "a,b", " a", "*", "clinic", "Clinic", "Old Clinic", "Acme", "Acme, Inc.", "a%2Cb"]
 

@@ -18,14 +18,14 @@ from support.secure_jobs import command, ends, keys, last_words, parties, well
 from support.waiting import DEADLINE, Flags, until
 
 import pycoll
-from pycoll.control.dial import dial
-from pycoll.control.server import Listener
-from pycoll.control.sockets import bind
-from pycoll.key import Key
-from pycoll.security.authority import Authority
-from pycoll.security.authority_folder import AuthorityFolder
-from pycoll.security.certificates import DER, identity_of, now, read_certificate, write_key, write_public
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.server import Listener
+from pycoll.runtime.control.sockets import bind
+from pycoll.runtime.security.authority import Authority
+from pycoll.runtime.security.authority_folder import AuthorityFolder
+from pycoll.runtime.security.certificates import DER, identity_of, now, read_certificate, write_key, write_public
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 needs_openssl = pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
 HOLD, REMOVE = x509.ReasonFlags.certificate_hold, x509.ReasonFlags.remove_from_crl
@@ -158,7 +158,7 @@ def test_equal_dates_clocks_and_deltas_lose_no_revocation(guard, first, second, 
 def test_a_list_replaces_others_once_its_date_has_come(guard, monkeypatch):
     running = guard([listing(OLD, {2: HOLD}), listing(OLD, [], 1)])
     assert is_revoked(running)
-    monkeypatch.setattr("pycoll.security.revocations.now", lambda: START + timedelta(hours=2))
+    monkeypatch.setattr("pycoll.runtime.security.revocations.now", lambda: START + timedelta(hours=2))
     running.review()
     assert not is_revoked(running)
 
@@ -288,7 +288,7 @@ def test_the_sender_learns_that_a_member_has_not_taken_a_list(tmp_path, fault, s
 
     def body(rank):
         comm, said = pycoll.init(), []
-        pycoll.logger.log.addFilter(lambda record: said.append(record.getMessage()) or True)
+        pycoll.base.logger.log.addFilter(lambda record: said.append(record.getMessage()) or True)
         if fault == "fails" and rank == 1:
             comm._settings.key.guard.offer_revocations = None
         comm.barrier()

@@ -18,12 +18,12 @@ from support.secure_jobs import Job, command, ends, events, forks, keys, last_wo
 from support.waiting import DEADLINE, Flags, until
 
 import pycoll
-from pycoll.control.connection import Denied
-from pycoll.control.dial import dial
-from pycoll.control.sockets import free_port
-from pycoll.key import Key
-from pycoll.security.guard import Guard
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.control.connection import Denied
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.security.guard import Guard
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 MEMBERS = ("alice", "bob", "carol")
 
@@ -153,7 +153,7 @@ def test_metrics_need_a_certificate(running):
 @pytest.mark.parametrize("transport", ["tcp", "shm"])
 @pytest.mark.parametrize("how", ["evicted", "revoked"])
 def test_a_member_is_put_out_and_stays_out(tmp_path, monkeypatch, how, transport):
-    monkeypatch.setattr("pycoll.trace.observer._SPREADING", DEADLINE)  # Else a busy rank is cut off untold.
+    monkeypatch.setattr("pycoll.runtime.monitor.observer._SPREADING", DEADLINE)  # Else a busy rank is cut off untold.
     with job_of(tmp_path, TRANSPORT=transport) as job:
         parties(tmp_path, dave="member")  # Its list is from before the revocation.
         if how == "evicted":

@@ -16,20 +16,20 @@ from support.secure_jobs import SECRET, command, ends, events, forks, keys, last
 from support.waiting import DEADLINE
 
 import pycoll
-from pycoll.bootstrap.group import make_group
-from pycoll.control.connection import Denied
-from pycoll.control.dial import dial
-from pycoll.control.server import Listener
-from pycoll.control.sockets import bind, free_port
-from pycoll.environment.job_key import job_key
-from pycoll.environment.settings import Settings
-from pycoll.key import Key
-from pycoll.security.authority_folder import AuthorityFolder
-from pycoll.security.certificates import write_public
-from pycoll.security.credentials import Credentials
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.bootstrap.group import make_group
+from pycoll.runtime.control.connection import Denied
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.server import Listener
+from pycoll.runtime.control.sockets import bind, free_port
+from pycoll.runtime.environment.job_key import job_key
+from pycoll.runtime.environment.settings import Settings
+from pycoll.runtime.security.authority_folder import AuthorityFolder
+from pycoll.runtime.security.certificates import write_public
+from pycoll.runtime.security.credentials import Credentials
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
-WORKER = Path(__file__).parents[1] / "workers" / "secure_sum.py"
+WORKER = Path(__file__).parents[2] / "workers" / "secure_sum.py"
 SECURE = {"SECURE": 1, "SECRET": SECRET}
 
 
@@ -82,7 +82,7 @@ def test_ranks_that_disagree_at_a_store(tmp_path, settings, sentence):
 def test_ranks_that_disagree_at_rank_0(settings, callers, callees):
     def body(rank):
         if rank == 0:  # It goes on waiting for a rank that agrees, until its deadline.
-            from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
+            from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
 
             TcpRendezvous._is_late = lambda self: bool(self._listener.refusal)
         pycoll.init()

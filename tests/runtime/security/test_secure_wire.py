@@ -16,11 +16,11 @@ from support.secure_jobs import SECRET, command, events, forks, parties
 from support.waiting import DEADLINE, Flags, until
 
 import pycoll
-from pycoll.control.dial import dial
-from pycoll.control.server import Listener, reply
-from pycoll.control.sockets import bind
-from pycoll.key import Key
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.server import Listener, reply
+from pycoll.runtime.control.sockets import bind
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 WEIGHT, NAME = 1234.5678, "unpublished_layer"
 

@@ -7,12 +7,12 @@ import pytest
 from support.company import certified, leaf, write_identity
 from support.waiting import DEADLINE
 
-from pycoll.control.dial import dial
-from pycoll.control.server import Listener
-from pycoll.control.sockets import bind
-from pycoll.key import Key
-from pycoll.membership.prober import limit_retransmission
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.runtime.control.dial import dial
+from pycoll.runtime.control.server import Listener
+from pycoll.runtime.control.sockets import bind
+from pycoll.runtime.membership.prober import limit_retransmission
+from pycoll.runtime.security.key import Key
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 
 def test_the_kernels_timeout_is_a_connection_error(tmp_path):

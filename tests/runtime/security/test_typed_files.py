@@ -9,14 +9,14 @@ from support.secure_jobs import SECRET, command, ends, parties, well
 from support.waiting import until
 
 import pycoll
-from pycoll.environment.job_key import clear_key
-from pycoll.security.certificates import Identity
-from pycoll.security.data_keys import Keys
-from pycoll.security.party_list import parse_parties
-from pycoll.security.policy import Policy
+from pycoll.runtime.environment.job_key import clear_key
+from pycoll.runtime.security.certificates import Identity
+from pycoll.runtime.security.data_keys import Keys
+from pycoll.runtime.security.party_list import parse_parties
+from pycoll.runtime.security.policy import Policy
 
 #: Commit 479b7b6 wrote it with PYCOLL_SECRET set to SECRET and a line end.
-RELEASED_LOG = Path(__file__).parents[1] / "released" / "audit-untrimmed-secret"
+RELEASED_LOG = Path(__file__).parents[2] / "released" / "audit-untrimmed-secret"
 
 
 def test_a_mistyped_policy_is_refused(tmp_path):

@@ -8,7 +8,7 @@ import torch.distributed as dist  # noqa: E402
 from torch.fx.experimental.proxy_tensor import make_fx  # noqa: E402
 
 import pycoll  # noqa: E402
-from pycoll.torch_internals import operators  # noqa: E402
+from pycoll.runtime.torch_internals import operators  # noqa: E402
 
 
 def test_many_factors():

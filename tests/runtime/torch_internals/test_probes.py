@@ -11,9 +11,9 @@ from support.launch import run_group
 torch = pytest.importorskip("torch")
 from torch.distributed import distributed_c10d as c10d  # noqa: E402
 
+from pycoll.base.logger import log  # noqa: E402
 from pycoll.cli.doctor import check_patches  # noqa: E402
-from pycoll.logger import log  # noqa: E402
-from pycoll.torch_internals import (  # noqa: E402
+from pycoll.runtime.torch_internals import (  # noqa: E402
     all_reduce,
     checkpoint_planners,
     clipping,
@@ -41,7 +41,7 @@ def renamed(old):
     def get_code(loader, _):
         return compile(Path(loader.path).read_text().replace(old, "renamed"), loader.path, "exec")
 
-    return "pycoll.torch_internals.probes.SourceFileLoader", type(
+    return "pycoll.runtime.torch_internals.probes.SourceFileLoader", type(
         "Loader", (probes.SourceFileLoader,), {"get_code": get_code}
     )
 
@@ -95,7 +95,7 @@ def test_a_probe_fails_only_if_torch_changes(name):
 
     in_fork(unchanged)
     in_fork(changed)
-    assert f"| {name} |" in (Path(__file__).parents[2] / "docs/torch-patches.md").read_text()
+    assert f"| {name} |" in (Path(__file__).parents[3] / "docs/torch-patches.md").read_text()
 
 
 def end_profile():

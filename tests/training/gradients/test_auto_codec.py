@@ -19,8 +19,8 @@ from torch import nn  # noqa: E402
 import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll import loopback  # noqa: E402
-from pycoll.gradients import auto_codec  # noqa: E402
-from pycoll.gradients.candidates import AVERAGING, CHOICES  # noqa: E402
+from pycoll.training.gradients.auto import auto_codec  # noqa: E402
+from pycoll.training.gradients.auto.candidates import AVERAGING, CHOICES  # noqa: E402
 
 NONE, INT8, INT4, RESET = CHOICES[:4]
 ANY = {"codec": "auto", "error_reset": True}  # It allows every choice.

@@ -10,10 +10,10 @@ import pytest
 from support.links import link
 
 from pycoll import Elias, Int4
-from pycoll.gradients import auto_codec, step_timer
-from pycoll.gradients.auto_codec import AutoCodec
-from pycoll.gradients.candidates import is_muon
-from pycoll.gradients.link_probe import LinkEstimate, Workload, without_noise
+from pycoll.training.gradients.auto import auto_codec, step_timer
+from pycoll.training.gradients.auto.auto_codec import AutoCodec
+from pycoll.training.gradients.auto.candidates import is_muon
+from pycoll.training.gradients.auto.link_probe import LinkEstimate, Workload, without_noise
 
 COMM = SimpleNamespace(rank=0, size=2, transport="tcp", allreduce=lambda x, op: x)
 EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]

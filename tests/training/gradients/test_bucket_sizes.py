@@ -11,11 +11,11 @@ from support.launch import run_group
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 import pycoll  # noqa: E402
-from pycoll.environment.link_speed import LinkSpeed  # noqa: E402
-from pycoll.gradients.bucket_size import MIB, bucket_bytes, least_bytes  # noqa: E402
 from pycoll.optim.buckets import sizes  # noqa: E402
+from pycoll.runtime.environment.link_speed import LinkSpeed  # noqa: E402
+from pycoll.runtime.torch_internals.codec_option import Option  # noqa: E402
 from pycoll.torch.ddp.default_hook import bucket_mib  # noqa: E402
-from pycoll.torch_internals.codec_option import Option  # noqa: E402
+from pycoll.training.gradients.bucket_size import MIB, bucket_bytes, least_bytes  # noqa: E402
 
 SAMPLE = HERE / "bucket-size-1" / "optimizer.pt"
 SLOW, FAST_AND_FAR = LinkSpeed.rounded(2e6, 0.032), LinkSpeed.rounded(128e6, 0.032)

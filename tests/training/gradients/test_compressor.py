@@ -100,7 +100,7 @@ def test_a_newer_or_damaged_entry_is_refused(key, value, words):
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("codec", ["int8", "elias:2"])
 def test_a_quantizer_follows_the_loss_scale_without_a_second_residual(kind, codec, monkeypatch):
-    monkeypatch.delattr("pycoll.gradients.store.FeedbackStore.begin")  # It takes the copy.
+    monkeypatch.delattr("pycoll.training.gradients.store.FeedbackStore.begin")  # It takes the copy.
 
     def trained(comm, scaler):
         weights, optimizer = make(comm, codec, kind)

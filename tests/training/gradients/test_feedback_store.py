@@ -9,10 +9,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 from pycoll import Compression, InvalidArgument  # noqa: E402
-from pycoll.gradients import saved  # noqa: E402
-from pycoll.gradients.compressor import Compressor  # noqa: E402
-from pycoll.gradients.layout import FlatLayout  # noqa: E402
-from pycoll.gradients.store import FeedbackStore  # noqa: E402
+from pycoll.training.gradients import saved  # noqa: E402
+from pycoll.training.gradients.compressor import Compressor  # noqa: E402
+from pycoll.training.gradients.layout import FlatLayout  # noqa: E402
+from pycoll.training.gradients.store import FeedbackStore  # noqa: E402
 
 A, B, C, BIAS = torch.zeros(2, 3), torch.zeros(2, 2).t(), torch.zeros(1, 2), torch.zeros(2)
 NAMES = {A: "a", B: "b", C: "c", BIAS: "bias"}

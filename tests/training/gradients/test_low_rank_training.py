@@ -164,7 +164,7 @@ def test_other_optimizers_refuse_it(make):
 
 @pytest.mark.extended
 def test_ranks_with_different_processors_keep_equal_weights():
-    run = run_ranks(Path(__file__).parents[1] / "workers" / "unequal_processors.py", 3, timeout=300)
+    run = run_ranks(Path(__file__).parents[2] / "workers" / "unequal_processors.py", 3, timeout=300)
     assert run.ok, run
 
 
@@ -218,7 +218,7 @@ def test_it_trains_what_two_bits_train(task):
     assert held_out_loss(task, CODEC) < 1.25 * held_out_loss(task, "elias:2") < 0.75
 
 
-SAMPLES = {rule: Path(__file__).parents[1] / "released" / f"lowrank-{rule}" / "optimizer.pt" for rule in (1, 2)}
+SAMPLES = {rule: Path(__file__).parents[2] / "released" / f"lowrank-{rule}" / "optimizer.pt" for rule in (1, 2)}
 
 
 def steps_from(state, steps):

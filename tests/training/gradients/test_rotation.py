@@ -16,9 +16,9 @@ from support.sum_order import regrouped  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll import _core, loopback  # noqa: E402
-from pycoll.gradients.rotation import Rotation, first_sketch  # noqa: E402
+from pycoll.training.gradients.rotation import Rotation, first_sketch  # noqa: E402
 
-SAMPLE = Path(__file__).parents[1] / "released" / "rotation-1" / "rotation.npz"
+SAMPLE = Path(__file__).parents[2] / "released" / "rotation-1" / "rotation.npz"
 SHAPES = [(200, 96), (16, 700), (700, 3), (5, 301), (33, 33), (4100, 17)]
 
 
@@ -132,7 +132,9 @@ def test_one_rotated_bit_has_less_error_than_two_plain_ones(shape, dtype):
 @pytest.mark.parametrize("nodes", [[0, 1, 2], [0, 0, 0, 0, 1, 1, 1, 1], [0, 0, 1, 2, 2]], ids=str)
 @pytest.mark.extended
 def test_nothing_is_lost_when_rotations_change(nodes, tmp_path, monkeypatch):
-    monkeypatch.setattr("pycoll.gradients.feedback_rule._BOUND", 1e6)  # These gradients vary enough to be bounded.
+    monkeypatch.setattr(
+        "pycoll.training.gradients.feedback_rule._BOUND", 1e6
+    )  # These gradients vary enough to be bounded.
 
     def body(world):
         torch.set_num_threads(1)

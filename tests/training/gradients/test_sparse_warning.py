@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import pycoll
 import pycoll.torch
-from pycoll.gradients.warnings import warn_if_sparse
+from pycoll.training.gradients.warnings import warn_if_sparse
 
 
 def said(action):

@@ -7,8 +7,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from pycoll import loopback  # noqa: E402
-from pycoll.rank_states import equal_tensors  # noqa: E402
-from pycoll.rank_states.equal_tensors import EqualTensors  # noqa: E402
+from pycoll.training.state import equal_tensors  # noqa: E402
+from pycoll.training.state.equal_tensors import EqualTensors  # noqa: E402
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.bfloat16, torch.int64, torch.complex64], ids=str)

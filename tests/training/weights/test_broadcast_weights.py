@@ -10,10 +10,10 @@ from support.launch import run_group
 
 import pycoll
 from pycoll import _core, broadcast_weights, loopback
-from pycoll.membership.lineage import lineage_of
-from pycoll.weights import receiver
-from pycoll.weights.blocks import BLOCK_BYTES, Block
-from pycoll.weights.transfer import Transfer
+from pycoll.runtime.membership.lineage import lineage_of
+from pycoll.training.weights import receiver
+from pycoll.training.weights.blocks import BLOCK_BYTES, Block
+from pycoll.training.weights.transfer import Transfer
 
 torch = pytest.importorskip("torch")
 

@@ -11,8 +11,8 @@ import pytest
 import pycoll
 from pycoll import broadcast_weights, loopback
 from pycoll.comm import world
-from pycoll.control.sockets import free_port
-from pycoll.weights.receiver import Receiver
+from pycoll.runtime.control.sockets import free_port
+from pycoll.training.weights.receiver import Receiver
 
 torch = pytest.importorskip("torch")
 dist = torch.distributed

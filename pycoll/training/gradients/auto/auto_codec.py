@@ -7,13 +7,13 @@ import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from ..codec import Codec, Int4, Int8
-from ..codec.parse import named
-from ..comm import Communicator
-from ..comm.internal import link_speed
-from ..environment import variables
-from ..logger import log
-from ..messages.state_dicts import Entries
+from ....base.logger import log
+from ....codec import Codec, Int4, Int8
+from ....codec.parse import named
+from ....comm import Communicator
+from ....comm.internal import link_speed
+from ....runtime.environment import variables
+from ...state.state_dicts import Entries
 from .candidates import AVERAGING, CHOICES, EXACT_WORTH, LOW_RANK, LOW_RANK_LOSS, NONE, Choice, cost_of
 from .device_costs import LOW_RANK_HOST_SECONDS, operations_per_second
 from .link_probe import LinkEstimate, Workload, probe

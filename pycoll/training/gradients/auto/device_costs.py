@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from .. import _core
-from ..codec import Codec
+from .... import _core
+from ....codec import Codec
 
 _MOST_ELEMENTS = 1 << 22  # A GPU takes longer for so many than its host does to launch the kernels.
 _REPEATS = 3

@@ -11,10 +11,10 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from ..codec import Codec, most_bytes
-from ..codec.feedback import Feedback
-from ..comm import Communicator
-from ..comm.internal import await_devices
+from ....codec import Codec, most_bytes
+from ....codec.feedback import Feedback
+from ....comm import Communicator
+from ....comm.internal import await_devices
 from .candidates import NONE, WORTHWHILE
 from .device_costs import kernel_seconds
 

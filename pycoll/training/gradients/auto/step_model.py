@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from ..codec import most_bytes
-from ..codec.parse import named
-from ..comm import Communicator
-from ..comm.encoding import encoders_of
+from ....codec import most_bytes
+from ....codec.parse import named
+from ....comm import Communicator
+from ....comm.encoding import encoders_of
+from ..fragments import FRAGMENTS, codec_of_fragment
 from .candidates import EXTRA_STEPS, NONE, RESETTING, Choice, best_of, cost_of, extra_steps_on
-from .fragments import FRAGMENTS, codec_of_fragment
 from .link_probe import LinkEstimate, Workload, reduced
 from .step_timer import StepTime
 

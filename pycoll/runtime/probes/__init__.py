@@ -1,0 +1,1 @@
+"""Measures the links between hosts, and finds the sites."""
