@@ -357,7 +357,6 @@ asan: ## the C++ tests under the address and undefined-behaviour sanitizers
 tsan: ## the C++ tests under the thread sanitizer
 arm-test: ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
 torch-suite: ## PyTorch's own distributed tests over pycoll, and over Gloo
-released-test: ## each release's own examples, snippets and tests against this build; RELEASED="--help" lists the options
 differential: ## 30,000 random torch.distributed programs over pycoll and Gloo
 option-differential: ## 300 random scripts of DDP and FSDP2, on plain Gloo and under --codec; root
 apps-test: ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place

@@ -1,1 +1,1 @@
-"""What torch and JAX load at their start. It lies outside pycoll, so that they import none of pycoll until it is used."""
+"""What torch and JAX load at their start. It lies outside pycoll, which they import only when it is used."""

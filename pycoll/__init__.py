@@ -25,9 +25,9 @@ except ModuleNotFoundError:
         raise ImportError(f"pycoll is not installed, and {__file__} is only its source; run `pip install .`") from None
     from ._build_info import VERSION as __version__
 
-from . import _core, deprecated
+from . import _core
 from ._core import Work
-from .base import lazy
+from .base import lazy, migrations
 from .errors import (
     DeviceError,
     Error,
@@ -110,7 +110,7 @@ _LATER = {
     "weights": ("broadcast_weights",),
 }
 
-deprecated.serve_moved_modules()
+migrations.serve_pickled_modules()
 
 _attribute = lazy.attributes(__name__, _LATER)
 

@@ -79,8 +79,6 @@ WORDS = [
 # Other libraries' names.
 FREE = {"view", "exchange"}  # torch.Tensor.view, X25519PrivateKey.exchange
 FREE |= {"replicate_process_group"}  # of FSDP2
-# Names of earlier releases, which stay for ever.
-RELEASED = {"pycoll/deprecated.py": {"_gate"}, "pycoll/comm/reductions.py": {"everywhere"}}
 CPP = {".h", ".cc", ".cu"}
 # Comments, and texts of one line; a name cannot be in them.
 NOT_CODE = re.compile(r'//[^\n]*|R"\((?:.|\n)*?\)"|"(?:[^"\\\n]|\\.)*"')
@@ -115,7 +113,7 @@ def complaints(root: Path) -> list[str]:
         path = source.relative_to(root).as_posix()
         if source.suffix not in {*CPP, ".py", ".pyi"}:
             continue
-        seen = FREE | RELEASED.get(path, set())
+        seen = set(FREE)
         for number, name in names(source):
             for word in old_words(name):
                 if path.startswith(word.where) and name not in seen:

@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: ${{ inputs.release && 300 || 90 }}
     steps:
       - uses: actions/checkout@v4
-        with: {fetch-depth: 0} # The check of released programs reads them from the history.
+        with: {fetch-depth: 0} # The history shows which tests are new.
       - name: Install nvcc
         run: |
           curl -fsSLO --output-dir /tmp https://developer.download.nvidia.com/compute/cuda/repos/debian12/x86_64/cuda-keyring_1.1-1_all.deb

@@ -124,12 +124,9 @@ PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
 void check_no_codec(const ShortCall& method, const Communicator& communicator, PyObject* keywords) {
   if (method.kind == Kind::allreduce || method.kind == Kind::reduce_scatter || method.kind == Kind::allgather) return;
   for (Py_ssize_t i = 0; keywords && i < PyTuple_GET_SIZE(keywords); ++i)
-    if (PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(keywords, i), "codec") == 0) {
-      const std::string sentence = concat(name_of(method.kind), ": rank ", communicator.world_rank(communicator.rank()),
-                                          " got a codec, which only allreduce, reduce_scatter and allgather take");
-      py::set_error(py::module_::import("pycoll.deprecated").attr("InvalidArgument"), sentence.c_str());
-      throw py::error_already_set();
-    }
+    if (PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(keywords, i), "codec") == 0)
+      throw InvalidArgument(concat(name_of(method.kind), ": rank ", communicator.world_rank(communicator.rank()),
+                                   " got a codec, which only allreduce, reduce_scatter and allgather take"));
 }
 
 // arguments: the communicator first.

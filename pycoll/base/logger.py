@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterable
 from datetime import datetime
 from itertools import groupby
+from types import FrameType
 
 log = logging.getLogger("pycoll")
 _RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID")
@@ -49,6 +50,15 @@ def named_ranks(ranks: Iterable[int]) -> str:
 def counted(number: int, noun: str) -> str:
     """ "1 node", "2 nodes"."""
     return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def level_of_program() -> int:
+    """Returns the `stacklevel` at which the caller's warning names the first line outside pycoll."""
+    level = 1
+    frame: FrameType | None = sys._getframe(1)
+    while frame and frame.f_globals.get("__name__", "").partition(".")[0] == "pycoll":
+        level, frame = level + 1, frame.f_back
+    return level
 
 
 def _add_origin(record: logging.LogRecord) -> bool:

@@ -16,7 +16,6 @@ from pathlib import Path
 from types import ModuleType
 
 from .._build_info import VERSION
-from ..deprecated import keep_abbreviations
 from .error import CommandError
 
 COMMANDS = (
@@ -53,7 +52,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     # To import the other commands would take a fifth of the time in which this one starts.
     for name in words[:1] if words and words[0] in COMMANDS else COMMANDS:
         importlib.import_module(f".{name}", __name__).add_parser(commands)
-    keep_abbreviations(commands.choices)
     own = _own_words(parser, words) if words and words[0] in _START_PROGRAMS else len(words)
     # Commands that start themselves as ranks need the words.
     args = parser.parse_args(words[:own], argparse.Namespace(words=words))

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Literal, overload
 from .. import _core
 from .._core import Work
 from ..base import lazy
-from ..deprecated import warn_of
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts
 from .encoding import checked_codec, chunk_encoding, codecs, encoders_of
@@ -36,7 +35,6 @@ class Reductions(_core.Communicator):
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
-        everywhere: bool = False,
     ) -> Array: ...
     @overload
     def allreduce(
@@ -53,7 +51,6 @@ class Reductions(_core.Communicator):
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
-        everywhere: bool = False,
     ) -> Work: ...
     @_core.short_call
     def allreduce(
@@ -70,7 +67,6 @@ class Reductions(_core.Communicator):
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
-        everywhere: bool = False,
     ) -> Array | Work:
         """Reduces `x` elementwise over all ranks. Every rank gets a bitwise identical result.
 
@@ -83,7 +79,7 @@ class Reductions(_core.Communicator):
         wait: False returns a Work at once; x must then not be accessed until the Work is done.
         codec: the compression, such as pycoll.Int8() or its name, "int8" (f32, f16 or bf16; sum, avg or premul_sum);
         the same on all ranks. If nodes have several ranks, only traffic between nodes is compressed, unless
-        `intra_node` is set, whose former name is `everywhere`.
+        `intra_node` is set.
         feedback: error feedback with as many elements as x; adds its residual to x and stores the new error.
         step: the operation number used to seed random numbers, the same on all ranks; default: the communicator's
         counter.
@@ -91,9 +87,6 @@ class Reductions(_core.Communicator):
         Returns the array with the result, or the Work. float16 and bfloat16 are summed in float32 and rounded once.
         Raises InvalidArgument, MismatchError (ranks called different operations), PeerFailed, Timeout, TransportError.
         """
-        if everywhere:  # A parameter, since a wrapper would slow down every call.
-            warn_of("allreduce", "everywhere=", "intra_node=")
-            intra_node = True
         _check_factor("allreduce", op, factor)
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out

@@ -12,7 +12,6 @@ import numpy as np
 
 from ..base.arguments import check_whole
 from ..comm import Communicator, init
-from ..deprecated import comm_was_first
 from ..errors import InvalidArgument
 
 
@@ -68,7 +67,6 @@ def by_size(sizes: Sequence[float], parts: int, weights: Sequence[float] | None 
     return [sorted(shard) for shard in shards]
 
 
-@comm_was_first
 def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *, seconds: float = 0.2) -> list[float]:
     """Measures calls of `work` per second on all ranks at once, as weights for the functions above and for Batches.
 
@@ -85,7 +83,6 @@ def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *
     return comm.allgather(np.array([calls / (time.perf_counter() - begin)])).tolist()
 
 
-@comm_was_first
 def scale(samples: int, comm: Communicator | None = None) -> float:
     """Returns the factor for this rank's mean loss over `samples` samples that makes the mean over ranks equal the mean
     over all samples.

@@ -7,7 +7,6 @@
 docs/federated.md has the methods and the threat model; docs/federated-deployment.md, the server and its parties.
 """
 
-from ..deprecated import moved_modules_of
 from . import partition
 from .aggregate import Aggregate, Krum, Mean, Median, TooFewUpdates, TrimmedMean
 from .clients import Clients, TorchClients
@@ -20,8 +19,6 @@ from .optimizer import FedAdam, FedAvg, FedAvgM
 from .privacy import Central, Local, Privacy
 from .rounds import Report
 from .sampling import Everyone, Poisson, RandomDropout, Sample, Uniform
-
-__getattr__ = moved_modules_of(__name__)
 
 __all__ = [
     "Aggregate",

@@ -17,7 +17,6 @@ from ..base.arguments import check_whole
 from ..base.logger import log
 from ..comm import Communicator, init
 from ..comm.internal import disable_default_compression
-from ..deprecated import comm_was_first
 from ..errors import InvalidArgument
 from ..runtime.environment.settings import lossless_mode
 from ..runtime.messages.agreement import agreement
@@ -72,7 +71,6 @@ class Federation:
     and change like all weights. The default is "shared", or "local" for clients with `optimizer` or without `loss`.
     """
 
-    @comm_was_first
     def __init__(
         self,
         clients: Clients,

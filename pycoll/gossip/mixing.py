@@ -13,7 +13,6 @@ from ..base.device_arrays import versioned
 from ..codec import Codec, decode, encode, most_bytes
 from ..codec.parse import named
 from ..comm import Communicator, init
-from ..deprecated import comm_was_first
 from ..errors import InvalidArgument, error_context
 from ..runtime.messages.agreement import agreement
 from ..runtime.monitor.codec_span import CodecSpan, in_codec_span
@@ -63,7 +62,6 @@ class Gossip:
         MismatchError: ranks passed different arguments. Raised on every rank.
     """
 
-    @comm_was_first
     def __init__(
         self,
         topology: Topology,

@@ -13,7 +13,6 @@ from ..base.logger import log
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator, init
-from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
 from ..optim.buckets import Named
 from ..optim.checks.divergence import OptionWatch
@@ -64,7 +63,6 @@ class GossipOptimizer(ModelAveragingOptimizer):
         MismatchError: ranks have different models or arguments. Raised on every rank.
     """
 
-    @takes_former_names
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,

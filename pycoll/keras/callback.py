@@ -9,7 +9,7 @@ from typing import Any
 
 import keras
 
-from ..deprecated import level_of_program
+from ..base.logger import level_of_program
 from ..errors import InvalidArgument, MismatchError
 from . import metrics
 from .files import leave_one_writer

@@ -10,8 +10,8 @@ import keras
 import numpy as np
 
 from ..base.formats import check_version
+from ..base.logger import level_of_program
 from ..comm import Communicator
-from ..deprecated import level_of_program
 from ..training.gradients.auto.candidates import CHOICES
 from ..training.gradients.compressor import read_entry
 from ..training.state.state_dicts import Entries

@@ -11,8 +11,8 @@ from typing import Any
 
 from keras import callbacks
 
+from ..base.logger import level_of_program
 from ..comm import Communicator
-from ..deprecated import level_of_program
 
 _PATHS = {callbacks.ModelCheckpoint: "filepath", callbacks.CSVLogger: "filename", callbacks.TensorBoard: "log_dir"}
 _PATHS[callbacks.BackupAndRestore] = "backup_dir"

@@ -10,8 +10,8 @@ from typing import Any
 
 import keras
 
+from ..base.logger import level_of_program
 from ..comm import Communicator
-from ..deprecated import level_of_program
 
 
 def held_by(thing: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:

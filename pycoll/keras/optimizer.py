@@ -14,9 +14,9 @@ import numpy as np
 from keras import ops
 
 from ..base.arguments import check_flag
+from ..base.logger import level_of_program
 from ..base.torch_versions import release_of
 from ..comm import Communicator, init
-from ..deprecated import level_of_program
 from ..errors import Error, InvalidArgument, MismatchError
 from ..runtime.messages.agreement import agreement, all_equal, extremes_of
 from ..training.gradients.warnings import warn_if_sparse

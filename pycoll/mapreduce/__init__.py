@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from ..deprecated import moved_modules_of
 from .job import run
 from .maps import Positions, Words
 from .result import Result, Stats
 from .sources.source import Source, records
 from .sources.tables import csv, parquet
 from .sources.text import jsonl, libsvm, text
-
-__getattr__ = moved_modules_of(__name__)
 
 __all__ = [
     "Positions",

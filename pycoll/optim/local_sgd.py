@@ -9,7 +9,6 @@ import torch
 
 from ..codec import Codec
 from ..comm import Communicator
-from ..deprecated import takes_former_names
 from .buckets import Named
 from .local.fragment import OuterOptimizer
 from .local.optimizer import LocalOptimizer
@@ -60,7 +59,6 @@ class DiLoCo(LocalOptimizer):
         MismatchError: ranks have different models or arguments. Raised on every rank.
     """
 
-    @takes_former_names
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -90,7 +88,6 @@ class LocalSGD(LocalOptimizer):
     This is DiLoCo with an outer step that moves directly to the mean. See DiLoCo for arguments and methods.
     """
 
-    @takes_former_names
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from ..base.arguments import check_whole
+from ..base.logger import level_of_program
 from ..comm import Communicator, init
-from ..deprecated import level_of_program
 from ..errors import InvalidArgument
 from ..optim.buckets import Named
 from ..optim.checks.bypass import BypassWatch

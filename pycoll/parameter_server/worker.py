@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from ..base.arguments import wait_limit
+from ..base.logger import level_of_program
 from ..codec import Codec
-from ..deprecated import level_of_program
 from ..errors import InvalidArgument, Timeout, error_context
 from ..optim.buckets import Named
 from .arguments import check_gradient, limits_of

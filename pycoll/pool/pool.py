@@ -11,7 +11,6 @@ from typing import Any
 from ..base.arguments import check_number, check_whole
 from ..base.threads import start_thread
 from ..comm import Communicator, init
-from ..deprecated import PoolStats
 from ..errors import InvalidArgument
 from ..runtime.messages.agreement import agreement
 from .mapping import Mapping
@@ -161,7 +160,7 @@ class TaskPool(Executor):
         every = [pair.stats() for pair in self._pairs]
         names = ("operations", "wire_bytes", "saved_bytes", "failures")
         sums = {what: sum(each[what] for each in every) for what in names}
-        return PoolStats(sums, tasks={rank: worker.done for rank, worker in self._workers.items()})
+        return {**sums, "tasks": {rank: worker.done for rank, worker in self._workers.items()}}
 
     def __enter__(self) -> TaskPool | None:  # type: ignore[override]
         if self._worker:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from typing import Any
 
-from ..deprecated import level_of_program
+from ..base.logger import level_of_program
 from ..optim.local.optimizer import LocalOptimizer
 
 

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import recursively_apply
 
-from ..deprecated import level_of_program
+from ..base.logger import level_of_program
 
 _STEPS = 3  # in a row before a warning, since the first step of an epoch may broadcast a random state
 

@@ -1,4 +1,4 @@
-"""Writes the public surface of this pycoll, and a sample of each format that it stores, into a new folder."""
+"""Writes a sample of each format that this pycoll stores into a new folder."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from support.launch import run_forked
 from torch.distributed.checkpoint import FileSystemWriter, metadata
 
 import pycoll
-from pycoll.optim import auto_codec
 from pycoll.runtime.membership import former_members
+from pycoll.training.gradients.auto import auto_codec
 
-from . import checkpoints, federations, logistic, reports, secure, surface, trainer, workloads
+from . import checkpoints, federations, logistic, reports, secure, trainer, workloads
 from .workloads import AFTER, BEFORE, Training, numbers
 
 
@@ -166,7 +166,6 @@ def write_deployment(folder: Path, scratch: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m released", description=__doc__)
     parser.add_argument("folder", type=Path, help="tests/released/VERSION")
-    parser.add_argument("--samples-only", action="store_true", help="for a new layout between two releases")
     arguments = parser.parse_args()
     folder = arguments.folder.resolve()
     if folder.exists():
@@ -188,8 +187,6 @@ def main() -> None:
         ranks += run_forked(4, lambda comm: write_sites(comm, folder, Path(scratch)), 300, 120)
     if any(rank.code for rank in ranks):
         sys.exit("".join(rank.output for rank in ranks))
-    if not arguments.samples_only:
-        (folder / "surface.json").write_text(surface.as_text(surface.today()))
     for file in filter(Path.is_file, folder.rglob("*")):
         if found := [text for text in private if text.encode() in file.read_bytes()]:
             sys.exit(f"{file} has {found[0]} in it")

@@ -16,7 +16,7 @@ import keras
 import numpy as np
 
 import pycoll
-from pycoll.optim import auto_codec
+from pycoll.training.gradients.auto import auto_codec
 
 BEFORE, AFTER = range(5), range(5, 9)
 #: Each has the arguments of the optimizer, and those of its wrapper.

@@ -61,16 +61,6 @@ def test_comm_is_optional():
             assert comm is None or comm.default is None, thing
 
 
-def test_the_old_order_works_and_warns():
-    def body(comm):
-        with pytest.deprecated_call(match="scale: comm as the first argument"):
-            assert pycoll.data.scale(comm, 1 + 2 * comm.rank) == [0.5, 1.5][comm.rank]
-        with pytest.deprecated_call(match="Gossip: comm"):
-            assert pycoll.gossip.Gossip(comm, pycoll.gossip.Ring(), codec="int8").codec == pycoll.Int8()
-
-    run_group(2, body)
-
-
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_a_full_state_goes_on_to_the_bit(kind):

@@ -5,12 +5,15 @@ The table has an entry for each public constructor and each collective; a new on
 
 import importlib
 import inspect
+import math
+import time
 from os import getpid
 from tempfile import gettempdir
 from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+from support.launch import run_group
 
 import pycoll
 from pycoll import data, federated, gossip, loopback, mapreduce
@@ -172,3 +175,14 @@ def test_a_different_argument_on_one_rank(name):
     ranks = raised(TABLE[name], TABLE[name].other)
     assert [kind for kind, _ in ranks] == [pycoll.MismatchError] * 3, ranks
     assert len({sentence for _, sentence in ranks}) == 1, ranks
+
+
+def test_an_infinite_timeout_is_no_deadline():
+    def body(comm):
+        with pycoll.TaskPool(comm) as pool:
+            assert not pool or list(pool.map(time.sleep, [0.01], timeout=math.inf)) == [None]
+        work = pycoll.ContinuingCommunicator(comm).allreduce(np.ones(1), wait=False)
+        work.wait(math.inf)
+        assert work.result() == 2
+
+    run_group(2, body)

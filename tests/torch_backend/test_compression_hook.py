@@ -154,3 +154,19 @@ def test_a_codec_that_compresses_nothing_says_so_once():
         assert sum("compresses no" in str(warning.message) for warning in caught) == 1
 
     in_group(body)
+
+
+def test_the_state_of_the_hook_may_come_before_the_process_group(tmp_path):
+    def body(comm):
+        net = torch.nn.Linear(64, 32, bias=False)
+        how = pycoll.Compression(pycoll.TopK(k=1, exact=True), intra_node=True)
+        state = pycoll.torch.state(how, named_parameters=net.named_parameters())
+        torch.distributed.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
+        model = torch.nn.parallel.DistributedDataParallel(net)
+        model.register_comm_hook(state, pycoll.torch.compress_hook)
+        model(torch.ones(64) + comm.rank).sum().backward()
+        assert 0 < net.weight.grad.count_nonzero() <= 2
+        left = comm.allreduce(state.state_dict()["residuals"]["weight"], op="avg")
+        assert (net.weight.grad + left).eq(1.5).all()
+
+    run_group(2, body)

@@ -1,7 +1,7 @@
 # The tests that go beyond `make test`. docs/testing.md explains them.
 
 release-checks:
-	@tools/run_stages.sh build/release-checks slow-test "keras-test PYCOLL_TEST_QUICK=1" released-test asan tsan message-programs slurm-test
+	@tools/run_stages.sh build/release-checks slow-test "keras-test PYCOLL_TEST_QUICK=1" asan tsan message-programs slurm-test
 
 message-programs: $(OPENMPI)/build $(OPENMPI)/test
 	cd tests && ../.venv/bin/python -m message_programs
@@ -96,11 +96,8 @@ torch-suite: $(OPENMPI)/build $(OPENMPI)/demo
 	mkdir -p out
 	.venv/bin/python tests/torch_suite.py --json out/torch-suite.json
 
-RELEASED ?=
-# Tests of old releases dial made-up hosts. Root can keep them in a network that has nothing but loopback.
+# Some tests name made-up hosts. Root can keep them in a network that has nothing but loopback.
 LOOPBACK_ONLY = $(if $(shell unshare --net ip link set lo up 2>/dev/null && echo yes),unshare --net sh -c 'ip link set lo up && exec "$$@"' -)
-released-test: $(PY_TEST_NEEDS)
-	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m released_programs $(RELEASED)
 
 DIFFERENTIAL ?=
 differential: $(OPENMPI)/build $(OPENMPI)/test

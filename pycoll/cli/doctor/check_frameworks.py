@@ -14,7 +14,7 @@ SECONDS = 90
 # It makes no backend and starts no coordinator, so it opens no connection.
 JAX = """
 import jax, importlib.metadata, pycoll.jax.replace
-assert any(each.value == "_pycoll_startup.jax" for each in importlib.metadata.entry_points(group="jax_plugins")), "no plugin"
+assert "pycoll" in importlib.metadata.entry_points(group="jax_plugins").names, "no plugin"
 assert pycoll._jax.is_loaded(), "jaxlib has not loaded pycoll's library"
 jax.config.update("jax_cpu_collectives_implementation", "mpi")
 print("jaxlib loads pycoll's collectives")

@@ -48,8 +48,7 @@ def main(args: argparse.Namespace) -> int:
         checks += [*check_machine.everything(args.ranks), *check_ranks.everything()]
     checks.append(check_security.encryption(between_hosts=bool(entries)))
     if args.json:
-        # The first release called the fix "mend", and its scripts read that key.
-        print(json.dumps([dataclasses.asdict(check) | {"mend": check.fix} for check in checks], indent=2))
+        print(json.dumps([dataclasses.asdict(check) for check in checks], indent=2))
     else:
         show(checks)
     return int(any(check.status == "fail" for check in checks))

@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from ...base.logger import counted
-from ...deprecated import keep_abbreviations
 from ...errors import InvalidArgument
 from ...runtime.control.sockets import master_port
 from ...runtime.environment.ancestors import TASK
@@ -226,7 +225,6 @@ def run_command(ranks: int, words: Sequence[str]) -> int:
     parser = argparse.ArgumentParser()
     commands = parser.add_subparsers()
     add_parser(commands)
-    keep_abbreviations(commands.choices)
     # In a Slurm job, ranks that srun starts would have their numbers before each line of a table.
     launcher = "mpi" if choose("auto") else "env"
     args = parser.parse_args(["run", "-q", "--launcher", launcher, "-n", str(ranks), "-m", "pycoll.cli"])

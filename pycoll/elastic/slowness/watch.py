@@ -13,7 +13,6 @@ import numpy as np
 from ...base.arguments import check_name, check_whole
 from ...base.logger import log
 from ...comm import Communicator, init
-from ...deprecated import comm_was_first
 from ...errors import Error, InvalidArgument
 from ...runtime.membership.confirmation import LOSSES, confirm
 from ...runtime.messages.agreement import agreement
@@ -68,7 +67,6 @@ class SlownessWatch:
         MismatchError: ranks have different windows.
     """
 
-    @comm_was_first
     def __init__(
         self,
         optimizer: Any = None,

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from ...base.device_arrays import lacks_storage
-from ...deprecated import level_of_program
+from ...base.logger import level_of_program
 from ...errors import InvalidArgument
 from ...training.gradients.layout import is_dense
 from ..buckets import Named

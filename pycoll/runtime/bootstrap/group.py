@@ -14,7 +14,7 @@ from functools import cache, partial, reduce
 from operator import or_
 from typing import Any, NamedTuple
 
-from ... import _core, deprecated
+from ... import _core
 from ...base.device_arrays import has_kernels
 from ...base.logger import counted, log
 from ...errors import Error, InvalidArgument, MismatchError, TransportError
@@ -400,7 +400,7 @@ def _want_same_settings(facts: list[dict[str, Any]]) -> None:
             if value != facts[0]["agreed"][name]:
                 raise MismatchError(f"init: {name} differs between rank {rank} and rank 0, wanted the same on all")
         if fact["settings"] != facts[0]["settings"]:
-            raise deprecated.MismatchError(
+            raise MismatchError(
                 f"init: rank {rank} has transport and algo {fact['settings']}, rank 0 {facts[0]['settings']}; "
                 "PYCOLL_TRANSPORT and PYCOLL_ALGO must be the same on all ranks"
             )

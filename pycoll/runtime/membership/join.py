@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ...base.logger import counted, log, set_rank
-from ...errors import Error, MismatchError, TransportError
+from ...errors import Error, TransportError
 from ..bootstrap import tcp_link
 from ..bootstrap.group import make_group
 from ..bootstrap.link_extension import Extension
@@ -144,8 +144,6 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
             tcp_link.keep(grown._roster.tcp_link, extension)
             note_member(invitation.numbers[invitation.rank])
             return grown
-        except MismatchError:  # The one for different settings is a TransportError too, and no attempt would mend it.
-            raise
         except (*LOSSES, TransportError) as error:  # A member was lost just then; the others admit newcomers again.
             log.warning("init: joining as rank %d was interrupted: %s", invitation.rank, error)
             failure = str(error)

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ...deprecated import level_of_program
+from ...base.logger import level_of_program
 from . import warn_unsupported
 
 #: It marks a dict. In a loaded one it is the only key, and has a tuple of one state for each rank that was read.

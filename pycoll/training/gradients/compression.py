@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ...base.arguments import check_name, check_number
 from ...base.formats import Versioned
+from ...base.migrations import lift_fields
 from ...codec import Codec
 from ...codec.parse import named
-from ...deprecated import has_former_fields
 from ...errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 _COMPRESSED = {"float32": 4, "float16": 2, "bfloat16": 2}  # bytes of an element
 
 
-@has_former_fields
 @dataclass(frozen=True)
 class Compression(Versioned):
     """A codec, and the options with which a DistributedOptimizer applies it.
@@ -62,6 +61,9 @@ class Compression(Versioned):
         check_number("Compression", "momentum", self.momentum, least=0, below=1)
         check_number("Compression", "clip_norm", self.clip_norm, least=0)
         check_number("Compression", "dense_below", self.dense_below, least=0)
+
+    def __setstate__(self, state: Any) -> None:
+        super().__setstate__(lift_fields(state) if isinstance(state, dict) else state)
 
     def takes(self, parameter: torch.Tensor) -> bool:
         """True if the parameter's gradient is compressed. Arrays of NumPy and variables of Keras work too."""

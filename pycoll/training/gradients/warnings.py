@@ -6,8 +6,8 @@ import warnings
 from collections.abc import Iterable
 from typing import Any
 
+from ...base.logger import level_of_program
 from ...codec import Codec
-from ...deprecated import level_of_program
 from .compression import Compression
 
 

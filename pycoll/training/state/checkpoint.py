@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from ...base.logger import level_of_program
 from ...comm import Communicator
-from ...deprecated import level_of_program
 from ...runtime.torch_internals.checkpoint_planners import BY_RANK
 from .state_dicts import Entries
 from .torch_checkpoint import unpack

@@ -7,9 +7,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ...base.logger import counted, named_ranks
+from ...base.logger import counted, level_of_program, named_ranks
 from ...comm import Communicator
-from ...deprecated import level_of_program
 from ...errors import MismatchError
 from ...runtime.environment.settings import on_divergence
 

@@ -6,9 +6,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.launch import available, mpi_kind, run_command, run_ranks
+from support.launch import FileRendezvous, available, mpi_kind, run_command, run_group, run_ranks
 
+import pycoll
+from pycoll.runtime.bootstrap.group import make_group
 from pycoll.runtime.control.sockets import free_port
+from pycoll.runtime.environment.settings import Settings
 
 WORKER = Path(__file__).parents[2] / "workers" / "start.py"
 LAUNCHED = re.compile("OMPI_|PMI|PMIX|PRTE|PYCOLL_(?!TEST_)|RANK$|WORLD_SIZE|MASTER_")
@@ -261,3 +264,12 @@ def test_nothing_is_left_behind(launcher, case, words):
         assert words in run.stdout + run.stderr, run
     assert shared_memory() <= before
     assert run.leftovers == []
+
+
+def test_different_settings_are_a_mismatch(tmp_path):
+    def body(comm):
+        settings = Settings(60, algo=["ring", "tree"][comm.rank])
+        with pytest.raises(pycoll.MismatchError, match="PYCOLL_ALGO must be the same"):
+            make_group(FileRendezvous(tmp_path, comm.rank, 2, 60), settings)
+
+    run_group(2, body)
