@@ -107,7 +107,7 @@ _LATER = {
     "optim": ("Compression", "DiLoCo", "DistributedOptimizer", "LocalSGD", "ShardedOptimizer", "SparseLoCo"),
     "parameter_server": ("PSOptimizer", "ParameterServer"),
     "pool": ("TaskPool",),
-    "weights": ("broadcast_weights",),
+    "training.weights": ("broadcast_weights",),
 }
 
 migrations.serve_pickled_modules()
