@@ -5,7 +5,7 @@ project(pycoll LANGUAGES C CXX)
 
 option(PYCOLL_WERROR "Warnings are errors" OFF)
 option(PYCOLL_TESTS "Build the C++ tests" OFF)
-option(PYCOLL_BENCH "Build what bench/peers.py measures" OFF)
+option(PYCOLL_BENCH "Build what bench/run.py peers measures" OFF)
 option(PYCOLL_PYTHON "Build the Python modules" ON)
 option(PYCOLL_MPI "Build the MPI transport if an MPI is found" ON)
 if("$ENV{PYCOLL_CUDA}" STREQUAL "")

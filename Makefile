@@ -205,7 +205,7 @@ cpp-test: build/core ## the C++ tests
 
 comma := ,
 bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, compared with mpi4py and Gloo; 8 minutes; out/ordinary.json and .png
-	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
+	.venv/bin/python bench/run.py ordinary --plot out/ordinary.png
 
 # These modules only have to be right, and compile in half the time without optimization.
 wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows the first tutorial

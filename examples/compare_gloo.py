@@ -2,8 +2,8 @@
 
     pycoll run --bind none -n 2 examples/compare_gloo.py
 
-The backends take turns. Inputs are written before each call, and every result is checked. bench/ordinary.py measures
-more calls and sizes, and MPI too. Ranks are left unbound, since Gloo has several threads in each.
+The backends take turns. Inputs are written before each call, and every result is checked. bench/run.py ordinary
+measures more calls and sizes, and MPI too. Ranks are left unbound, since Gloo has several threads in each.
 """
 
 import itertools

@@ -1,6 +1,6 @@
 """Compares the predictions of `pycoll advise`, calibrated on 2 hosts, with runs on 4 to 16. Needs root.
 
-    sudo .venv/bin/python bench/predictions.py --json out/predictions.json
+    sudo .venv/bin/python bench/run.py predictions --json out/predictions.json
 
 The links are slow, so that the cores that all hosts share do not limit them. The exit code is 1 if the median error is
 above 10 %.

@@ -1,7 +1,7 @@
 """Compares the predictions of `pycoll advise` with SimGrid, which replays the recorded schedules of all ranks.
 
     make simgrid
-    python bench/predictions_simgrid.py --python /usr/bin/python3 --ranks 256
+    python bench/run.py predictions_simgrid --python /usr/bin/python3 --ranks 256
 
 A prediction follows rank 0 alone, and takes it that all ranks do the same. SimGrid matches every send with its receive,
 and shares the links among the flows by its own model. The exit code is 1 if the two differ by more than 5 %.

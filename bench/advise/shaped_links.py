@@ -1,6 +1,6 @@
 """Checks pycoll's link measurements, predictions and throughput against known link rates. Needs root.
 
-    sudo .venv/bin/python bench/shaped_links.py
+    sudo .venv/bin/python bench/run.py shaped_links
 
 The exit code is 1 if a target is missed, as it may be on a busy machine.
 """

@@ -1,8 +1,8 @@
 """The default all-reduce beside every algorithm that a call can name, on emulated hosts with one rank each.
 
-    sudo .venv/bin/python bench/algorithms.py --json out/algorithms.json --plot out/algorithms.png
+    sudo .venv/bin/python bench/run.py algorithms --json out/algorithms.json --plot out/algorithms.png
 
-    sudo .venv/bin/python bench/algorithms.py --hosts 12 --rate 100mbit --delay 5ms --sizes 1K,64K,1M
+    sudo .venv/bin/python bench/run.py algorithms --hosts 12 --rate 100mbit --delay 5ms --sizes 1K,64K,1M
 
 Each algorithm first sums float32 in place over TCP, and every element is checked. Then they take turns in random order.
 A turn is a block of calls in a row, which drains the links' token buckets. Times are medians over turns, in ms a call.
@@ -21,7 +21,7 @@ calls after a first one, and its bound is one delay plus the fewest bytes that t
 what a host's interface carried, over those bytes. On distant hosts, the longer all-reduce is also compared with the
 faster of two plain programs, with CUBIC and with BBR, which move its bytes over one connection for each pair.
 
-    sudo .venv/bin/python bench/algorithms.py --slow-links
+    sudo .venv/bin/python bench/run.py algorithms --slow-links
 
 JSON: {"schema": "pycoll-algorithms/1", "environment", "settings", "results": [{"hosts", "rate", "delay", "bytes",
 "default", "turns", "us": {algorithm: us}}]}, or with --slow-links {"schema": "pycoll-slow-links/1", "environment",

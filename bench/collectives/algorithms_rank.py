@@ -1,4 +1,4 @@
-"""One rank of bench/algorithms.py."""
+"""One rank of bench/run.py algorithms."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """What an all-reduce in the background takes from a computation on the same core, over TCP, TLS and MPI. Needs root.
 
-    cd bench && sudo ../.venv/bin/python -m collectives.background --json ../out/background.json
+    sudo .venv/bin/python bench/run.py background --json out/background.json
 
 Two emulated hosts have one core each. Each rank multiplies matrices while random bytes are summed with wait=False, for
 about 1.5 s of the link. The loss is the share of products that it has fewer than just before. That includes the
@@ -25,7 +25,7 @@ from harness import machine
 from harness.command import parser_with_json, say
 from harness.document import save, settings_of
 from harness.hosts import Hosts, bits, mpirun, output_of, require_hosts
-from harness.launch import python_command
+from harness.launch import rank_command
 
 TRANSPORTS = {
     "tcp": ["PYCOLL_TRANSPORT=tcp"],
@@ -84,7 +84,7 @@ def main() -> None:
     require_hosts()
     environment = machine.summary()
     for rate, transport in itertools.product(args.rates, args.transports):
-        program = python_command("-m", "collectives.background", "--rates", rate, "--turns", args.turns)
+        program = rank_command("run.py", "background", "--rates", rate, "--turns", args.turns)
         with Hosts(2, rate) as hosts:
             done = mpirun(hosts, ["env", "OPENBLAS_NUM_THREADS=1", *TRANSPORTS[transport], *program], 300)
         found = json.loads(output_of("mpirun", [done]).splitlines()[-1])
@@ -92,7 +92,3 @@ def main() -> None:
         line = "{rate} {transport}: {seconds:.2f} s, {loss:.0%} lost, {cpu_seconds:.2f} s of CPU, {wakeups:.0f} wakeups"
         say(line.format_map(results[-1]))
     return save(args.json, "pycoll-background/1", environment, settings=settings_of(args), results=results)
-
-
-if __name__ == "__main__":
-    main()

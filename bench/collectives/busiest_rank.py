@@ -1,6 +1,6 @@
 """The busiest rank's CPU time in a call, on hosts of many ranks, beside mpi4py in the same processes. Needs root.
 
-    cd bench && sudo ../.venv/bin/python -m collectives.busiest_rank --json ../out/busiest-rank.json
+    sudo .venv/bin/python bench/run.py busiest_rank --json out/busiest-rank.json
 
 Where ranks share cores, a call's duration is the work of all of them, but a cluster waits for the busiest one. A rank's
 CPU time includes its polling. The libraries take turns over an unlimited link, with their defaults, and medians count.
@@ -28,7 +28,7 @@ from harness.calls import Checked
 from harness.command import parser_with_json, sizes
 from harness.document import save, settings_of
 from harness.hosts import Hosts, output_of, require_hosts
-from harness.launch import ONE_THREAD, python_command
+from harness.launch import ONE_THREAD, rank_command
 from harness.libraries import Mpi4py, Pycoll
 from harness.targets import Targets
 from harness.turns import take_turns
@@ -72,7 +72,7 @@ def main() -> None:
     if "OMPI_COMM_WORLD_RANK" in os.environ:
         return run_rank(args)
     require_hosts()
-    environment, program = machine.summary(), python_command("-m", "collectives.busiest_rank", *sys.argv[1:])
+    environment, program = machine.summary(), rank_command("run.py", "busiest_rank", *sys.argv[1:])
     with Hosts(args.hosts, "none") as hosts:
         done = hosts.run(hosts.ranks(Path(sys.prefix), args.each, program), 600, ONE_THREAD)
     found = json.loads(output_of("mpirun", [done]).splitlines()[-1])
@@ -81,7 +81,3 @@ def main() -> None:
         targets.check(what, each["pycoll_us"] / each["mpi4py_us"], most=1.2)
     save(args.json, "pycoll-busiest-rank/1", environment, settings=settings_of(args), **found)
     return targets.exit()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,10 +1,10 @@
 """In-place float32 all-reduce between hosts over rate-limited links: pycoll compared with MPI and Gloo.
 
-    sudo .venv/bin/python bench/hosts.py --hosts 2,4 --rates 1gbit,10gbit --mpi .venv --mpi .venv-mpich --json out.json
+    sudo .venv/bin/python bench/run.py hosts --hosts 2,4 --rates 1gbit,10gbit --mpi .venv --mpi .venv-mpich
 
-    sudo .venv/bin/python bench/hosts.py --rates 100mbit --delay 25ms --loss 0.1% --congestion cubic --sizes 64K,16M
+    sudo .venv/bin/python bench/run.py hosts --rates 100mbit --delay 25ms --loss 0.1% --congestion cubic --sizes 64K,16M
 
-    sudo .venv/bin/python bench/hosts.py --hosts 2 --rates 1gbit --flow-rate 250mbit --sizes 16M
+    sudo .venv/bin/python bench/run.py hosts --hosts 2 --rates 1gbit --flow-rate 250mbit --sizes 16M
 
 Hosts are network namespaces of this machine (tools/hosts), so it needs root and iproute2. For each number of hosts and
 rate they are made, and every MPI starts its ranks on them once: in those processes pycoll and the MPI's own allreduce

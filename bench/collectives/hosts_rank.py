@@ -1,4 +1,4 @@
-"""One rank of bench/hosts.py: "hosts_rank.py 65536,1048576 auto,ring 1.5". Rank 0 prints JSON for each size."""
+"""One rank of bench/run.py hosts: "hosts_rank.py 65536,1048576 auto,ring 1.5". Rank 0 prints JSON for each size."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Throughput of a 32 MiB MPI exchange between two hosts, by segment size and segments in flight. Needs root.
 
-    sudo .venv/bin/python bench/hosts_segments.py [RATE]      prints Gbit/s of payload each way; RATE is 1gbit
+    sudo .venv/bin/python bench/run.py hosts_segments [RATE]      prints Gbit/s of payload each way; RATE is 1gbit
 
 Plain MPI_Isend and MPI_Irecv, tested in the order posted, as a transport does. Segments and depth of
 csrc/transport/mpi/mpi.cc come from here.
@@ -13,10 +13,9 @@ import os
 import time
 
 import numpy as np
-from harness import BENCH
 from harness.command import parser_of
 from harness.hosts import Hosts, mpirun, output_of, require_hosts
-from harness.launch import python_command
+from harness.launch import rank_command
 
 BYTES = 32 << 20
 SEGMENTS = (15, 30, 60, 128, 256, 1024, 4096)  # KiB
@@ -71,6 +70,6 @@ def main() -> None:
         return
     require_hosts()
     with Hosts(2, args.rate) as hosts:
-        result = mpirun(hosts, python_command(BENCH / "hosts_segments.py", "--rank"), 300)
+        result = mpirun(hosts, rank_command("run.py", "hosts_segments", "--rank"), 300)
     print(f"# {args.rate}; segments in flight: {', '.join(map(str, DEPTHS))}")
     print(output_of("the exchange", [result]), end="")

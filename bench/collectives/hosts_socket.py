@@ -1,4 +1,4 @@
-"""What plain TCP does on the hosts of bench/hosts.py: each sends to the next and receives from the one before, at once.
+"""What plain TCP does on the hosts of hosts.py: each sends to the next and receives from the one before, at once.
 
 hosts_socket.py INDEX BYTES NAME0 NAME1 ...      on every host; index 0 prints JSON: {"us": of each turn,
 "round_us": that 8 bytes take from host to host and back to the first, median}

@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from importlib.metadata import version
 from itertools import pairwise
 
-from harness import command, document, machine
+from harness import BENCH, command, document, machine
 from harness.processes import ProcessTree
 from harness.targets import Targets
 
@@ -101,7 +101,8 @@ def main() -> None:
     runs: dict[str, list[dict[str, float]]] = {way: [] for way in WAYS}
     for way in [*WAYS] * args.runs:
         bind = args.bind if WAYS[way] else "none"
-        done = launch.run(*WAYS[way], "--launcher", "env", "--bind", bind, *sys.argv, "--rank")
+        program = [str(BENCH / "run.py"), "jax_collectives", *sys.argv[1:], "--rank"]
+        done = launch.run(*WAYS[way], "--launcher", "env", "--bind", bind, *program)
         if done.returncode or ("REPLACE_JAX is on" in done.stderr) != bool(WAYS[way]):
             command.fail(f"{way}: {done.stderr[-2000:]}")
         command.say(f"{way}: run {len(runs[way]) + 1} of {args.runs}")

@@ -1,6 +1,6 @@
 """Ring and tree all-reduce over the MPI transport, beside Open MPI forced to the same algorithm or the nearest.
 
-    cd bench && ../.venv/bin/python -m collectives.mpi_algorithms --json ../out/mpi-algorithms.json
+    .venv/bin/python bench/run.py mpi_algorithms --json out/mpi-algorithms.json
 
 Open MPI has a ring and a segmented ring, of which the one that leaves pycoll less of a lead counts. It has no double
 binary tree, so the tree's peer is a segmented reduce and broadcast on one binary tree. All ranks are on this machine,
@@ -27,7 +27,7 @@ from harness import machine
 from harness.calls import Cell, Timer
 from harness.command import fail, parser_with_json, say, sizes
 from harness.document import save, settings_of
-from harness.launch import AS_ROOT, ONE_THREAD, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, python_command
+from harness.launch import AS_ROOT, ONE_THREAD, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, rank_command
 from harness.libraries import Mpi4py, Pycoll
 from harness.targets import Targets
 
@@ -67,7 +67,7 @@ def measure(args: argparse.Namespace, network: str, ranks: int, algo: str, peer:
     variables |= OVERSUBSCRIBED["openmpi"] if is_crowded else {}
     options = ["--algos", algo, "--sizes", ",".join(map(str, args.sizes)), "--seconds", args.seconds]
     mpirun = [str(Path(sys.prefix, "bin", "mpirun")), "-n", str(ranks), *(OPEN_MPI_OPTIONS if is_crowded else ())]
-    line = [*mpirun, *python_command("-m", "collectives.mpi_algorithms", *options)]
+    line = [*mpirun, *rank_command("run.py", "mpi_algorithms", *options)]
     done = subprocess.run(line, env=os.environ | variables, capture_output=True, text=True, timeout=600, check=False)
     if done.returncode:
         fail(f"mpirun failed: {done.stdout}{done.stderr}")
@@ -100,7 +100,3 @@ def main() -> None:
         targets.check(f"{algo} over {network}, geometric mean", statistics.geometric_mean(ratios), least=0.95)
     save(args.json, "pycoll-mpi-algorithms/1", environment, settings=settings_of(args), results=results)
     return targets.exit()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,6 @@
 """The MPI transport of two ranks, beside mpi4py and beside the most that its guarantees allow.
 
-    mpirun -n 2 --mca pml ob1 --mca btl tcp,self python bench/mpi_bound.py 600,24000,400000,3000000,20000000
+    mpirun -n 2 --mca pml ob1 --mca btl tcp,self python bench/run.py mpi_bound 600,24000,400000,3000000,20000000
 
 The bound is bench/native/mpi_bound.c, which is compiled with mpicc. It has no timeouts, no checks and no binding.
 Inputs are written before each call, and results are checked. Figures are mpi4py's median time over the other's.

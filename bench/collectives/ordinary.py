@@ -1,10 +1,10 @@
 """Every collective called from Python: pycoll compared with mpi4py on Open MPI, mpi4py on MPICH, and Gloo.
 
-    python bench/ordinary.py
-    python bench/ordinary.py --settings shm2 --arrays numpy-float32 --peers openmpi
-    python bench/ordinary.py --settings tcp --calls allreduce,sendrecv --sizes 1K,1M --seconds 0.5 --times
-    python bench/ordinary.py --settings 2x4-mpi,2x4-tcp    # two emulated hosts of four ranks, which need root
-    python bench/ordinary.py --show out/ordinary.json
+    python bench/run.py ordinary
+    python bench/run.py ordinary --settings shm2 --arrays numpy-float32 --peers openmpi
+    python bench/run.py ordinary --settings tcp --calls allreduce,sendrecv --sizes 1K,1M --seconds 0.5 --times
+    python bench/run.py ordinary --settings 2x4-mpi,2x4-tcp    # two emulated hosts of four ranks, which need root
+    python bench/run.py ordinary --show out/ordinary.json
 
 Inputs are written before each call, and every element of its output is checked after it. The status is 1 if a target
 is missed, a result is wrong or ranks fail. bench/results/README.md describes the method.

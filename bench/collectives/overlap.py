@@ -1,6 +1,6 @@
 """Overlap of an asynchronous all-reduce with other work, and the wake-up latency of the progress thread.
 
-    pycoll run -n 2 bench/overlap.py
+    pycoll run -n 2 bench/run.py overlap
 
 An allreduce of 64 MiB and something else of the same length are to take less than 1.2 times the longer of the two. Each
 rank moves its data by a thread of its own, so computing is tried only where the ranks have two cores each; else they

@@ -1,8 +1,8 @@
 """pycoll beside Open MPI, MPICH, Intel MPI, oneCCL, mpi4py and torch + Gloo, in one run, in turn.
 
-    python bench/peers.py
-    python bench/peers.py --ranks 2 --collectives allreduce --sizes 8,1K,64K,1M --contestants 'pycoll|Open MPI'
-    python bench/peers.py --show bench/results/peers-2-ranks.json
+    python bench/run.py peers
+    python bench/run.py peers --ranks 2 --collectives allreduce --sizes 8,1K,64K,1M --contestants 'pycoll|Open MPI'
+    python bench/run.py peers --show bench/results/peers-2-ranks.json
 
 The peers are fetched from PyPI into out/peers/ at the first run, each into an environment of its own. A library that
 is unavailable, crashes, hangs or returns a wrong result is reported and excluded. bench/results/README.md describes the

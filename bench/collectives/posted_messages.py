@@ -1,6 +1,6 @@
 """Many posted messages between two ranks of torch.distributed: pycoll beside Gloo.
 
-    pycoll run -n 2 bench/posted_messages.py
+    pycoll run -n 2 bench/run.py posted_messages
 
 Each rank posts so many receives and as many sends of one number, then waits for all. The tags are all equal, or all
 different and received in the reverse order. Times are the slower rank's, medians of three turns, and results are

@@ -1,8 +1,8 @@
 """Startup, all-reduce and recovery times with up to 1,024 local ranks, compared with Open MPI and Gloo.
 
-    python bench/scale.py --json out/scale.json
-    python bench/scale.py pycoll-tcp:64,256 gloo:64
-    python bench/scale.py pycoll-secure:256  # counts connections, and admits the last rank later
+    python bench/run.py scale --json out/scale.json
+    python bench/run.py scale pycoll-tcp:64,256 gloo:64
+    python bench/run.py scale pycoll-secure:256  # counts connections, and admits the last rank later
 
 Each rank is a process with NumPy. pycoll's may have 1,024 descriptors, soft and hard. docs/scale.md has the method.
 The exit code is 1 if a target is missed or a run of pycoll fails.

@@ -1,4 +1,4 @@
-"""One rank of bench/scale.py: starts when all are ready, sums, and appends what that cost to the file `rows`."""
+"""One rank of bench/run.py scale: starts when all are ready, sums, and appends what that cost to the file `rows`."""
 
 from __future__ import annotations
 

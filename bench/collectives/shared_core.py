@@ -1,6 +1,6 @@
 """A 64 KiB all-reduce of torch.distributed on two unbound ranks that the scheduler has put on one core.
 
-    pycoll run --bind none -n 2 bench/shared_core.py
+    pycoll run --bind none -n 2 bench/run.py shared_core
 
 Each turn binds the ranks to the same core or to different ones, and times a few calls with a barrier before each.
 "One core" gives the ranks their affinity back first, so that they may leave that core; "bound to one core" does not.

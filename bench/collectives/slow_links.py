@@ -1,4 +1,4 @@
-"""`bench/algorithms.py --slow-links`: the default beside the fastest named algorithm, the bound and plain sockets."""
+"""`algorithms --slow-links`: the default beside the fastest named algorithm, the bound and plain sockets."""
 
 from __future__ import annotations
 

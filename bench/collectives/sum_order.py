@@ -1,6 +1,6 @@
 """Collectives between sites, the search for sites, and the price of invariant sums. Needs root.
 
-    python bench/sum_order.py
+    python bench/run.py sum_order
 
 Hosts are network namespaces with one rank each, and links inside a site are unlimited. Each site has its own link of
 --mbit to the others. A bound is the time of the bytes that the busiest of these links must carry. Results are checked,

@@ -1,4 +1,4 @@
-"""A rank of bench/sum_order.py: `sum_order.py search`, `sites` or `invariant`. Rank 0 prints a JSON line."""
+"""A rank of bench/run.py sum_order: `sum_order_rank.py search`, `sites` or `invariant`. Rank 0 prints a JSON line."""
 
 from __future__ import annotations
 

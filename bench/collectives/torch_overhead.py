@@ -1,6 +1,6 @@
 """Latency of short torch.distributed calls over pycoll, compared with a no-op backend and Gloo.
 
-    torchrun --nproc-per-node=2 bench/torch_overhead.py
+    torchrun --nproc-per-node=2 bench/run.py torch_overhead
 
 The backend that does nothing returns one ready Work, so its time is that of torch's own Python; "reading" also reads
 the call's options. Rounds of the contestants in turn; the slowest rank's microseconds a call, medians over the rounds.

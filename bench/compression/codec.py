@@ -1,7 +1,7 @@
 """Measures the kernels of the dense codecs and of TileTopK on one thread against the memory bandwidth of that thread.
 
-    python bench/codec.py --elements 10M,100M --pages huge --json out.json
-    python bench/codec.py --elements 10M --codecs int2,tiles
+    python bench/run.py codec --elements 10M,100M --pages huge --json out.json
+    python bench/run.py codec --elements 10M --codecs int2,tiles
 
 Builds and runs bench/native/codec_blocks.cc. Columns:
     codec, direction, elements    what is measured; blocks of 256 elements, of int2 128; tiles of 4096 in 2 bits.

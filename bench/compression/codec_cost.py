@@ -1,6 +1,6 @@
 """What codecs cost the processors: bfloat16 beside float32 between two hosts, and two threads beside one. Needs root.
 
-    cd bench && sudo ../.venv/bin/python -m compression.codec_cost --json ../out/codec-cost.json
+    sudo .venv/bin/python bench/run.py codec_cost --json out/codec-cost.json
 
 An all-reduce averages Gaussian numbers with error feedback over an unlimited link, and the busiest rank's CPU time
 counts. Threads encode one array, beside a plain copy in as many parts. All take turns, and medians count. The exit code
@@ -99,7 +99,3 @@ def main() -> None:
         targets.check(f"{codec}: two threads over one", gain, least=min(1.7, bound))
     save(args.json, "pycoll-codec-cost/1", environment, settings=settings_of(args), allreduce=costs, threads=threads)
     targets.exit()
-
-
-if __name__ == "__main__":
-    main()

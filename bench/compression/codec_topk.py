@@ -1,6 +1,6 @@
 """Single-threaded top-k selection, compared with torch.topk and with memory bandwidth.
 
-    python bench/codec_topk.py --counts 1e7,1e8 --json out.json
+    python bench/run.py codec_topk --counts 1e7,1e8 --json out.json
 
 Normal random float32; p50 over rounds. Rows:
     feedback   p = g + e; the k largest |p| are written down with their indices and zeroed in e, all else stays there.

@@ -1,6 +1,6 @@
 """All-reduce with each codec, compared with a dense all-reduce and an all-gather of (index, value) pairs.
 
-    mpirun -n 4 python bench/compressed.py --elements 10M --codecs bf16,int8,topk:0.01 --json out.json
+    mpirun -n 4 python bench/run.py compressed --elements 10M --codecs bf16,int8,topk:0.01 --json out.json
 
 Contestants take turns, round after round. Columns:
     ms       of the slowest rank, median over rounds          ratio    dense float32's ms / this one's

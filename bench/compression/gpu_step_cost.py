@@ -1,6 +1,6 @@
 """Counts what compression asks of a GPU's host in one step, at the shapes of real models. It needs no GPU.
 
-    .venv/bin/python bench/gpu_step_cost.py
+    .venv/bin/python bench/run.py gpu_step_cost
 
 pycoll's own Python runs on tensors without data, as the last rank of two machines. The process group and the core's
 kernels are mocks that count their calls. The host's time is arithmetic, from these counts and a price for each: it was

@@ -1,8 +1,8 @@
 """Lossless compression between emulated hosts: torch.distributed on pycoll, beside Gloo and beside pycoll with it off.
 
-    sudo .venv/bin/python bench/lossless.py --json out/lossless.json
+    sudo .venv/bin/python bench/run.py lossless --json out/lossless.json
 
-    sudo .venv/bin/python bench/lossless.py --rates none --cases float32 noise short --stride 20 --rounds 101
+    sudo .venv/bin/python bench/run.py lossless --rates none --cases float32 noise short --stride 20 --rounds 101
 
     float32, bfloat16, autocast   all_reduce of a pretrained model's gradient, from 512 tokens on each rank
     noise, short                  all_reduce of 8 MiB of random integers; 200 of 1 KiB of a gradient

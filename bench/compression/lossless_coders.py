@@ -1,6 +1,6 @@
 """pycoll's lossless coder beside zstd, LZ4 and Blosc, on gradients of pretrained models and one core.
 
-    .venv/bin/python bench/lossless_coders.py --json out/lossless-coders.json
+    .venv/bin/python bench/run.py lossless_coders --json out/lossless-coders.json
 
 It needs Debian's libzstd-dev, liblz4-dev and libblosc-dev, and downloads the models. Coders take turns on a sample of
 256 KiB chunks, and every chunk is checked. Speeds are medians in GB/s of CPU time, with the shuffle.

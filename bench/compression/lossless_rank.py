@@ -1,4 +1,4 @@
-"""A rank of bench/lossless.py: lossless_rank.py MODEL STRIDE ROUNDS CASE..."""
+"""A rank of bench/run.py lossless: lossless_rank.py MODEL STRIDE ROUNDS CASE..."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The CPU time and memory of SparseLoCo's synchronizations of one matrix.
 
-    pycoll run -n 2 bench/synchronization.py 4096x4096 50257x768
+    pycoll run -n 2 bench/run.py synchronization 4096x4096 50257x768
 
 Memory is the growth of the peak resident size over the matrix and its gradient, in bytes per parameter.
 """

@@ -1,6 +1,6 @@
 """Times broadcast_weights beside dist.broadcast on Gloo, between emulated hosts. Needs root and transformers.
 
-    sudo .venv/bin/python bench/weights.py --json out/weights.json
+    sudo .venv/bin/python bench/run.py weights --json out/weights.json
 
 The weights are a pretrained model's in bfloat16, before and after a step of AdamW on float32 master weights, with 512
 tokens a batch. They are computed once and kept in out/. AdamW's first step is its largest, so it is measured too.

@@ -1,4 +1,4 @@
-"""One rank of bench/weights.py. Rank 0 sends, and prints a line of JSON for each case.
+"""One rank of bench/run.py weights. Rank 0 sends, and prints a line of JSON for each case.
 
 weights_rank.py FILE TURNS
 """

@@ -1,6 +1,6 @@
 """Overhead of encrypted snapshots and spill files, and whether tampering with a snapshot is detected.
 
-    python bench/at_rest.py --json out/at-rest.json
+    python bench/run.py at_rest --json out/at-rest.json
 
 One rank. Plain and encrypted runs take turns, and each result is checked:
     snapshot write   save() and wait() of --megabytes of float32 in 16 tensors, to a folder in --folder

@@ -1,6 +1,6 @@
 """TLS overhead: all-reduce between two hosts, compared with plaintext and with a bare TLS socket. Needs root.
 
-    sudo .venv/bin/python bench/secure.py --json out/secure.json
+    sudo .venv/bin/python bench/run.py secure --json out/secure.json
 
 Each rank has a communicator in clear and a secure one, which take turns. With two ranks an allreduce sends its array
 once each way. So does "bare": Python's ssl with the same OpenSSL and cipher, one connection and thread each way, and no
@@ -29,6 +29,7 @@ from harness.calls import Blocks
 from harness.command import parser_with_json
 from harness.document import save
 from harness.hosts import Hosts, disable_lossless, require_hosts, run_forks
+from harness.launch import rank_command
 from harness.targets import Targets
 from tabulate import tabulate
 
@@ -114,7 +115,8 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "openssl.cnf").write_text(CONFIGURATION)
             env = os.environ | {"OPENSSL_CONF": f"{folder}/openssl.cnf"}
-            sys.exit(os.spawnve(os.P_WAIT, sys.executable, [sys.executable, *sys.argv, "--folder", folder], env))
+            line = rank_command("run.py", "secure", *sys.argv[1:], "--folder", folder)
+            sys.exit(os.spawnvpe(os.P_WAIT, line[0], line, env))
     cli.main(["keys", "ca", str(args.folder / "ca")])
     cli.main(["keys", "issue", str(args.folder / "own"), "--party", "bench", "--ca", str(args.folder / "ca")])
     own = args.folder / "own"

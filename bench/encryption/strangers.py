@@ -1,6 +1,6 @@
 """Slowdown and memory growth of a job whose ports receive idle and invalid connections.
 
-    pycoll run -q -n 3 --launcher env bench/strangers.py
+    pycoll run -q -n 3 --launcher env bench/run.py strangers
 
 Rank 2 leaves, so that the rendezvous opens again, and a newcomer's request opens the state port. A step of the other
 two is an allreduce of 1 MiB over TCP and a Handover's grow(). In every second round another process first makes 1,000

@@ -1,7 +1,7 @@
 """Accuracy on non-IID Fashion-MNIST: pycoll's federated methods, Flower's FedAvg and centralized training.
 
     make bench-federated
-    sudo .venv/bin/python bench/federated_accuracy.py --plot out/federated-accuracy.png
+    sudo .venv/bin/python bench/run.py federated_accuracy --plot out/federated-accuracy.png
 
 It needs Debian's dataset-fashion-mnist, and root for Flower's test host. Ten clients have 50,000 images by
 Dirichlet(0.1), and each trains one epoch in every round; the server has the other 10,000 without labels. Pooled

@@ -1,6 +1,6 @@
 """Deploys examples/federated_lora.py with four parties behind a proxy, kills the server once, and checks the result.
 
-    .venv/bin/python bench/federated_lora.py --json out/federated-lora.json
+    .venv/bin/python bench/run.py federated_lora --json out/federated-lora.json
 
 It runs without and with privacy, on loopback, with certificates of an intermediate CA. It needs tinyproxy, transformers
 and peft. Other options go to the example. Each party also trains alone, for as many steps as in the federation.

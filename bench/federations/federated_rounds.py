@@ -1,7 +1,7 @@
 """Time and server memory of a federated round, compared with Flower's SuperLink and SuperNodes. Needs root.
 
     make bench-federated
-    sudo .venv/bin/python bench/federated_rounds.py fast training --json out/federated-rounds.json
+    sudo .venv/bin/python bench/run.py federated_rounds fast training --json out/federated-rounds.json
 
 Cases: fast, rounds without training on unlimited links; slow, the same at 100 Mbit/s for each host; training and
 slow-training, the same two with an epoch of SGD on Fashion-MNIST; many, 25 to 200 clients and 10,000 parameters; large,

@@ -1,4 +1,4 @@
-"""One process of bench/federated_lora.py: runs the example, and fails if the base model's bits have changed."""
+"""One process of bench/run.py federated_lora: runs the example, and fails if the base model's bits have changed."""
 
 import runpy
 import sys

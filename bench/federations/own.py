@@ -1,4 +1,4 @@
-"""pycoll's side of bench/federated_rounds.py, started as flower.py is."""
+"""pycoll's side of bench/run.py federated_rounds, started as flower.py is."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Overhead of secure aggregation in a round of federated learning.
 
-    pycoll run -n 3 bench/secure_aggregation.py --json out/secure.json
+    pycoll run -n 3 bench/run.py secure_aggregation --json out/secure.json
 
 Rank 0 is the server, the others host the clients; one rank is both. Rounds of each kind are run in turn:
     plain        clients train, updates travel as float32

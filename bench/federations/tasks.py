@@ -82,7 +82,7 @@ class Training(TorchTask):
 
 
 class Fashion(TorchTask):
-    """The task of bench/federated_accuracy.py."""
+    """The task of bench/run.py federated_accuracy."""
 
     def __init__(self, job: Job) -> None:
         from . import fashion

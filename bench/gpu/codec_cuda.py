@@ -1,6 +1,6 @@
 """Measures the CUDA codecs on arrays of 1 MiB, 25 MiB (a bucket of gradients) and 1 GiB, beside copies and torch.topk.
 
-    python bench/codec_cuda.py [--mib 1,25,1024] [--rounds 20] [--json out.json]
+    python bench/run.py codec_cuda [--mib 1,25,1024] [--rounds 20] [--json out.json]
 
 Each row is the median over rounds of one call between two events of the stream, the L2 cache flushed before each.
     needed   bytes an element that must be read and written, whatever the kernels do

@@ -1,4 +1,4 @@
-# The native contestants of bench/peers.py that need no MPI. collectives/contest/environments.py builds them.
+# The native contestants of bench/run.py peers that need no MPI. collectives/contest/environments.py builds them.
 add_executable(ping_pong ping_pong.cc)
 target_link_libraries(ping_pong PRIVATE pycoll_flags Threads::Threads)
 

@@ -1,5 +1,5 @@
-/* One rank of a contestant: sleeps in read() until bench/peers.py orders a block, runs it, answers, sleeps again, so
- * that nobody spins while another is measured. Compiles as C and as C++; contest/rank.py is its Python twin.
+/* One rank of a contestant: sleeps in read() until bench/run.py peers orders a block, runs it, answers, sleeps again,
+ * so that nobody spins while another is measured. Compiles as C and as C++; contest/rank.py is its Python twin.
  *
  * In the folder PEERS_FOLDER rank r reads FIFO order.r and writes FIFO answer.r, a line at a time:
  *   answer: "ready PID VERSION"                                        once
@@ -195,7 +195,7 @@ static FILE* open_pipe(const char* kind, int rank, const char* mode) {
 static inline void serve(const struct contestant* c) {
   char line[256];
   if (!getenv("PEERS_FOLDER")) {
-    fprintf(stderr, "PEERS_FOLDER is not set: this program is started by bench/peers.py\n");
+    fprintf(stderr, "PEERS_FOLDER is not set: this program is started by bench/run.py peers\n");
     exit(2);
   }
   FILE* const orders = open_pipe("order", c->rank, "re");

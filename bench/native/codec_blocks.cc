@@ -1,5 +1,5 @@
 // The kernels of the codecs on one thread, each in turn with a plain loop that moves the same mix of bytes: for
-// bench/codec.py, which says what the columns mean.
+// bench/run.py codec, which says what the columns mean.
 //
 //     codec_blocks ELEMENTS huge|plain ROUNDS [CODEC ...]
 //

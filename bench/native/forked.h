@@ -18,7 +18,7 @@
 #include "block.h"
 
 // A meeting point in memory that the ranks share. It spins, since what follows is measured, and yields, since there may
-// be fewer cores than ranks. It has no deadline of its own: bench/peers.py ends ranks that do not answer.
+// be fewer cores than ranks. It has no deadline of its own: bench/run.py peers ends ranks that do not answer.
 class Meeting {
  public:
   static Meeting* create(int size) {

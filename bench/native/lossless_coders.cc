@@ -1,4 +1,4 @@
-// Compresses a file with pycoll's lossless coder and with libraries, on one core. bench/lossless_coders.py runs it.
+// Compresses a file with pycoll's lossless coder and with libraries, on one core. bench/run.py lossless_coders runs it.
 //
 //     lossless_coders FILE ELEMENT_BYTES ROUNDS
 //

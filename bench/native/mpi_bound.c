@@ -1,6 +1,6 @@
 // Collectives of two ranks in bare MPI, with only what the MPI transport's guarantees cost: the ranks exchange a
 // header, a receive into the user's array is staged, and a send that MPI reads from that array is confirmed afterwards.
-// bench/mpi_bound.py calls this, and takes the best of all ways to cut an array into pieces.
+// bench/run.py mpi_bound calls this, and takes the best of all ways to cut an array into pieces.
 #include <mpi.h>
 #include <string.h>
 

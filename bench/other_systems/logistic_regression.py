@@ -1,6 +1,6 @@
 """examples/logistic.py beside scikit-learn, on a generated libsvm file with a million sparse features.
 
-    python bench/logistic_regression.py --json out/logistic.json
+    python bench/run.py logistic_regression --json out/logistic.json
 
 Features are drawn by a power law, as words are. Each time is that of a whole process, which also reads the file. The
 objectives are computed here, from the saved coefficients. The exit code is 1 if a target is missed.

@@ -1,7 +1,7 @@
 """Word count and inverted index of a large text: pycoll.mapreduce beside PySpark, on the same files, in turn.
 
     make bench-mapreduce
-    python bench/mapreduce.py --spark .venv-spark/bin/python --bytes 2GiB --rounds 3 --json out/mapreduce.json
+    python bench/run.py mapreduce --spark .venv-spark/bin/python --bytes 2GiB --rounds 3 --json out/mapreduce.json
 
 The text is made once: words by Zipf's law, lines of about 120, see words/corpus.py. Both sides read it from the
 page cache, have done a smaller job of the same kind before, and write Parquet. pycoll's ranks get --memory each, all of

@@ -1,6 +1,6 @@
 """Time of a training step with a parameter server, compared with DistributedOptimizer.
 
-    pycoll run -n 2 bench/parameter_server.py --json out/parameter-server.json
+    pycoll run -n 2 bench/run.py parameter_server --json out/parameter-server.json
 
 Every rank is worker and server, in mode sync. A step is forward and backward pass of one linear layer without bias,
 and the optimizer's step (SGD). "that goes on": with on_failure="continue", so that every shard is on two servers. The

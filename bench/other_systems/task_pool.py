@@ -1,7 +1,7 @@
 """Throughput of tiny tasks: pycoll.TaskPool compared with mpi4py.futures on the same ranks.
 
     make bench-pool
-    mpirun -n 3 python bench/task_pool.py --json out/task-pool.json
+    mpirun -n 3 python bench/run.py task_pool --json out/task-pool.json
 
 Rank 0 is the master of both. Each result is checked. mpi4py's map is measured at its default (a task a message) and in
 chunks; pycoll's chooses its own.

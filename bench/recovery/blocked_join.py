@@ -1,7 +1,7 @@
 """What a rank that cannot reach one member costs a job by asking to join, and how soon it is in afterwards. Needs root.
 
-    sudo .venv/bin/python bench/blocked_join.py --json out/blocked_join.json
-    sudo PYCOLL_SECURE=1 PYCOLL_PORT=40022 .venv/bin/python bench/blocked_join.py --ways rejoin
+    sudo .venv/bin/python bench/run.py blocked_join --json out/blocked_join.json
+    sudo PYCOLL_SECURE=1 PYCOLL_PORT=40022 .venv/bin/python bench/run.py blocked_join --ways rejoin
 
 Three members on a host each (tools/hosts) sleep 10 ms, sum and call grow() in every step. A rank on a fourth host asks
 to join, by PYCOLL_JOIN, rejoin() or a Handover, while a firewall (nft) is between it and one member. "contact" drops

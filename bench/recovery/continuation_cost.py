@@ -1,6 +1,6 @@
 """Overhead of on_failure="continue" for a training step and an all-reduce when no rank fails.
 
-    pycoll run -n 2 bench/continuation_cost.py --json out.json
+    pycoll run -n 2 bench/run.py continuation_cost --json out.json
 
 Two equal models take a step in turn, so that both see the same machine. Printed are medians of milliseconds, and the
 median of the ratios of steps that follow each other, with its 95 % interval.

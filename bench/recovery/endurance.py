@@ -1,6 +1,6 @@
 """Throughput and accuracy of training under repeated faults, and whether each sample is used once. Needs root.
 
-    sudo .venv/bin/python bench/endurance.py --model transformer --json out.json
+    sudo .venv/bin/python bench/run.py endurance --model transformer --json out.json
 
 A rank on each host (tools/hosts) trains. Every `--every` seconds, in turn: one is killed; one is stopped; two hosts are
 parted from the others; a host's link has a tenth of its rate. The last three hold for two seconds. A killed rank is

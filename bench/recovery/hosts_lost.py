@@ -1,7 +1,7 @@
 """Failure detection time over TCP when a rank is killed, stopped or disconnected. Needs root.
 
-    sudo .venv/bin/python bench/hosts_lost.py --count 200 --json out.json
-    sudo .venv/bin/python bench/hosts_lost.py --calm 3600    # nobody is lost, all compute: is there a false alarm?
+    sudo .venv/bin/python bench/run.py hosts_lost --count 200 --json out.json
+    sudo .venv/bin/python bench/run.py hosts_lost --calm 3600    # nobody is lost, all compute: is there a false alarm?
 
 Each time a rank on each of four hosts (tools/hosts) sums arrays of random lengths, until at a random moment one of them
 is lost. The others must raise PeerFailed and name it, shrink the group, and sum 4 MiB; every sum is checked. Printed

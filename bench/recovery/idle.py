@@ -1,6 +1,6 @@
 """The CPU time of an idle rank, beside Gloo. Each rank has a network namespace of its own, so this needs root.
 
-    sudo .venv/bin/python bench/idle.py --json out/idle.json
+    sudo .venv/bin/python bench/run.py idle --json out/idle.json
 
 Ranks check one all-reduce before and one after they sleep. The figure is the mean over ranks of all their threads' CPU
 time during the sleep, and the median of alternating turns. The exit code is 1 if pycoll uses more than Gloo.

@@ -1,7 +1,7 @@
 """Checks that a rank that exits after its last call never makes its peers fail. Needs root.
 
-    sudo .venv/bin/python bench/last_calls.py --json out/last-calls.json
-    sudo .venv/bin/python bench/last_calls.py --jobs 100 --mpi-jobs 0 --calls gather --setups mixed
+    sudo .venv/bin/python bench/run.py last_calls --json out/last-calls.json
+    sudo .venv/bin/python bench/run.py last_calls --jobs 100 --mpi-jobs 0 --calls gather --setups mixed
 
 The target is no failure in 2,000 jobs. A job is three ranks that make one call, check its result, and exit.
 Jobs go through all combinations of these:

@@ -1,4 +1,4 @@
-"""A rank of bench/last_calls.py: makes one call, checks its result, and ends."""
+"""A rank of bench/run.py last_calls: makes one call, checks its result, and ends."""
 
 from __future__ import annotations
 

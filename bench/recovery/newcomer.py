@@ -1,6 +1,6 @@
 """Time for a rank to join a running training job and fetch its state with pycoll.Handover. Needs root.
 
-    sudo .venv/bin/python bench/newcomer.py --json out.json
+    sudo .venv/bin/python bench/run.py newcomer --json out.json
 
 Hosts with a link each (tools/hosts) train a network whose state, with Adam's, has --megabytes. Then one more joins.
 Printed: how fast it fetched the state, beside what plain TCP carries on such a link; how long a step of the others took

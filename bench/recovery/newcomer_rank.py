@@ -1,4 +1,4 @@
-"""A rank of bench/newcomer.py: newcomer_rank.py CODEC FOLDER MEMBERS MEGABYTES COMPUTE"""
+"""A rank of bench/run.py newcomer: newcomer_rank.py CODEC FOLDER MEMBERS MEGABYTES COMPUTE"""
 
 from __future__ import annotations
 

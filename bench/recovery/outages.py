@@ -1,7 +1,7 @@
 """Whether a healthy job survives outages, pauses, forks, resets and loss, beside Gloo, and with the same bits.
 
-    sudo .venv/bin/python bench/outages.py --json out/outages.json
-    sudo .venv/bin/python bench/outages.py --cases 'reset' --libraries pycoll
+    sudo .venv/bin/python bench/run.py outages --json out/outages.json
+    sudo .venv/bin/python bench/run.py outages --cases 'reset' --libraries pycoll
 
 A rank on each of three hosts (tools/hosts, 100 Mbit/s) sums 2 MiB of random floats twelve times. The fault comes before
 the fifth sum ("idle") or in the middle of it. A job has survived if all ranks end well, and all sums have the bits of

@@ -1,4 +1,4 @@
-"""A rank of bench/outages.py: sums arrays of random numbers, and prints a digest of all sums as a line of JSON."""
+"""A rank of bench/run.py outages: sums arrays of random numbers, and prints a digest of all sums as a line of JSON."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Training overhead of asynchronous snapshots, and whether the last one loads after kill -9.
 
-    python bench/snapshots.py --kills 500 --pairs 20 --json out.json
+    python bench/run.py snapshots --kills 500 --pairs 20 --json out.json
 
 Kills: 2 or 3 ranks save one snapshot after the other until all are killed at a random moment; the next ranks must load
 the last complete one, with the right numbers on every rank.
@@ -57,7 +57,7 @@ def main() -> None:
     args = parser.parse_args()
     document: dict[str, Any] = {
         "schema": "pycoll-snapshots/1",
-        "command": " ".join(["python", *sys.argv]).partition(" --json")[0],
+        "command": " ".join(["python bench/run.py snapshots", *sys.argv[1:]]).partition(" --json")[0],
         "environment": machine.summary(),
         "settings": settings_of(args, "directory"),
     }

@@ -1,6 +1,6 @@
 """Recovery time on one machine: from the kill of a rank to the survivors' next all-reduce.
 
-    .venv/bin/python bench/survivors.py --ranks 4 --count 200 --json out.json
+    .venv/bin/python bench/run.py survivors --ranks 4 --count 200 --json out.json
 
 Each time, ranks sum 4 MiB again and again through a ContinuingCommunicator, until at a random moment a random one of
 them is killed by SIGKILL. The others finish the operation that this interrupts. Every sum is checked. Printed are the

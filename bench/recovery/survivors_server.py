@@ -1,11 +1,11 @@
 """How long workers wait when a rank of a parameter server is killed, and whether a push is lost.
 
-    .venv/bin/python bench/survivors_server.py --ranks 4 --count 50 --json out.json
+    .venv/bin/python bench/run.py survivors_server --ranks 4 --count 50 --json out.json
 
 Each rank is a worker and serves a shard of 4 MiB of parameters. Every push adds one to all of them, and every pull is
 checked. Printed is the longest push_pull of any survivor.
 
-JSON: as bench/survivors.py, "transport" being "parameter server".
+JSON: as bench/run.py survivors, "transport" being "parameter server".
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""What bench/survivors.py measures, with torchft's Manager and Lighthouse over Gloo in place of pycoll.
+"""What bench/run.py survivors measures, with torchft's Manager and Lighthouse over Gloo in place of pycoll.
 
-    .venv/bin/python bench/survivors_torchft.py --ranks 4 --count 20 --json out.json
+    .venv/bin/python bench/run.py survivors_torchft --ranks 4 --count 20 --json out.json
 
 Each rank is a replica. torchft waits 60 s by default, and 5 s for a heartbeat; here --timeout stands for both.
 
-JSON: as bench/survivors.py, "transport" being "torchft".
+JSON: as bench/run.py survivors, "transport" being "torchft".
 """
 
 from __future__ import annotations

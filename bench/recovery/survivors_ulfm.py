@@ -1,11 +1,11 @@
-"""What bench/survivors.py measures, with Open MPI's ULFM in place of pycoll: Revoke, Shrink, and the sum again.
+"""What bench/run.py survivors measures, with Open MPI's ULFM in place of pycoll: Revoke, Shrink, and the sum again.
 
-    .venv/bin/python bench/survivors_ulfm.py --ranks 4 --count 50 --json out.json
+    .venv/bin/python bench/run.py survivors_ulfm --ranks 4 --count 50 --json out.json
 
 mpi4py calls it. Open MPI's default collectives hang after a death, so the basic ones are used, as its manual says.
 With --pycoll it is pycoll that goes on, over its MPI transport.
 
-JSON: as bench/survivors.py, "transport" being "ulfm" or "mpi".
+JSON: as bench/run.py survivors, "transport" being "ulfm" or "mpi".
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 from harness.deaths import COUNT, LIMIT, die_after, measure, note, parser_of_deaths, recovery_ms, sum_until_loss
-from harness.launch import AS_ROOT, OPEN_MPI_OPTIONS
+from harness.launch import AS_ROOT, OPEN_MPI_OPTIONS, rank_command
 from harness.processes import ProcessTree
 
 LINE = "mpirun --with-ft ulfm --mca coll basic,libnbc,self,inter,sync,ftagree"
@@ -57,7 +57,7 @@ def pycoll_rank(victim: int, after: float) -> None:
 
 
 def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
-    script = [sys.executable, *sys.argv, "--rank", str(victim), str(after)]
+    script = rank_command("run.py", "survivors_ulfm", *sys.argv[1:], "--rank", victim, after)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     line = [*LINE.split(), *OPEN_MPI_OPTIONS, "-n", str(size), *script]
     with ProcessTree(line, AS_ROOT | {"PATH": path}, stdout=subprocess.PIPE, text=True) as job:

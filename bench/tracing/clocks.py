@@ -1,6 +1,6 @@
 """Error of the clock alignment in timelines, on four hosts with known offset and drift. Needs root.
 
-    python bench/clocks.py --json out/clocks.json
+    python bench/run.py clocks --json out/clocks.json
 
 Offsets are real, by time namespaces. Linux cannot let a namespace drift, so each rank's clock.now() is made to.
 """
@@ -17,6 +17,7 @@ import numpy as np
 from harness.command import parser_with_json
 from harness.document import save
 from harness.hosts import Hosts, as_ranks, output_of, require_hosts, run_on_each
+from harness.launch import rank_command
 
 import pycoll
 from pycoll.runtime.monitor import clock
@@ -56,7 +57,8 @@ def main() -> None:
     require_hosts()
     with Hosts(len(OFFSETS), "1gbit") as hosts, tempfile.TemporaryDirectory() as folder:
         variables = {"PYCOLL_HEARTBEAT": "5", "PYCOLL_TIMELINE": f"{folder}/timeline.json"}
-        commands = [["unshare", "-fT", f"--monotonic={by}", sys.executable, *sys.argv] for by in OFFSETS]
+        program = rank_command("run.py", "clocks", *sys.argv[1:])
+        commands = [["unshare", "-fT", f"--monotonic={by}", *program] for by in OFFSETS]
         ends = run_on_each(hosts, as_ranks(hosts, commands), 2 * args.seconds + 60, variables)
     results = [json.loads(line) for line in output_of("a rank", ends).splitlines()]
     print(*map(json.dumps, results), sep="\n")

@@ -1,6 +1,6 @@
 """Injects faults into a job on four hosts, and checks how soon `pycoll top` names the cause. Needs root.
 
-    python bench/culprits.py --count 500 --json out/culprits.json
+    python bench/run.py culprits --count 500 --json out/culprits.json
 
 A straggler is 30 to 100 ms late to one call of each step. A hang lasts until it is named. A mismatch is one call with
 an element less. A slow link has 100 to 200 Mbit/s towards one host, where the others have 10 Gbit/s. A slow codec runs

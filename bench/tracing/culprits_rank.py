@@ -1,4 +1,4 @@
-"""A rank of bench/culprits.py: steps of three collectives, with the fault that a file in common memory names."""
+"""A rank of bench/run.py culprits: steps of three collectives, with the fault that a file in common memory names."""
 
 from __future__ import annotations
 

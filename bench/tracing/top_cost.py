@@ -1,6 +1,6 @@
 """CPU time of `pycoll top --web` with a page open, and of the ranks that answer it.
 
-pycoll run -n 16 bench/top_cost.py --json out/top-cost.json
+pycoll run -n 16 bench/run.py top_cost --json out/top-cost.json
 """
 
 from __future__ import annotations

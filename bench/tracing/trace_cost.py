@@ -1,6 +1,6 @@
 """Overhead of event tracing, measured by turning it on and off on one communicator.
 
-pycoll run -n 2 bench/trace_cost.py --json out/trace-cost.json
+pycoll run -n 2 bench/run.py trace_cost --json out/trace-cost.json
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A small GPT with AdamW: held-out loss against tokens, bytes and seconds, beside DDP on Gloo. Needs root.
 
-    sudo .venv/bin/python bench/language_model.py --json out/language-model.json --plots out
+    sudo .venv/bin/python bench/run.py language_model --json out/language-model.json --plots out
 
 Hosts are network namespaces of this machine, a rank each. language/plan.py has the runs, and
 docs/performance/training.md the method. The exit code is 1 if a target is missed or a run fails.

@@ -1,7 +1,7 @@
 """Two sites of two ranks with 100 Mbit/s and a round trip of 50 ms between them, beside HSDP on Gloo. Needs root.
 
-    sudo .venv/bin/python bench/sites.py --json out/sites.json
-    sudo .venv/bin/python bench/sites.py --methods "sparseloco sync_every=4" "hsdp codec=int4"
+    sudo .venv/bin/python bench/run.py sites --json out/sites.json
+    sudo .venv/bin/python bench/run.py sites --methods "sparseloco sync_every=4" "hsdp codec=int4"
 
 The small GPT of language_model.py is sharded inside each site by FSDP2 with its defaults, block by block. The goal is a
 loss within 2 % of where dense training ends. HSDP averages the same gradients as dense training, so Gloo runs only long

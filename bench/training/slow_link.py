@@ -1,7 +1,7 @@
 """Loss against seconds on a slow link: codec="auto" and PYCOLL_DDP_CODEC, beside fixed codecs and Gloo. Needs root.
 
     sudo make bench-finetune    # --model distilbert/distilgpt2
-    sudo .venv/bin/python bench/slow_link.py --plot out/slow-link.png
+    sudo .venv/bin/python bench/run.py slow_link --plot out/slow-link.png
 
 With --model, an ordinary DDP script fine-tunes all of a pretrained language model on two emulated hosts, with
 PYCOLL_CODEC=auto or each of --codecs, over plain Gloo, with torch's fp16 and PowerSGD hooks, and on one host alone.

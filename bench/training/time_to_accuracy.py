@@ -1,6 +1,6 @@
 """Seconds of training until 97 % test accuracy, over slow links: pycoll beside torch DDP over Gloo with its hooks.
 
-    sudo .venv/bin/python bench/time_to_accuracy.py --json out/accuracy.json --plot out/accuracy.png
+    sudo .venv/bin/python bench/run.py time_to_accuracy --json out/accuracy.json --plot out/accuracy.png
 
 Hosts are network namespaces of this machine (tools/hosts), one rank each, so it needs root and iproute2. What is learnt
 is in accuracy/task.py, who takes part in accuracy/contestants.py. Contestants take turns within a seed, each with ranks
@@ -60,7 +60,7 @@ def main() -> None:
     if args.plot and runs:
         print(f"\nplot: {args.plot}" if draw(runs, args.plot) else "\nno plot: matplotlib is not installed")
     if failures:
-        sys.exit("\n".join(["", "bench/time_to_accuracy.py: these failed", *failures]))
+        sys.exit("\n".join(["", "bench/run.py time_to_accuracy: these failed", *failures]))
 
 
 def measure(

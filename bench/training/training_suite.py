@@ -1,6 +1,6 @@
 """Quantizers, error reset and SparseLoCo on twelve tasks, and quantizers on four stress tasks, beside dense training.
 
-    sudo .venv/bin/python bench/training_suite.py --json out/training-suite.json
+    sudo .venv/bin/python bench/run.py training_suite --json out/training-suite.json
 
 Four further tasks have wide matrices, and compare "lowrank:0.5" with torch's PowerSGD. Two run on 2, 8 and 32 ranks.
 

@@ -1,6 +1,6 @@
 """Speedup from weighted batches and asynchronous training when a straggler is four times slower.
 
-    .venv/bin/python bench/uneven_ranks.py
+    .venv/bin/python bench/run.py uneven_ranks
 
 The exit code is 1 if a target is missed, as it may be on a busy machine.
 """

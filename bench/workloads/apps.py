@@ -1,9 +1,9 @@
 """Whole workloads on single-threaded ranks: pycoll compared with Gloo and with two lower bounds.
 
-    python bench/apps.py --plot out/apps.png
-    python bench/apps.py --settings shm --workloads ddp_step fsdp_step --runs 1 --seconds 30
-    python bench/apps.py --settings 2x4 --workloads fsdp_step fsdp_bf16_step
-    python bench/apps.py --show out/apps.json --plot out/apps.png
+    python bench/run.py apps --plot out/apps.png
+    python bench/run.py apps --settings shm --workloads ddp_step fsdp_step --runs 1 --seconds 30
+    python bench/run.py apps --settings 2x4 --workloads fsdp_step fsdp_bf16_step
+    python bench/run.py apps --show out/apps.json --plot out/apps.png
 
 One bound is torch's fake backend, which sends nothing. The other has a barrier for each collective, so it still waits
 for the slower rank: what pycoll takes beyond that is its own cost. The two hosts are network namespaces, and need root.

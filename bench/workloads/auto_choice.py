@@ -1,6 +1,6 @@
 """The step under codec="auto" beside the best fixed choice, in drawn conditions. Needs root.
 
-    cd bench && sudo ../.venv/bin/python -m workloads.auto_choice --json ../out/auto-choice.json
+    sudo .venv/bin/python bench/run.py auto_choice --json out/auto-choice.json
 
 "auto" first trains for 20 steps. Then it takes turns of 8 steps with the fixed choices, in the same processes, and the
 median ratio within a round counts. Fixed choices that a first look shows to be far behind take no turns. On an
@@ -232,7 +232,3 @@ def parse() -> argparse.Namespace:
     add("--seconds", type=float, default=8, help="of all timed turns, of which each codec has at least three")
     add("--timeout", type=float, default=600, help="timeout of one condition, in seconds")
     return parser.parse_args()
-
-
-if __name__ == "__main__":
-    main()

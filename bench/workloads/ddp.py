@@ -1,7 +1,7 @@
 """DistributedDataParallel over pycoll, Gloo and MPI: the time of a training step, and how much of it is communication.
 
-    pycoll run -n 2 bench/ddp.py
-    pycoll run -n 2 bench/ddp.py --json out/ddp.json --timeline out/ddp.png
+    pycoll run -n 2 bench/run.py ddp
+    pycoll run -n 2 bench/run.py ddp --json out/ddp.json --timeline out/ddp.png
 
 Every contestant trains a copy of one model (a transformer encoder of 25 million parameters) on the same batches, in
 the same processes, in turn. A step is zero_grad, forward, backward and SGD; all ranks enter it through a barrier, and

@@ -1,6 +1,6 @@
 """Peak memory of fine-tuning distilgpt2 with each optimizer, beside DistributedDataParallel on Gloo.
 
-    python bench/finetune_memory.py --json out/finetune-memory.json
+    python bench/run.py finetune_memory --json out/finetune-memory.json
 
 Each contestant gets ranks of its own, forked from this process after its imports, and makes a few steps of fused AdamW
 with clipping. The figure is the peak resident memory of the largest rank, which counts a shared page in every rank that

@@ -1,4 +1,4 @@
-"""A rank of bench/keras_steps.py: `keras_step.py RUNS STEPS HOW...`. Rank 0 prints a JSON line for each run."""
+"""A rank of bench/run.py keras_steps: `keras_step.py RUNS STEPS HOW...`. Rank 0 prints a JSON line for each run."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A training step on many hosts with slow links, over the time that its computation and its bytes allow. Needs root.
 
-    sudo .venv/bin/python bench/many_hosts.py --networks 8:20mbit:20ms 4x2:20mbit --methods auto ddp=elias:2 gloo
+    sudo .venv/bin/python bench/run.py many_hosts --networks 8:20mbit:20ms 4x2:20mbit --methods auto ddp=elias:2 gloo
 
 A network is HOSTS[xRANKS]:RATE[:DELAY], with the delay one way. A method is a codec of DistributedOptimizer, the same
 after "ddp=" for an unchanged DDP script under PYCOLL_CODEC, "gloo" for that script without pycoll, or "gloo-powersgd"

@@ -1,6 +1,6 @@
 """The bytes of 18 unchanged scripts under `pycoll run --replace-gloo --codec auto`, beside Gloo's. Needs root.
 
-    cd bench && sudo ../.venv/bin/python -m workloads.scripts --json ../out/scripts.json
+    sudo .venv/bin/python bench/run.py scripts --json out/scripts.json
 
 Two emulated hosts train for 24 steps, and the first one's interface counts the last 8. A script must send ten times
 fewer bytes than over Gloo (six times with 16-bit gradients), or be told why not. DeepSpeed runs in .venvs/apps, which
@@ -58,7 +58,3 @@ def main() -> None:
     if args.ways == ways:
         targets.check("scripts that are compressed", compressed, least=12)
     targets.exit()
-
-
-if __name__ == "__main__":
-    main()

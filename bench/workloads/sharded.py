@@ -1,6 +1,6 @@
 """Memory per rank and step time of ShardedOptimizer, compared with DistributedOptimizer.
 
-    pycoll run -n 4 bench/sharded.py
+    pycoll run -n 4 bench/run.py sharded
 
 Each trains the same multilayer perceptron with AdamW, in turn. Of the most burdened rank: bytes of the optimizer's
 state, bytes that the process has more than with the model alone, right after a backward pass (shared pages count for as

@@ -1,6 +1,6 @@
 """The time of a training step on a slow link, as a multiple of a step that sends nothing. Needs root.
 
-    sudo .venv/bin/python bench/step_time.py --cases 1gbit:512 100mbit:512
+    sudo .venv/bin/python bench/run.py step_time --cases 1gbit:512 100mbit:512
 
 Two emulated hosts train a transformer of 7.1 M parameters with fused AdamW, each with one thread. The methods take
 turns in the same two processes, and a turn's time is the slower rank's. "hook" is DDP with the hook and the buckets

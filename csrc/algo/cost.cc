@@ -11,7 +11,7 @@ namespace {
 
 using pattern::are_many;
 
-// These four are fitted to the timings of bench/algorithms.py, which tests/comm/test_costs.py replays. They are the
+// These four are fitted to the timings of bench/run.py algorithms, which tests/comm/test_costs.py replays. They are the
 // overhead of a round, that of a message, and the length of a queue. The part of a burst that does not fit the queue
 // takes longer by the penalty's share, because packets are lost.
 constexpr double kRoundSeconds = 100e-6, kMessageSeconds = 300e-6, kQueueSeconds = 2e-3, kOverflowPenalty = 0.5;

@@ -1,4 +1,4 @@
-"""bench/apps.py: how rounds and runs become figures, and figures a status."""
+"""bench/run.py apps: how rounds and runs become figures, and figures a status."""
 
 import json
 

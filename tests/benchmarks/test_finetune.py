@@ -1,4 +1,4 @@
-"""bench/slow_link.py --model: how runs become times, and a whole measurement of a tiny model."""
+"""bench/run.py slow_link --model: how runs become times, and a whole measurement of a tiny model."""
 
 import json
 import math
@@ -99,7 +99,7 @@ def test_a_tiny_model_is_measured_and_resumed(tmp_path):
     (text := tmp_path / "text").write_text("aab " * 3000)
     options = ["--model", tmp_path, "--text", text, "--steps", "8", "--seeds", "0", "--rates", "5mbit", "1gbit"]
     options += ["--powersgd-ranks", "4", "--json", tmp_path / "runs.json", "--plot", tmp_path / "plot.png"]
-    first, again = (run_command([sys.executable, BENCH / "slow_link.py", *options], 500) for _ in range(2))
+    first, again = (run_command([sys.executable, BENCH / "run.py", "slow_link", *options], 500) for _ in range(2))
     runs = json.loads((tmp_path / "runs.json").read_text())["runs"]
     results = Results(runs)
     assert results.methods == ["gloo", "alone", "alone-global", "auto", "fp16", "powersgd:4"], first

@@ -2,7 +2,6 @@
 
 import json
 import math
-import re
 import signal
 import subprocess
 import sys
@@ -107,18 +106,3 @@ def test_the_gpu_run_starts_without_installed_packages(tmp_path):
     check_command([sys.executable, "-IS", BENCH / "gpu", "--help"], cwd=tmp_path)
     imports = "import gpu.build, gpu.beliefs.__main__, harness.hosts"
     check_command(launch.python_command("-S", "-c", f"import harness; {imports}"), cwd=tmp_path)
-
-
-@pytest.mark.parametrize(
-    "script", sorted(set(BENCH.glob("*.py")) - {BENCH / "readme.py"}), ids=lambda script: script.name
-)
-def test_the_top_has_only_commands_whose_code_exists(script):
-    text = script.read_text()
-    module = re.search(r'from (\S+) import main|run_module\("(.+)"\)', text)
-    assert len(text.splitlines()) <= 7
-    assert module[1] == "pycoll.cli" or (BENCH / f"{module[module.lastindex].replace('.', '/')}.py").exists()
-
-
-def test_the_readme_names_every_script():
-    readme = (BENCH / "README.md").read_text()
-    assert not [script.name for script in BENCH.glob("*.py") if f"`{script.name}`" not in readme]

@@ -1,4 +1,4 @@
-"""examples/language_model.py and bench/language_model.py, for a few steps, and what the stored results show."""
+"""examples/language_model.py and bench/run.py language_model, for a few steps, and what the stored results show."""
 
 import inspect
 import json
@@ -55,7 +55,7 @@ def test_the_example_learns_and_sends_less(tmp_path):
 @pytest.mark.campaign
 @pytest.mark.skipif(bool(missing()), reason="needs hosts")
 def test_the_benchmark_runs_a_method_of_each_kind(tmp_path):
-    command = [sys.executable, ROOT / "bench/language_model.py", "--quick", "--json", tmp_path / "out.json"]
+    command = [sys.executable, ROOT / "bench" / "run.py", "language_model", "--quick", "--json", tmp_path / "out.json"]
     check_command(command, 400)
     runs = json.loads((tmp_path / "out.json").read_text())["runs"]
     assert [run["method"] for run in runs] == ["dense", "sparseloco", "gloo-powersgd", "fsdp-codecs"]
@@ -66,7 +66,7 @@ def test_the_benchmark_runs_a_method_of_each_kind(tmp_path):
 @pytest.mark.campaign
 @pytest.mark.skipif(bool(missing()), reason="needs hosts")
 def test_the_benchmark_of_sites_finds_half_of_the_state_and_the_same_bits():
-    command = [sys.executable, ROOT / "bench/sites.py", "--steps=8", "--layers=1", "--held-out=8"]
+    command = [sys.executable, ROOT / "bench" / "run.py", "sites", "--steps=8", "--layers=1", "--held-out=8"]
     done = run_command(command, 400)
     assert len(re.findall(r"met +sparseloco: a (rank's share|resumed run)", done.stdout)) == 2, done
 

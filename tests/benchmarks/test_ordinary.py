@@ -1,4 +1,4 @@
-"""The harness of collectives catches a wrong result. bench/ordinary.py runs, and targets decide its status."""
+"""The harness of collectives catches a wrong result. bench/run.py ordinary runs, and targets decide its status."""
 
 from __future__ import annotations
 

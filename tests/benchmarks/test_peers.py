@@ -1,4 +1,4 @@
-"""What bench/peers.py makes of its contestants: figures, the table, and those that hang, die or compute wrong sums."""
+"""What bench/run.py peers makes of its contestants: figures, the table, and those that hang, die or sum wrongly."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_file_has_figures_and_not_each_block(tmp_path: Path) -> None:
 @pytest.mark.campaign
 def test_tables_and_pictures_of_what_was_kept(tmp_path: Path) -> None:
     file = next((BENCH / "results").glob("*peers-2-ranks.json"))
-    command = [sys.executable, BENCH / "peers.py", "--show", file, "--plots", tmp_path]
+    command = [sys.executable, BENCH / "run.py", "peers", "--show", file, "--plots", tmp_path]
     ran = check_command(command, 120)
     assert "allreduce, 2 ranks, cores far apart: microseconds a call, median" in ran.stdout
     assert "no pictures" in ran.stdout or (tmp_path / "allreduce-2-ranks-c.png").exists()
@@ -242,7 +242,7 @@ def test_no_process_and_no_file_is_left_behind(how: str) -> None:
     ],
 )
 def test_what_cannot_be_measured_is_said_before_anything_is_started(words: list[str], said: str) -> None:
-    ran = run_command([sys.executable, BENCH / "peers.py", *words])
+    ran = run_command([sys.executable, BENCH / "run.py", "peers", *words])
     assert ran.returncode == 2
     assert said in ran.stdout + ran.stderr
 

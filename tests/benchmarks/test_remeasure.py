@@ -4,7 +4,9 @@ import re
 import sys
 
 import pytest
-from harness import ROOT, index, remeasure
+from harness import ROOT
+from reports import index, remeasure
+from run import MODULES
 
 
 def writing(text, code=0):
@@ -12,9 +14,10 @@ def writing(text, code=0):
 
 
 def test_the_make_target_names_only_results_with_a_plain_command():
-    names = re.search(r"^SYSTEMS \?=((?:.*\\\n)*.*)", (ROOT / "make" / "benchmarks.mk").read_text(), re.MULTILINE)[1]
+    names = re.search(r"^SYSTEMS \?=((?:.*\\\n)*.*)", (ROOT / "tools/make/benchmarks.mk").read_text(), re.MULTILINE)[1]
     for name in names.replace("\\", "").split():
-        assert (ROOT / next(word for word in remeasure.words_of(name, index.commands()) if ".py" in word)).exists()
+        words = remeasure.words_of(name, index.commands())
+        assert words[words.index("bench/run.py") + 1] in MODULES
     for name in ("many-hosts", "no-such-result"):
         with pytest.raises(ValueError, match=f"one command in commands.txt, but {name} has"):
             remeasure.words_of(name, index.commands())

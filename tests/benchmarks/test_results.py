@@ -4,8 +4,8 @@ import json
 import re
 
 import pytest
-import readme
 from harness import BENCH
+from reports import readme
 
 pytestmark = pytest.mark.quick
 FILES = sorted((BENCH / "results").rglob("*.json"))

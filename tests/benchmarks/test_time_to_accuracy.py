@@ -1,4 +1,4 @@
-"""bench/time_to_accuracy.py: what it makes of runs, and that it trains every kind of contestant on hosts of its own."""
+"""bench/run.py time_to_accuracy: what it makes of runs, and that it trains each kind of contestant on its own hosts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from training.accuracy.table import table  # noqa: E402
 from training.accuracy.task import Task, batches  # noqa: E402
 
 TASK = Task(steps=4, every=2)
-SCRIPT = [sys.executable, str(ROOT / "bench" / "time_to_accuracy.py"), "--quick"]
+SCRIPT = [sys.executable, str(ROOT / "bench" / "run.py"), "time_to_accuracy", "--quick"]
 
 
 on_hosts = pytest.mark.skipif(bool(missing()), reason="needs network namespaces")

@@ -1,4 +1,4 @@
-"""bench/training_suite.py for a few steps, and what its stored results show."""
+"""bench/run.py training_suite for a few steps, and what its stored results show."""
 
 import json
 import sys
@@ -27,7 +27,7 @@ STORED = BENCH / "results/training-suite.json"
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 def test_runs_learn_and_count_headers(tmp_path):
     options = ["--tasks", "gpt", "--methods", "dense", DEFAULT, "--seeds", "0", "--steps", "16"]
-    command = [sys.executable, BENCH / "training_suite.py", *options, "--json", tmp_path / "runs.json"]
+    command = [sys.executable, BENCH / "run.py", "training_suite", *options, "--json", tmp_path / "runs.json"]
     check_command(command, 300)
     dense, sparse = json.loads((tmp_path / "runs.json").read_text())["runs"]
     assert max(dense["loss"], sparse["loss"]) < 5.4  # An untrained model has ln 256, which is 5.55.

@@ -307,7 +307,7 @@ def test_a_slow_link_is_measured_and_predicted(tmp_path):
     found = json.loads(out.read_text())
     link, rows = found["measured"]["link"], {row["name"]: row for row in found["rows"]}
     # The link carries 12.5 MB/s, and a busy machine can only slow it down. So predictions are held to the link as it
-    # was measured here, and bench/shaped_links.py holds them to the clock.
+    # was measured here, and bench/run.py shaped_links holds them to the clock.
     assert found["group"]["nodes"] == 2 and 0 < link["bandwidth"] < 2 * 12.5e6
     # Each of two ranks sends half of the array, and half of the sum. int8 has a float32 scale for 256 elements.
     for row, sent in ((found["rows"][0], 2**20), (rows["int8"], 2**18 * (1 + 4 / 256))):

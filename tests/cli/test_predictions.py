@@ -212,7 +212,7 @@ def test_the_default_between_hosts_costs_what_its_algorithm_does(ranks, kib, lat
 
 
 def test_the_check_by_simgrid_says_what_to_install(tmp_path):
-    script = Path(__file__).parents[2] / "bench" / "predictions_simgrid.py"
-    line = [sys.executable, str(script), "--python", str(tmp_path / "python")]
+    script = Path(__file__).parents[2] / "bench" / "run.py"
+    line = [sys.executable, str(script), "predictions_simgrid", "--python", str(tmp_path / "python")]
     done = run_command(line)
     assert done.returncode == 1 and "apt-get install python3-simgrid" in done.stderr

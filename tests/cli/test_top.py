@@ -98,7 +98,7 @@ def test_only_the_job_is_answered():
 @pytest.mark.skipif(bool(missing()), reason="no hosts on this machine")
 def test_five_kinds_of_faults_between_hosts():
     """How often and how soon they are named is the benchmark's matter; test_diagnosis.py has each rule by itself."""
-    line = [sys.executable, Path(__file__).parents[2] / "bench" / "culprits.py", "--count", "5", "--target", "0"]
+    line = [sys.executable, Path(__file__).parents[2] / "bench" / "run.py", "culprits", "--count", "5", "--target", "0"]
     done = run_command(line, 300)
     rows = {row["kind"]: row for row in map(json.loads, done.stdout.splitlines())}
     assert done.returncode == 0 and len(rows) == 5 and rows["hang"]["named"] == 1, done

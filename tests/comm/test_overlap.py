@@ -1,4 +1,4 @@
-"""An operation that nobody waits for needs no help from its caller. bench/overlap.py measures what that gains."""
+"""An operation that nobody waits for needs no help from its caller. bench/run.py overlap measures what that gains."""
 
 import numpy as np
 import pytest

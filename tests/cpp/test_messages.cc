@@ -43,7 +43,7 @@ void pause(std::minstd_rand& random) {
 
 }  // namespace
 
-// That a message ends the rest at once is checked by bench/overlap.py.
+// That a message ends the rest at once is checked by bench/run.py overlap.
 TEST("a message reaches a thread that rests") {
   constexpr int kRounds = 150;
   const auto comms = threads::make({2, {}}, 30, 2);

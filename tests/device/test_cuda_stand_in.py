@@ -186,7 +186,7 @@ def test_memory_that_a_stream_frees_is_its_own_again_at_once():
 
 
 def test_a_bus_carries_no_more_than_its_rate(settings):
-    """That it does so both ways at once is checked by bench/staging.py."""
+    """That it does so both ways at once is checked by bench/run.py staging."""
     settings(seed=0, bus=100e6)
     x, y, into, out = DeviceArray(np.zeros(500_000)), DeviceArray(np.zeros(500_000)), Stream(), Stream()
     host = pinned(1_000_000)

@@ -1,4 +1,4 @@
-"""What devices send over messages goes in segments. bench/staging.py measures how well their stages overlap."""
+"""What devices send over messages goes in segments. bench/run.py staging measures how well their stages overlap."""
 
 from pathlib import Path
 

@@ -234,7 +234,7 @@ def test_placement(monkeypatch, capsys, tmp_path):
     pytest.importorskip("matplotlib")
     words = f"--ranks 3 --epochs 2 --batch 60 --cost 0.05 --slow 4 --plot {tmp_path}/plot.png"
     monkeypatch.setattr("sys.argv", ["placement_digits.py", *words.split()])
-    # bench/uneven_ranks.py measures the speeds, and checks what is gained.
+    # bench/run.py uneven_ranks measures the speeds, and checks what is gained.
     monkeypatch.setattr(placement_digits.data, "measured_speeds", lambda work, comm: [25.0, 25.0, 7.0])
     placement_digits.main()
     printed = capsys.readouterr().out
@@ -281,7 +281,7 @@ def test_every_system_learns_and_sends_less_with_a_codec(tmp_path_factory):
 
 @pytest.mark.campaign
 def test_a_slow_rank_holds_up_those_who_wait_for_it(tmp_path_factory):
-    """In step, all wait for its 16 steps of 80 ms. bench/uneven_ranks.py checks what they gain apart."""
+    """In step, all wait for its 16 steps of 80 ms. bench/run.py uneven_ranks checks what they gain apart."""
     _, _, figures = compared(tmp_path_factory.getbasetemp())
     waiting, apart = figures["server sync", ""], figures["server async", ""]
     assert apart["samples"] == waiting["samples"]

@@ -248,7 +248,7 @@ def test_arguments():
 
 
 def test_a_link_that_degrades():
-    """From step 60 on the last of three hosts sends a fifth. bench/shaped_links.py does that to real links."""
+    """From step 60 on the last of three hosts sends a fifth. bench/run.py shaped_links does that to real links."""
 
     def body(comm):
         clock, seen, slow = Clock(), [], False

@@ -127,8 +127,8 @@ def test_residuals_of_ranks_that_are_gone_are_taken_over(tmp_path, kind):
 
 @pytest.mark.slow
 def test_kill_at_random_moments():
-    """All ranks end by kill -9, wherever they are: what loads is the last complete snapshot. bench/snapshots.py does it
-    on a disk, more often; in memory nothing waits for a disk, and moments are spread over all the rest."""
+    """All ranks end by kill -9, wherever they are: what loads is the last complete snapshot. bench/run.py snapshots
+    does it on a disk, more often; in memory nothing waits for a disk, and moments are spread over all the rest."""
     with tempfile.TemporaryDirectory(prefix="pycoll-test-", dir="/dev/shm") as folder:
         ended = list(kills(Path(folder), 20, seed=1))
     assert len(ended) == 20

@@ -388,7 +388,7 @@ def test_a_worker_that_does_not_load_is_named(monkeypatch):
 
 
 def test_example(monkeypatch, capsys):
-    """With one worker of four slowed down; bench/uneven_ranks.py checks what the modes gain."""
+    """With one worker of four slowed down; bench/run.py uneven_ranks checks what the modes gain."""
     examples = Path(__file__).parents[2] / "examples"
     monkeypatch.syspath_prepend(str(examples))
     monkeypatch.setattr("sys.argv", ["parameter_server_digits.py", "--seconds", "0.6", "--compute", "50"])

@@ -1,4 +1,4 @@
-"""Changes, swaps and cuts the files of an encrypted snapshot; for test_encrypted_snapshots.py and bench/at_rest.py."""
+"""Changes, swaps and cuts the files of an encrypted snapshot; for its tests and bench/run.py at_rest."""
 
 from __future__ import annotations
 

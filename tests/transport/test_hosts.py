@@ -238,7 +238,7 @@ def test_doctor_measures_the_slow_host():
         nobody = hosts.run(hosts.on(0, [*doctor, "--hosts", "no.such.host"]), DEADLINE)
     checks = {check["name"]: check for check in json.loads(result.stdout)}
     fast, slow = (checks[f"{hosts.names[0]} - {name}"] for name in hosts.names[1:])
-    # A busy machine can only slow links down: bench/shaped_links.py holds the rates to those that were set.
+    # A busy machine can only slow links down: bench/run.py shaped_links holds the rates to those that were set.
     rates = r"(\d+) Mbit/s out, (\d+) in, MTU 1500"
     assert max(map(int, re.search(rates, fast["found"]).groups())) < 1000, result
     assert int(re.search(rates, slow["found"])[2]) <= 25, result

@@ -1,4 +1,4 @@
-"""A rank that has made its last call and ends does not make its peers fail; bench/last_calls.py tries thousands."""
+"""A rank that has made its last call and ends does not make its peers fail; bench/run.py last_calls tries thousands."""
 
 import sys
 import time
@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made"),
     pytest.mark.usefixtures("uncompressed"),
 ]
-BENCH = Path(__file__).parents[2] / "bench" / "last_calls.py"
+BENCH = Path(__file__).parents[2] / "bench" / "run.py"
 LAST_SEND = Path(__file__).parents[1] / "workers" / "last_send.py"
 
 
@@ -57,7 +57,7 @@ def test_a_farewell_in_shared_memory_does_not_overtake_a_slow_loopback(call, pla
 @pytest.mark.parametrize("end", ["exit", "multiprocessing"])
 def test_each_call_as_the_last_without_a_close(end):
     one_of_each = ["--jobs", "11", "--setups", "mixed", "--ends", end, "--networks", "calm"]
-    command = [sys.executable, BENCH, *one_of_each, "--waits", "only the root waits", "--mpi-jobs", "0"]
+    command = [sys.executable, BENCH, "last_calls", *one_of_each, "--waits", "only the root waits", "--mpi-jobs", "0"]
     done = run_command(command, 300)
     assert done.returncode == 0 and "0 of 11 jobs failed" in done.stdout, done
 

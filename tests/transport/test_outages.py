@@ -1,4 +1,4 @@
-"""A healthy job outlasts outages and resets between its hosts; bench/outages.py has longer ones, beside Gloo."""
+"""A healthy job outlasts outages and resets between its hosts; bench/run.py outages has longer ones, beside Gloo."""
 
 import contextlib
 import hashlib

@@ -63,7 +63,7 @@ class TorchKernels(TorchDispatchMode):
 
 @case
 def a_bucket_takes_twelve_kernels_and_each_matrix_four_products():
-    """bench/gpu_step_cost.py counts as many at the shapes of real models."""
+    """bench/run.py gpu_step_cost counts as many at the shapes of real models."""
     if cuda_stand_in.has_gpu():
         return  # Only the mock counts launches.
     for matrices, side in (1, 64), (3, 128):

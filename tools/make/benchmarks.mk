@@ -1,7 +1,7 @@
 # The benchmarks that go beyond `make bench`. bench/README.md explains them.
 
 bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks jargon)
-	.venv/bin/python bench/readme.py
+	.venv/bin/python bench/run.py readme
 
 SYSTEMS ?= survivors survivors-mpi survivors-ulfm survivors-torchft survivors-server hosts-survivors hosts-survivors-8 \
   outages endurance newcomer newcomer-busy continuation-cost continuation-cost-long-steps parameter-server snapshots \
@@ -9,11 +9,11 @@ SYSTEMS ?= survivors survivors-mpi survivors-ulfm survivors-torchft survivors-se
   lossless lossless-4-hosts lossless-fast lossless-coders keras-steps jax-collectives mapreduce \
   federated-codecs federated-sizes federated-lora federated-accuracy predictions-simgrid predictions-simgrid-64
 bench-systems: $(addprefix $(OPENMPI)/,build demo test frameworks proxy) $(addsuffix /.stamps/setup,.venv-keras .venv-spark .venvs/flower)
-	.venv/bin/python bench/remeasure.py $(SYSTEMS)
+	.venv/bin/python bench/run.py remeasure $(SYSTEMS)
 
 BENCH_FINETUNE ?=
 bench-finetune: $(addprefix $(OPENMPI)/,build demo frameworks jargon)
-	.venv/bin/python bench/slow_link.py --model distilbert/distilgpt2 --json out/finetune.json --plot out/finetune.png $(BENCH_FINETUNE)
+	.venv/bin/python bench/run.py slow_link --model distilbert/distilgpt2 --json out/finetune.json --plot out/finetune.png $(BENCH_FINETUNE)
 
 # Installing the package would also start a dictionary server.
 $(OPENMPI)/jargon: | $(OPENMPI)/setup
@@ -22,57 +22,57 @@ $(OPENMPI)/jargon: | $(OPENMPI)/setup
 
 BENCH_APPS ?=
 bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks
-	.venv/bin/python bench/apps.py --plot out/apps.png $(BENCH_APPS)
+	.venv/bin/python bench/run.py apps --plot out/apps.png $(BENCH_APPS)
 
 bench-peers: $(OPENMPI)/build $(OPENMPI)/demo
-	.venv/bin/python bench/peers.py
+	.venv/bin/python bench/run.py peers
 
 bench-codec: $(OPENMPI)/build $(OPENMPI)/demo
 	mkdir -p out
-	.venv/bin/python bench/codec.py --elements 10M,100M --pages huge --json out/codec.json
-	.venv/bin/python bench/codec_topk.py --json out/codec-topk.json
-	.venv/bin/pycoll run -n 2 bench/compressed.py --elements 10M --json out/compressed.json
+	.venv/bin/python bench/run.py codec --elements 10M,100M --pages huge --json out/codec.json
+	.venv/bin/python bench/run.py codec_topk --json out/codec-topk.json
+	.venv/bin/pycoll run -n 2 bench/run.py compressed --elements 10M --json out/compressed.json
 
 bench-accuracy: $(OPENMPI)/build $(OPENMPI)/demo
 	mkdir -p out
-	.venv/bin/python bench/time_to_accuracy.py --json out/accuracy.json --plot out/accuracy.png
+	.venv/bin/python bench/run.py time_to_accuracy --json out/accuracy.json --plot out/accuracy.png
 
 bench-language: $(OPENMPI)/build $(OPENMPI)/demo
-	.venv/bin/python bench/language_model.py --json out/language-model.json --plots out
+	.venv/bin/python bench/run.py language_model --json out/language-model.json --plots out
 
 bench-training: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks
-	.venv/bin/python bench/training_suite.py --json out/training-suite.json
+	.venv/bin/python bench/run.py training_suite --json out/training-suite.json
 
 bench-auto: $(OPENMPI)/build $(OPENMPI)/demo .venvs/apps/.stamps/setup
-	cd bench && ../.venv/bin/python -m workloads.scripts --json ../out/scripts.json
-	cd bench && ../.venv/bin/python -m workloads.auto_choice --json ../out/auto-choice.json
+	.venv/bin/python bench/run.py scripts --json out/scripts.json
+	.venv/bin/python bench/run.py auto_choice --json out/auto-choice.json
 
 bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup
 	mkdir -p out
-	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
+	.venv/bin/python bench/run.py hosts --mpi .venv --mpi .venv-mpich --json out/hosts.json
 
 MANY_HOSTS := $(foreach delay,20mbit 20mbit:20ms,$(foreach hosts,2 4 8 16,$(hosts):$(delay))) 4x2:20mbit:20ms
 bench-many-hosts: $(OPENMPI)/build $(OPENMPI)/demo
-	.venv/bin/python bench/many_hosts.py --networks $(MANY_HOSTS) --methods auto ddp=auto gloo gloo-powersgd --json out/many-hosts.json
+	.venv/bin/python bench/run.py many_hosts --networks $(MANY_HOSTS) --methods auto ddp=auto gloo gloo-powersgd --json out/many-hosts.json
 
 bench-federated: $(OPENMPI)/build $(OPENMPI)/demo .venvs/flower/.stamps/setup
 	mkdir -p out
-	.venv/bin/python bench/federated_rounds.py --json out/federated-rounds.json
-	.venv/bin/python bench/federated_accuracy.py --json out/federated-accuracy.json --plot out/federated-accuracy.png
+	.venv/bin/python bench/run.py federated_rounds --json out/federated-rounds.json
+	.venv/bin/python bench/run.py federated_accuracy --json out/federated-accuracy.json --plot out/federated-accuracy.png
 
 bench-mapreduce: $(OPENMPI)/build $(OPENMPI)/test .venv-spark/.stamps/setup
 	mkdir -p out
-	.venv/bin/python bench/mapreduce.py --spark .venv-spark/bin/python --json out/mapreduce.json
+	.venv/bin/python bench/run.py mapreduce --spark .venv-spark/bin/python --json out/mapreduce.json
 
 bench-pool: $(OPENMPI)/build
 	mkdir -p out
-	.venv/bin/pycoll run --launcher mpi -n 3 bench/task_pool.py --json out/task-pool.json
+	.venv/bin/pycoll run --launcher mpi -n 3 bench/run.py task_pool --json out/task-pool.json
 
 bench-trace: $(OPENMPI)/build $(OPENMPI)/torch
-	.venv/bin/pycoll run -q -n 2 bench/trace_cost.py --json out/trace-cost.json
-	.venv/bin/pycoll run -q -n 16 bench/top_cost.py --json out/top-cost.json
-	.venv/bin/python bench/clocks.py --json out/clocks.json
-	.venv/bin/python bench/culprits.py --json out/culprits.json
+	.venv/bin/pycoll run -q -n 2 bench/run.py trace_cost --json out/trace-cost.json
+	.venv/bin/pycoll run -q -n 16 bench/run.py top_cost --json out/top-cost.json
+	.venv/bin/python bench/run.py clocks --json out/clocks.json
+	.venv/bin/python bench/run.py culprits --json out/culprits.json
 
 # It needs none of the environments above: an image with nvcc and Python is enough.
 GPU_SECONDS ?=
@@ -93,4 +93,4 @@ gpu-package:
 
 SIMGRID_PYTHON ?= /usr/bin/python3
 simgrid: $(OPENMPI)/build $(OPENMPI)/torch
-	.venv/bin/python bench/predictions_simgrid.py --python "$(SIMGRID_PYTHON)" --json out/predictions-simgrid.json
+	.venv/bin/python bench/run.py predictions_simgrid --python "$(SIMGRID_PYTHON)" --json out/predictions-simgrid.json

@@ -128,8 +128,8 @@ optimizers-test: $(OPENMPI)/build .venvs/optimizers/.stamps/setup
 keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest
 	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(PYTEST_ARGS)
 ifneq ($(PYCOLL_TEST_QUICK),1)
-	.venv-keras/bin/python bench/keras_steps.py --json out/keras-steps.json
-	.venv-keras/bin/python bench/jax_collectives.py --json out/jax-collectives.json
+	.venv-keras/bin/python bench/run.py keras_steps --json out/keras-steps.json
+	.venv-keras/bin/python bench/run.py jax_collectives --json out/jax-collectives.json
 endif
 
 .venv-keras/.stamps/oldest: .venv-keras/.stamps/setup

@@ -1,1 +1,1 @@
-"""What bench/peers.py is made of: pycoll and its peers measured in one run, in turn."""
+"""What bench/run.py peers is made of: pycoll and its peers measured in one run, in turn."""

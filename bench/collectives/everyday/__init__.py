@@ -1,1 +1,1 @@
-"""What bench/ordinary.py is made of: calls as a program makes them, by pycoll and its peers in the same processes."""
+"""Parts of bench/run.py ordinary: calls as a program makes them, by pycoll and its peers in the same processes."""

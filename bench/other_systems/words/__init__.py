@@ -1,1 +1,1 @@
-"""MapReduce beside PySpark: a corpus, its oracle, and the two contestants. See bench/mapreduce.py."""
+"""MapReduce beside PySpark: a corpus, its oracle, and the two contestants. See bench/run.py mapreduce."""

@@ -1,1 +1,1 @@
-"""The parts of bench/time_to_accuracy.py."""
+"""The parts of bench/run.py time_to_accuracy."""

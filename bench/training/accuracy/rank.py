@@ -1,4 +1,4 @@
-"""One run of bench/time_to_accuracy.py.
+"""One run of bench/run.py time_to_accuracy.
 
 Time and bytes are taken from one evaluation to the next. Each interval begins at a barrier, so neither the evaluation
 nor the wait for it counts. A local method is evaluated on the model of its last synchronization.

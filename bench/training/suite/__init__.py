@@ -1,1 +1,1 @@
-"""The parts of bench/training_suite.py."""
+"""The parts of bench/run.py training_suite."""

@@ -150,8 +150,8 @@ def test_messages_of_older_generations_are_dropped_and_counted() -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(mpi_kind() != "openmpi", reason="needs Open MPI's ULFM")
 def test_sums_are_finished_over_ulfm() -> None:
-    script = Path(__file__).parents[3] / "bench" / "survivors_ulfm.py"
-    run = run_ranks(script, 1, "python", ["--pycoll", "--ranks", "4", "--count", "2"])
+    script = Path(__file__).parents[3] / "bench" / "run.py"
+    run = run_ranks(script, 1, "python", ["survivors_ulfm", "--pycoll", "--ranks", "4", "--count", "2"])
     assert run.ok and "2 deaths: 0 hung, 0 wrong" in run.stdout, run
 
 

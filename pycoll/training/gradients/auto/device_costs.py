@@ -11,7 +11,7 @@ from ....codec import Codec
 
 _MOST_ELEMENTS = 1 << 22  # A GPU takes longer for so many than its host does to launch the kernels.
 _REPEATS = 3
-#: A bucket of "lowrank" costs a GPU's host about so many seconds. bench/gpu_step_cost.py counts them.
+#: A bucket of "lowrank" costs a GPU's host about so many seconds. bench/run.py gpu_step_cost counts them.
 LOW_RANK_HOST_SECONDS = 1e-3
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from . import BENCH
+from harness import BENCH
 
 RESULTS = BENCH / "results"
 

@@ -1,6 +1,6 @@
 """A round of 600 simulated Keras clients with 100 Fashion-MNIST images each, beside one fit() of the same 60,000.
 
-    KERAS_BACKEND=tensorflow .venv-keras/bin/python bench/federated_keras.py --json out/federated-keras.json
+    KERAS_BACKEND=tensorflow .venv-keras/bin/python bench/run.py federated_keras --json out/federated-keras.json
 
 Both train the same dense network with the same batch, in turns and in one process. The first turn compiles, and does
 not count. The images are those of Debian's dataset-fashion-mnist.

@@ -19,7 +19,7 @@ from typing import Any
 from collectives import defaults
 from collectives.everyday.plan import PEERS
 from collectives.everyday.results import comparisons_of, faults_of
-from harness import BENCH, ROOT, index, machine
+from harness import BENCH, ROOT, machine
 from harness.command import fail, parser_of
 from harness.document import write
 from harness.hosts import bits, require_hosts
@@ -30,17 +30,19 @@ from training.suite.tasks import ORDINARY_TASKS
 from workloads import scaling
 from workloads.results import cells_by_setting
 
+from reports import index
+
 RESULTS, IMAGES = BENCH / "results" / "readme", ROOT / "docs" / "images"
 FINETUNE = (
-    "slow_link.py --model distilbert/distilgpt2 --rates 20mbit 100mbit 1gbit --seeds 0 --codecs auto lowrank:0.5 "
+    "slow_link --model distilbert/distilgpt2 --rates 20mbit 100mbit 1gbit --seeds 0 --codecs auto lowrank:0.5 "
     "--timeout 3000"
 )
 RUNS = {
     "finetune": f"{FINETUNE} --sequences 8",
     "small-batch": f"{FINETUNE} --gain --steps 9",
-    "calls": "ordinary.py --settings shm2,mpi,10gbit,2x4-mpi --arrays numpy-float32 --runs 3",
-    "fsdp": "apps.py --settings 2x4 --workloads fsdp_step",
-    "ddp": "apps.py --settings hosts --workloads ddp_step",
+    "calls": "ordinary --settings shm2,mpi,10gbit,2x4-mpi --arrays numpy-float32 --runs 3",
+    "fsdp": "apps --settings 2x4 --workloads fsdp_step",
+    "ddp": "apps --settings hosts --workloads ddp_step",
 }
 CALLS = {
     "shm2": ("All calls in shared memory", "2 ranks"),
@@ -57,10 +59,10 @@ TOKENS = 128  # of a sequence
 
 def measure(folder: Path) -> None:
     for name, line in RUNS.items():
-        script, *options = line.split()
+        benchmark, *options = line.split()
         file, is_finetuning = folder / f"{name}.json", line.startswith(FINETUNE)
         if is_finetuning or not file.exists():  # A fine-tuning resumes its own file.
-            subprocess.run([sys.executable, BENCH / script, *options, "--json", file], timeout=4 * 3600)
+            subprocess.run([sys.executable, BENCH / "run.py", benchmark, *options, "--json", file], timeout=4 * 3600)
         # A benchmark's status also counts its speed targets, so only its file tells whether the results are right.
         document = json.loads(file.read_text()) if file.exists() else {"failures": ["it did not finish"]}
         if is_finetuning and file.exists():
@@ -68,7 +70,7 @@ def measure(folder: Path) -> None:
         else:
             faults = faults_of(document) if name == "calls" and file.exists() else document.get("failures")
         if faults:
-            fail(f"{script} failed: {faults[0]}; to repeat it, delete {file}")
+            fail(f"{benchmark} failed: {faults[0]}; to repeat it, delete {file}")
 
 
 def break_evens() -> tuple[float, float]:
@@ -118,7 +120,7 @@ def tables() -> dict[tuple[Path, str], str]:
 
 def marked(name: str) -> re.Pattern[str]:
     """The lines between a page's comment and the next empty line."""
-    return re.compile(rf"(?<=<!-- bench/readme\.py writes: {name} -->\n).+(\n.+)*")
+    return re.compile(rf"(?<=<!-- bench/run\.py readme writes: {name} -->\n).+(\n.+)*")
 
 
 def headline(results: Results) -> str:
@@ -191,7 +193,3 @@ def main() -> None:
     losses = Report(json.loads(RANKS.read_text())["runs"])
     scaling.plot(json.loads(MANY_HOSTS.read_text()), losses, IMAGES / "many-hosts.png")
     print(headline(finetuning()), other_results(), sep="\n\n")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,7 @@
 """Measures stored results again, by their commands in bench/results/commands.txt. Most need root and an idle machine.
 
     sudo make bench-systems
-    sudo .venv/bin/python bench/remeasure.py secure scale
+    sudo .venv/bin/python bench/run.py remeasure secure scale
 
 The checkout must have no uncommitted changes, so that each file names the commit that ran. Results and logs wait in
 out/results until all have run, and an interrupted run resumes from there unless the commit has changed. The exit code
@@ -20,8 +20,10 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from . import ROOT, index, machine
-from .command import fail, parser_of, say
+from harness import ROOT, machine
+from harness.command import fail, parser_of, say
+
+from reports import index
 
 TIMEOUT = 3600  # seconds for one benchmark
 
@@ -74,5 +76,5 @@ def main() -> int:
     if (place := machine.summary())["changed"] or not place["commit"]:
         fail("wanted a git checkout without uncommitted changes; commit or stash them first")
     have_passed = measure(plan, ROOT / "out" / "results" / place["commit"], index.RESULTS)
-    say("Now update the pages that link to these files, and the index with `python bench/readme.py --stored`.")
+    say("Now update the pages that link to these files, and the index with `python bench/run.py readme --stored`.")
     return not have_passed

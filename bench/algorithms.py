@@ -1,3 +1,0 @@
-from collectives.algorithms import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from workloads.apps import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from encryption.at_rest import main
-
-raise SystemExit(main())

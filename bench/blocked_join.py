@@ -1,3 +1,0 @@
-from recovery.blocked_join import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from tracing.clocks import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from compression.codec import main
-
-raise SystemExit(main())

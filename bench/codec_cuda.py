@@ -1,3 +1,0 @@
-from gpu.codec_cuda import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from compression.codec_topk import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from compression.compressed import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from recovery.continuation_cost import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from tracing.culprits import main
-
-raise SystemExit(main())

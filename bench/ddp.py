@@ -1,3 +1,0 @@
-from workloads.ddp import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from recovery.endurance import main
-
-raise SystemExit(main())

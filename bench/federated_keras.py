@@ -1,3 +1,0 @@
-from federations.keras_rounds import main
-
-raise SystemExit(main())

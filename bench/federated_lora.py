@@ -1,3 +1,0 @@
-from federations.federated_lora import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from federations.federated_rounds import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from workloads.finetune_memory import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from compression.gpu_step_cost import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from collectives.hosts import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from recovery.hosts_lost import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from collectives.hosts_segments import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from recovery.idle import main
-
-raise SystemExit(main())

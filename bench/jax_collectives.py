@@ -1,3 +1,0 @@
-from collectives.jax_collectives import main
-
-raise SystemExit(main())

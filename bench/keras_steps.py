@@ -1,3 +1,0 @@
-from workloads.keras_steps import main
-
-raise SystemExit(main())

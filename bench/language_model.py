@@ -1,3 +1,0 @@
-from training.language_model import main
-
-raise SystemExit(main())

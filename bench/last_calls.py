@@ -1,3 +1,0 @@
-from recovery.last_calls import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from other_systems.logistic_regression import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from compression.lossless import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from compression.lossless_coders import main
-
-raise SystemExit(main())

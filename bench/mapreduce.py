@@ -1,3 +1,0 @@
-from other_systems.mapreduce import main
-
-raise SystemExit(main())

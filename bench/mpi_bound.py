@@ -1,3 +1,0 @@
-from collectives.mpi_bound import main
-
-raise SystemExit(main())

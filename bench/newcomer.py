@@ -1,3 +1,0 @@
-from recovery.newcomer import main
-
-raise SystemExit(main())

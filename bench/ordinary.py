@@ -1,3 +1,0 @@
-from collectives.ordinary import main
-
-raise SystemExit(main())

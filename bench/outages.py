@@ -1,3 +1,0 @@
-from recovery.outages import main
-
-raise SystemExit(main())

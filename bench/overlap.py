@@ -1,3 +1,0 @@
-from collectives.overlap import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from other_systems.parameter_server import main
-
-raise SystemExit(main())

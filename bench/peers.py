@@ -1,3 +1,0 @@
-from collectives.peers import main
-
-raise SystemExit(main())

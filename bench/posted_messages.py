@@ -1,3 +1,0 @@
-from collectives.posted_messages import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from advise.predictions import main
-
-raise SystemExit(main())

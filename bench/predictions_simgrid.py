@@ -1,3 +1,0 @@
-from advise.predictions_simgrid import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from harness.remeasure import main
-
-raise SystemExit(main())

@@ -1,0 +1,1 @@
+"""Measures the stored results again, and writes the tables and plots that show them."""

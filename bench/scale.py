@@ -1,3 +1,0 @@
-from collectives.scale import main
-
-raise SystemExit(main())

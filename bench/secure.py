@@ -1,3 +1,0 @@
-from encryption.secure import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from federations.secure_aggregation import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from advise.shaped_links import main
-
-raise SystemExit(main())

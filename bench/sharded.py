@@ -1,3 +1,0 @@
-from workloads.sharded import main
-
-raise SystemExit(main())

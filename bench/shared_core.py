@@ -1,3 +1,0 @@
-from collectives.shared_core import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from training.sites import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from training.slow_link import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from recovery.snapshots import main
-
-raise SystemExit(main())

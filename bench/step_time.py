@@ -1,3 +1,0 @@
-from workloads.step_time import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from encryption.strangers import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from collectives.sum_order import main
-
-raise SystemExit(main())

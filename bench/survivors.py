@@ -1,3 +1,0 @@
-from recovery.survivors import main
-
-raise SystemExit(main())

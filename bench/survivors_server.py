@@ -1,3 +1,0 @@
-from recovery.survivors_server import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from recovery.survivors_torchft import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from recovery.survivors_ulfm import main
-
-raise SystemExit(main())

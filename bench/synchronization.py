@@ -1,3 +1,0 @@
-from compression.synchronization import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from other_systems.task_pool import main
-
-raise SystemExit(main())

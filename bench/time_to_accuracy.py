@@ -1,3 +1,0 @@
-from training.time_to_accuracy import main
-
-raise SystemExit(main())

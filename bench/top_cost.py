@@ -1,3 +1,0 @@
-from tracing.top_cost import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from collectives.torch_overhead import main
-
-raise SystemExit(main())

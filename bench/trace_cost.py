@@ -1,3 +1,0 @@
-from tracing.trace_cost import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from training.training_suite import main
-
-raise SystemExit(main())

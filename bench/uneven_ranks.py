@@ -1,3 +1,0 @@
-from training.uneven_ranks import main
-
-raise SystemExit(main())

@@ -1,3 +1,0 @@
-from compression.weights import main
-
-raise SystemExit(main())
