@@ -1,6 +1,5 @@
 // What a call costs with each algorithm, in closed form. The default is the cheapest one that applies, as in NCCL.
-// These are guesses about speed, which a release may change. They ignore whether arrays are on a GPU, so that its sums
-// have the CPU's bits.
+// The costs ignore whether arrays are on a GPU, so that its sums have the CPU's bits.
 #pragma once
 #include "algo/selection_input.h"
 

@@ -151,8 +151,8 @@ constexpr Algorithm multilevel_row(Algo fallback) {
           .two_levels = true};
 }
 
-// A new name goes at the end, because the numbers of names are stored in flight records. `by_setting` is off in rows
-// that earlier releases lacked under the same name, so that PYCOLL_ALGO keeps its effect.
+// A new name goes at the end, because the numbers of names are stored in flight records. PYCOLL_ALGO passes over the
+// rows whose `by_setting` is off.
 // clang-format off
 constexpr Algorithm kRows[] = {
     {"ring", Kind::allreduce, allreduce_by_ring, ring_cost, [](On o, EarlySends& first) { plan_ring(o.net, o.in, first); },
@@ -354,7 +354,7 @@ void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction 
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   how.feedback.report = {};
   const bool takes_one_shot = suits_one_shot(how.codec, in.count, net.size(), net.round_trip()) &&
-                              (!how.link || one_shot_pays(how.codec, in.count, net.size(), *how.link, false));
+                              one_shot_pays(how.codec, in.count, net.size(), how.link, false);
   const auto allreduce =
       takes_one_shot ? one_shot_allreduce : kCompressedAllreduces[size_t(how.codec.properties().allreduce)];
   const bool has_segments = allreduce == two_shot_allreduce || allreduce == coarse_allreduce;

@@ -8,8 +8,6 @@
 namespace pycoll::algo {
 namespace {
 
-// Calls on two levels are latency-bound below this size.
-constexpr size_t kShortBytes = 16 << 10;
 // In pairwise all ranks send to each one at once. More bytes than this can overflow a switch's queue.
 constexpr size_t kMostIncast = 256 << 10;
 // From this size on, a slow link between sites costs more than the further rounds of halving.
@@ -67,7 +65,7 @@ Algo instead_of_nccl(const SelectionInput& q) {
 
 // Inside a node, memory is faster than a codec.
 bool encodes_between_nodes(const SelectionInput& q) {
-  return q.has_levels() && !q.intra_node && has_rails_for_codec(q, q.even_nodes);
+  return q.has_levels() && !q.intra_node;
 }
 
 // PYCOLL_ALGO and tuned tables cover calls of any size, and over messages only short ones can be direct.
@@ -128,7 +126,7 @@ bool works_between_sites(const SelectionInput& q) {
   if (!q.codec) return is_named || !q.has_several_leaders();
   // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
   const bool pays = !q.codec->properties().is_sparse && (std::isinf(q.site_speedup) || dense_sums_pay_inside_sites(q));
-  return (pays || is_named) && !q.intra_node && has_rails_for_codec(q, q.even_sites);
+  return (pays || is_named) && !q.intra_node;
 }
 
 const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {

@@ -1,5 +1,5 @@
 // Which algorithm runs: the call's, else PYCOLL_ALGO's, else the tuned table's, else the default. All of it is pure.
-// The default is the cheapest by cost.h, which a release may change. sum_order.h has the rules that it may not.
+// The default is the cheapest by cost.h. sum_order.h has the rules inside the algorithms.
 #pragma once
 #include <vector>
 

@@ -6,16 +6,13 @@
 #include "algo/compressed/compressed.h"
 #include "algo/handshake.h"
 #include "pattern/many_ranks.h"
+#include "transport/transport.h"
 
 namespace pycoll::algo {
 namespace {
-namespace frozen {
 
-static_assert(kMaxAllPairsRanks == 8 && pattern::kFewRanks == 16, "released sums depend on these numbers");
-
-constexpr double kHighRoundTrip = 0.002;  // seconds
-// Sums are latency-bound below this size, and so are those of many ranks below this chunk.
-constexpr size_t kShortBytes = 16 << 10, kShortChunk = 256 << 10;
+// Sums of many ranks are latency-bound below this chunk.
+constexpr size_t kShortChunk = 256 << 10;
 // A rank may receive this many bytes in one shot, or as many as a round trip is worth.
 constexpr size_t kMaxOneShotBytes = 32 << 10;
 // With a codec, longer arrays take two shots, which work on one segment while others travel.
@@ -33,7 +30,6 @@ constexpr size_t kAlwaysForLeaders = 64 << 10;
 // This many bytes of 16-bit floats fit one packet even as float32.
 constexpr size_t kAlwaysWidened = 512;
 
-}  // namespace frozen
 }  // namespace
 
 bool is_one_shot(const SelectionInput& q) {
@@ -41,12 +37,11 @@ bool is_one_shot(const SelectionInput& q) {
   if (q.codec)
     return q.kind == Kind::allreduce && (q.intra_node || q.nodes == q.ranks) &&
            suits_one_shot(*q.codec, q.count(), q.ranks, q.round_trip);
-  return q.contribution * size_t(q.ranks - 1) <= std::max(frozen::kMaxOneShotBytes, bytes_sent_in(q.round_trip));
+  return q.contribution * size_t(q.ranks - 1) <= std::max(kMaxOneShotBytes, bytes_sent_in(q.round_trip));
 }
 
 bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip) {
-  if (round_trip < frozen::kHighRoundTrip || count == 0 || count * sizeof(float) > frozen::kMaxEncodedOneShot)
-    return false;
+  if (round_trip < kHighRoundTrip || count == 0 || count * sizeof(float) > kMaxEncodedOneShot) return false;
   const codec::Properties properties = codec.properties();
   if (properties.tile) return tiles_take_one_shot(codec, ranks);
   if (properties.summed_width) return false;
@@ -56,38 +51,38 @@ bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double r
 
 // On two ranks, doubling sends no more than the others.
 Algo sum_inside_codec(size_t bytes, int ranks) {
-  if (bytes <= (ranks == 2 ? 2 * frozen::kMaxCirculantBytes : frozen::kShortBytes)) return Algo::doubling;
-  const bool is_short = pattern::are_many(ranks) ? is_latency_bound(bytes, ranks) : bytes <= frozen::kMaxCirculantBytes;
+  if (bytes <= (ranks == 2 ? 2 * kMaxCirculantBytes : kShortBytes)) return Algo::doubling;
+  const bool is_short = pattern::are_many(ranks) ? is_latency_bound(bytes, ranks) : bytes <= kMaxCirculantBytes;
   return is_short ? Algo::circulant : Algo::ring;
 }
 
 bool is_latency_bound(size_t bytes, int ranks) {
-  return bytes / size_t(ranks) < frozen::kShortChunk;
+  return bytes / size_t(ranks) < kShortChunk;
 }
 
 Algo in_few_rounds(size_t bytes) {
-  return bytes <= frozen::kShortBytes ? Algo::doubling : Algo::circulant;
+  return bytes <= kShortBytes ? Algo::doubling : Algo::circulant;
 }
 
 // A GPU's short sums go through leaders too, so that they have the CPU's bits.
 bool is_short_for_leaders(const SelectionInput& q) {
   if (!q.shares_links() || (q.on_device && !reduces(q.kind))) return false;
-  if (q.codec) return q.kind == Kind::allreduce && !q.intra_node && q.bytes < frozen::kShortBytes;
-  if (q.bytes < frozen::kShortBytes) return true;
+  if (q.codec) return q.kind == Kind::allreduce && !q.intra_node && q.bytes < kShortBytes;
+  if (q.bytes < kShortBytes) return true;
   // Only the routes of long arrays balance unequal shares, and keep the sums of an average from overflowing.
   const bool has_shares = q.kind == Kind::allgather || q.kind == Kind::reduce_scatter;
   const bool are_equal = !q.has_site_leaders() && !q.has_counts && q.largest_node * q.nodes == q.ranks;
   if ((has_shares && !are_equal && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
   const bool has_fixed_order = q.is_invariant || (reduces(q.kind) && q.named() == Algo::multilevel);
-  const size_t always = has_fixed_order || q.is_crowded ? frozen::kAlwaysForLeaders : 0;
+  const size_t always = has_fixed_order || q.is_crowded ? kAlwaysForLeaders : 0;
   // A site's leader gets all its hosts' data over its own link, which pays only if it saves a long round trip.
-  const size_t most = q.has_site_leaders() ? 0 : std::max(always, frozen::kMaxLeaderCopies / size_t(q.largest_node));
+  const size_t most = q.has_site_leaders() ? 0 : std::max(always, kMaxLeaderCopies / size_t(q.largest_node));
   return q.bytes <= std::max(most, bytes_sent_in(q.round_trip) / size_t(q.ranks - 1));
 }
 
 // It leaves the choice to the default only where every algorithm has the same order.
 Algo sum_between_leaders(const SelectionInput& q) {
-  const bool is_long = q.bytes >= frozen::kShortBytes, is_far = q.round_trip >= frozen::kHighRoundTrip;
+  const bool is_long = q.bytes >= kShortBytes, is_far = q.round_trip >= kHighRoundTrip;
   const bool are_few = q.ranks <= kMaxAllPairsRanks, are_many = pattern::are_many(q.ranks);
   if (q.is_invariant) return Algo::automatic;
   if (q.kind == Kind::reduce_scatter) {
@@ -99,24 +94,17 @@ Algo sum_between_leaders(const SelectionInput& q) {
   if (q.kind == Kind::reduce) return Algo::tree;
   if (are_few) return Algo::pairwise;
   if (is_long) return is_half(q.dtype) ? Algo::multilevel : Algo::circulant;
-  const bool is_long_as_float32 = is_half(q.dtype) && 2 * q.bytes > frozen::kShortBytes;
+  const bool is_long_as_float32 = is_half(q.dtype) && 2 * q.bytes > kShortBytes;
   return is_long_as_float32 && is_far && !are_many ? Algo::pairwise : Algo::doubling;
 }
 
 bool takes_star(size_t bytes, int ranks, double round_trip) {
-  return bytes <= frozen::kMaxStarBytes ||
-         (round_trip >= frozen::kHighRoundTrip && bytes < frozen::kMinChainChunk * size_t(ranks));
+  return bytes <= kMaxStarBytes || (round_trip >= kHighRoundTrip && bytes < kMinChainChunk * size_t(ranks));
 }
 
 bool sums_in_16_bits(const SelectionInput& q) {
   if (!is_half(q.dtype) || !reduces(q.kind) || q.codec || q.rounds_once || q.is_invariant) return false;
-  return q.dtype == DType::f16 && q.averages ? q.bytes >= frozen::kShortBytes : q.bytes > frozen::kAlwaysWidened;
-}
-
-// An explicit algo= keeps the flat sums that it has on uneven layouts.
-bool has_rails_for_codec(const SelectionInput& q, bool is_even) {
-  const bool is_default = q.asked == Algo::automatic || q.asked == Algo::multilevel;
-  return q.kind == Kind::allreduce || is_even || is_default;
+  return q.dtype == DType::f16 && q.averages ? q.bytes >= kShortBytes : q.bytes > kAlwaysWidened;
 }
 
 // Two ranks have only one order. The kernels of GPUs add from left to right, and other libraries in their own ways.

@@ -1,9 +1,12 @@
-// The rules that decide the bits of a sum with a named algorithm or of an invariant sum, and which names a call
-// accepts. docs/stability.md promises both across releases, so nothing here may be tuned. select.h has the defaults.
+// The rules that decide the order of a sum inside an algorithm, and which names a call accepts. select.h has the
+// defaults. An invariant sum has the same bits whatever these rules choose.
 #pragma once
 #include "algo/selection_input.h"
 
 namespace pycoll::algo {
+
+// Calls are latency-bound below this size.
+inline constexpr size_t kShortBytes = 16 << 10;
 
 // Bytes that 100 Mbit/s carry in this many seconds. The rules assume that rate on any link.
 constexpr size_t bytes_sent_in(double seconds) {
@@ -13,7 +16,7 @@ constexpr size_t bytes_sent_in(double seconds) {
 // "direct": whether ranks that share no memory may send their whole inputs to each other with their calls.
 bool is_one_shot(const SelectionInput& input);
 
-// Whether an allreduce with a codec may take one shot. It always does then if the call names an algorithm.
+// Whether an allreduce with a codec may take one shot.
 bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip);
 // What sums the dense arrays that codecs make, unless the call names a flat algorithm.
 Algo sum_inside_codec(size_t bytes, int ranks);
@@ -33,9 +36,6 @@ Algo sum_between_leaders(const SelectionInput& input);
 bool takes_star(size_t bytes, int ranks, double round_trip);
 // Whether partial sums of 16-bit floats travel in 16 bits.
 bool sums_in_16_bits(const SelectionInput& input);
-
-// Whether a codec can work on two levels, whose groups are equally large or not.
-bool has_rails_for_codec(const SelectionInput& input, bool is_even);
 
 // Whether the algorithm adds in the order of an invariant sum.
 bool follows_tree(const SelectionInput& input, Algo algo);

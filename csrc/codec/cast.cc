@@ -48,7 +48,6 @@ class Cast final : public Dense {
  public:
   explicit Cast(ValueFormat format) : format_(format) {}
   CodecId id() const override { return CodecId::cast; }
-  Properties properties() const override { return {.has_narrow_range = format_ == ValueFormat::f16}; }
   Blocks parameters() const override { return {.format = format_}; }
   std::string describe() const override { return concat("cast ", name_of(dtype_of(format_))); }
   size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + 2 * count; }

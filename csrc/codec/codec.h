@@ -37,8 +37,6 @@ struct Properties {
   bool encodes_alone = true;
   // A dense allreduce sums its entries without decoding them, each of so many bytes. 0: payloads are decoded first.
   size_t summed_width = 0;
-  // A partial sum can overflow its format although every term and the result fit.
-  bool has_narrow_range = false;
   Allreduce allreduce = Allreduce::two_shot;
 };
 

@@ -158,8 +158,6 @@ void Dispatcher::on_levels(bool of_sites, Deadline deadline, Run&& run) {
 
 algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
   codec::Feedback& feedback = call.compression.feedback ? *call.compression.feedback : unwanted_;
-  // Leaders cannot tell whether the call that they run for their ranks has named an algorithm.
-  const bool is_default = call.algo == Algo::automatic && planning_.algo == Algo::automatic && leaders_.empty();
   return {*call.compression.codec,
           feedback,
           residual_.begin(feedback.residual),
@@ -172,7 +170,7 @@ algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
           sums_,
           wide_,
           call.list,
-          is_default ? std::optional(planning_.order.link) : std::nullopt};
+          planning_.order.link};
 }
 
 ConstBytes Dispatcher::encode(const Call& call) {

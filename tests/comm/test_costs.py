@@ -71,8 +71,7 @@ def test_a_codec_takes_one_shot_only_where_a_round_trip_is_worth_its_bytes(hosts
     one, two = (elements / 4 * (hosts - 1) * share for share in (1, 2 / hosts))
     assert sent(hosts, elements, 20, 0.04, codec) == pytest.approx(two, rel=0.1)
     assert sent(hosts, elements, 1000, 0.04, codec) == pytest.approx(one, rel=0.1)
-    # A name keeps its released bits, whatever the rate.
-    assert sent(hosts, elements, 20, 0.04, codec, "pairwise") == pytest.approx(one, rel=0.1)
+    assert sent(hosts, elements, 20, 0.04, codec, "pairwise") == pytest.approx(two, rel=0.1)
 
 
 @pytest.mark.parametrize("ranks", [3, 5])

@@ -1,9 +1,6 @@
-// Which algorithm a call gets, what it sends, and the bits of its result, as digests over grids of calls.
+// Which algorithm a call gets and what it sends, as digests over grids of calls.
 //
-// The bits are those of release 479b7b6. Tuning changes plans and messages: SHOW_CHOICES=1 prints a line for each call,
-// so that two builds can be compared with diff.
-#include <map>
-
+// Tuning changes them: SHOW_CHOICES=1 prints a line for each call, so that two builds can be compared with diff.
 #include "../../tools/recording.h"
 #include "algo/local.h"
 #include "check.h"
@@ -25,24 +22,23 @@ struct Digest {
 
 struct Collective {
   Kind kind;
-  std::vector<Algo> named;  // what algo= took in that release, beside direct and nccl
-  uint64_t plans, messages, bits;
+  std::vector<Algo> named;
+  uint64_t plans, messages;
 };
 using enum Algo;
 const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
      0x3585015f56d3fbe3,
-     0x8c3f9a85fd867001,
-     0x21d55bb949dbb6f9},
-    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x7103b51fb1a37f07, 0x0a2db78139565844, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0xf9f65c341bd70427, 0xd9be6e3cc018ecfd, 0xdd846ff17e445bbf},
-    {Kind::broadcast, {tree}, 0x47707e21a7ab0d43, 0xc3e83ed13a18e3e7, 0x59ef1c4df62bdd27},
-    {Kind::reduce, {tree}, 0x990edc518dbf4fa3, 0x1551b38f0bcd8e1f, 0x5178c6ac008a50a5},
-    {Kind::gather, {tree, pairwise}, 0x7b9c7bf6b2573e87, 0x887750aee3fcf989, 0x86197e97a6823629},
-    {Kind::scatter, {tree, pairwise}, 0x60705329d0b57cc3, 0x8d139805dfd78434, 0x3da3924b9a72856e},
-    {Kind::alltoall, {pairwise}, 0xe2305a1cdde15bc3, 0x5de1feca7ba7c2fa, 0x1654dcd544e3b843},
-    {Kind::barrier, {dissemination}, 0xe6ed62b9fd89f983, 0x0606edf6124d400b, 0xee314e07fcc7dda3},
+     0x51b4f20ba921149a},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x7103b51fb1a37f07, 0xf01bbd4fd2db3548},
+    {Kind::allgather, {ring, circulant, pairwise}, 0xf9f65c341bd70427, 0x54378c610f3b3715},
+    {Kind::broadcast, {tree}, 0x47707e21a7ab0d43, 0xc3e83ed13a18e3e7},
+    {Kind::reduce, {tree}, 0x990edc518dbf4fa3, 0x1551b38f0bcd8e1f},
+    {Kind::gather, {tree, pairwise}, 0x7b9c7bf6b2573e87, 0x887750aee3fcf989},
+    {Kind::scatter, {tree, pairwise}, 0x60705329d0b57cc3, 0x8d139805dfd78434},
+    {Kind::alltoall, {pairwise}, 0xe2305a1cdde15bc3, 0x5de1feca7ba7c2fa},
+    {Kind::barrier, {dissemination}, 0xe6ed62b9fd89f983, 0x0606edf6124d400b},
 };
 
 bool has_chunks(Kind kind) {
@@ -221,26 +217,6 @@ Algo last_algorithm(const Communicator& comm) {
 
 const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}, {18, {6, 6, 6}}};
 
-Algo former_default(const Call& call, const threads::Shape& shape) {
-  if (shape.nodes[0] == 1 && (call.compression.codec || call.in.count < 1000)) return automatic;
-  if (shape.nodes[0] == 1) return call.kind == Kind::reduce ? tree : is_half(call.in.dtype) ? pairwise : circulant;
-  if (call.compression.codec && !call.compression.intra_node) return hierarchical;
-  if (call.compression.codec)
-    return shape.ranks > 16 && !call.compression.codec->properties().summed_width ? circulant : automatic;
-  if (call.in.count < 1000 && shape.ranks == 4) return direct;
-  if (call.kind == Kind::reduce) return tree;
-  if (call.kind == Kind::allreduce)
-    return call.in.bytes() * (shape.ranks / shape.nodes.size()) > 16 << 10 ? hierarchical : doubling;
-  return shape.ranks > 4 ? hierarchical : is_half(call.in.dtype) ? pairwise : circulant;
-}
-
-// Above 16 ranks, a name keeps the released sums of a quantizer, and the default encodes each value only twice.
-bool encodes_again_if_named(const Call& call, int encoders) {
-  const Codec& codec = call.compression.codec;
-  return codec && encoders > 16 && call.kind != Kind::allgather && !codec->properties().is_sparse &&
-         !codec->properties().summed_width;
-}
-
 }  // namespace
 
 TEST("selection: plans are the recorded ones") {
@@ -281,59 +257,12 @@ TEST("selection: messages are the recorded ones") {
   });
 }
 
-TEST("selection: bits are those of the release") {
-  compare(&Collective::bits, [](const Collective& collective, Digest& digest) {
-    for (const threads::Shape& shape : kShapes) {
-      const auto comms = threads::make(shape);
-      threads::run(shape.ranks, [&](int rank) {
-        for (const size_t count : {600, 20'000})
-          for (Call call : calls_of(collective, count, rank, shape.ranks)) {
-            if (call.compression.codec && call.algo != automatic) continue;
-            // Some defaults between hosts have changed since. Their former names still have those bits.
-            if (reduces(call.kind) && call.algo == automatic && !shape.nodes.empty())
-              call.algo = former_default(call, shape);
-            const uint64_t bits = bits_of(*comms[size_t(rank)], call);
-            if (rank == 0) note(digest, call, shape.ranks, int(shape.nodes.size()), bits);
-          }
-      });
-    }
-  });
-}
-
-// Releases 3037211 and f6b2a94 both gave these digests, but for multilevel's, which is that of the first.
-TEST("selection: named algorithms keep their bits on hosts of many ranks") {
-  const std::pair<Algo, uint64_t> stored[] = {{ring, 0xac24c2a6a9738f12},         {tree, 0x43fe12af02b3d2e8},
-                                              {doubling, 0x3d2d7e9965c8cb37},     {halving, 0xa74afb8ed7ab22f8},
-                                              {circulant, 0x7f9dba916afc1b0a},    {pairwise, 0xe38d8d2f983f25af},
-                                              {hierarchical, 0xa41664f0f17c97d1}, {multilevel, 0xc69931523763b02e}};
-  std::map<Algo, Digest> digests;
-  for (const threads::Shape& shape : {threads::Shape{15, {5, 5, 5}}, {24, {8, 8, 8}}, {27, {17, 6, 3, 1}}}) {
-    const auto comms = threads::make(shape);
-    threads::run(shape.ranks, [&](int rank) {
-      for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::reduce})
-        // As float32 or bfloat16, these lie on both sides of 16 and 64 KiB.
-        for (const size_t count : {4000, 16'320, 16'384, 16'385, 33'000})
-          for (Call call : calls_of({kind, {}, 0, 0, 0}, count, rank, shape.ranks))
-            for (const auto& [name, _] : stored) {
-              if (call.compression.codec || !algo::find_algorithm(kind, name)) continue;
-              call.algo = name, call.op = count == 16'320 ? ReduceOp::avg : ReduceOp::sum;
-              const uint64_t bits = bits_of(*comms[size_t(rank)], call);
-              if (rank == 0) note(digests[name], call, shape.ranks, int(shape.nodes.size()), bits);
-            }
-    });
-  }
-  std::string changed;
-  for (const auto& [name, bits] : stored)
-    if (digests[name].value != bits) changed += concat(" ", name_of(name), "=", digests[name].value);
-  CHECK(changed.empty(), "other digests:", changed);
-}
-
 TEST("selection: on large hosts, 64 KiB go through leaders only if cores are shared, or a sum names multilevel") {
   const auto path = [](Kind kind, Algo asked, Algo setting, bool is_crowded = false) {
     Planning planning{16, 2, Medium::messages, setting, {}};
     planning.largest_node = 8;
     planning.order.is_crowded = is_crowded;
-    Call call = calls_of({kind, {}, 0, 0, 0}, 16'384, 0, 16)[0];
+    Call call = calls_of({kind, {}, 0, 0}, 16'384, 0, 16)[0];
     call.algo = asked;
     return plan_of(call, planning).path;
   };
@@ -354,9 +283,6 @@ TEST("selection: the name of a choice is accepted, and sends the same messages")
       // A name also applies to the short allreduce of shared scales.
       if (call.algo != automatic || (call.compression.codec && !call.compression.codec->properties().encodes_alone))
         return;
-      // Over a long link, a name keeps the released choice between one shot and two.
-      if (call.compression.codec && planning.round_trip > 0 && named.algo != direct) return;
-      if (encodes_again_if_named(call, call.compression.intra_node ? planning.size : planning.nodes)) return;
       CHECK(messages_of(named, planning, node_of) == messages_of(call, planning, node_of), text);
     });
 }
@@ -369,8 +295,7 @@ TEST("selection: the name in an event gives the same event and the same bits") {
       for (const Collective& collective : kCollectives)
         for (const size_t count : {600, 80'000})
           for (Call call : calls_of(collective, count, rank, shape.ranks)) {
-            if (call.algo != automatic || encodes_again_if_named(call, call.compression.intra_node ? shape.ranks : 1))
-              continue;
+            if (call.algo != automatic) continue;
             const uint64_t bits = bits_of(comm, call);
             call.algo = last_algorithm(comm);
             const std::string text = text_of(call, shape.ranks, int(shape.nodes.size()));
@@ -378,6 +303,27 @@ TEST("selection: the name in an event gives the same event and the same bits") {
           }
     });
   }
+}
+
+TEST("selection: leaders of many hosts encode a short sum as hosts of one rank do") {
+  constexpr int kHosts = 17;
+  const auto sum_on = [](int each) {
+    const auto comms = threads::make({kHosts * each, std::vector<int>(kHosts, each)});
+    std::vector<float> result;
+    threads::run(kHosts * each, [&](int rank) {
+      std::vector<float> x(3000);
+      if (rank % each == 0)
+        for (size_t i = 0; i < x.size(); ++i) x[i] = float((i + 1) * size_t(rank / each + 7919) % 1009) - 504;
+      Call call;
+      call.kind = Kind::allreduce;
+      call.in = call.out = {reinterpret_cast<std::byte*>(x.data()), x.size(), DType::f32};
+      call.compression = {codec::Tiled::int2(64), nullptr, 3, false};
+      comms[size_t(rank)]->run(call);
+      if (rank == 0) result = x;
+    });
+    return result;
+  };
+  CHECK(sum_on(2) == sum_on(1));
 }
 
 TEST("selection: an event names the fallback that ran") {

@@ -77,19 +77,21 @@ std::vector<codec::Part> parts_in(Buffer landed, const Layout& blocks, const Lay
   return parts;
 }
 
-}  // namespace
-
+// sum += residual, which becomes zero. It may have no elements.
 void move_residual(Buffer sum, Buffer residual) {
   if (residual.count == 0) return;
   kernels::add_into(sum, residual, ReduceOp::sum);
   kernels::clear(residual);
 }
 
+// The counts of a layout from chunk `first` on, around the end.
 Layout turned(const Layout& layout, size_t first) {
   std::vector<size_t> counts(layout.size());
   for (size_t i = 0; i < counts.size(); ++i) counts[i] = layout[(first + i) % layout.size()].count;
   return layout_of(counts);
 }
+
+}  // namespace
 
 size_t carried(const Compression& how, std::span<const codec::Part> parts) {
   size_t elements = 0;
@@ -111,8 +113,6 @@ CirculantShots::CirculantShots(Net& net, const Layout& layout, const Compression
 void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums) {
   if (how_.codec.properties().is_sparse)
     add_at_owners(in, sums);
-  else if (!how_.link)  // The call has named its algorithm.
-    add_on_the_way(in, sums);
   else
     add_on_two_levels(in, sums);
   report().decode += clock_.lap(trace::Phase::decode);

@@ -9,11 +9,6 @@ namespace pycoll::algo {
 // The elements that these payloads have values of.
 size_t carried(const Compression& how, std::span<const codec::Part> parts);
 
-// sum += residual, which becomes zero. It may have no elements.
-void move_residual(Buffer sum, Buffer residual);
-// The counts of a layout from chunk `first` on, around the end.
-Layout turned(const Layout& layout, size_t first);
-
 // Chunks of whole units, as equal as these allow. Where units are fewer than ranks their owners are evenly apart, so
 // that all ranks pass on about as much. Rank 0 is always one of them: predictions follow it.
 Layout spread_layout(size_t count, size_t unit, size_t ranks);
@@ -33,7 +28,6 @@ class CirculantShots {
   void allreduce(ConstBuffer in, Buffer out);
 
  private:
-  void add_on_the_way(ConstBuffer in, Buffer sums);
   void add_on_two_levels(ConstBuffer in, Buffer sums);
   // `partial` has the sums of the blocks that this rank holds, and `blocks` says where each lies in it.
   void add_terms(ConstBuffer in, Buffer partial, const Layout& blocks);

@@ -8,8 +8,6 @@
 // Under a bound (kernels/feedback_rule.h) that holds less what is cleared, and only encoders read the residual. So an
 // owner's residual is judged against the sum of its chunk, and one of elements that this rank does not encode stays.
 #pragma once
-#include <optional>
-
 #include "algo/compressed/array_list.h"
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
@@ -41,9 +39,8 @@ struct Compression {
   Scratch& wide;  // for halves as f32
   // Of an allreduce on one level whose arrays are not packed yet. They stand for both `in` and `out`.
   ArrayList* list = nullptr;
-  // This exchange's share of the link, by which it chooses between one shot and two. A call that names an algorithm
-  // has none, and takes one shot wherever released versions did.
-  std::optional<LinkSpeed> link = {};
+  // This exchange's share of the link, by which it chooses between one shot and two.
+  LinkSpeed link = {};
 };
 
 // Where a segment is if the arrays are a list. Otherwise this has no data.

@@ -42,7 +42,7 @@ Layout chunks_of_rail(const Levels& levels, const Layout& layout) {
 // The same compression for this rank's rail, on `count` elements.
 Compression on_rail(const Levels& levels, Compression how, Kind kind, size_t count) {
   how.algo = for_payloads(how.codec, kind, count, levels.across ? levels.across->size() : levels.nodes, how.asked);
-  if (how.link) how.link->rate /= levels.rails;
+  how.link.rate /= levels.rails;
   return how;
 }
 
