@@ -47,10 +47,9 @@ step = mkdir -p build; echo "$(2) ..."; { $(3); } 2>&1 | tee build/$(1).log | { 
   done; } || { cat build/$(1).log; exit 1; }
 
 HASHES := \#\#
-.PHONY: $(shell sed -nE 's/^([a-z-]+):.*$(HASHES) .*/\1/p' Makefile) demo-build test-build py-test
 
 # $(call describe,PATTERN,FORMAT) prints the description of each target whose name matches.
-describe = awk -F ':.*$(HASHES) ' '/^($(1)):.*$(HASHES) / {printf "make %-$(2) %s\n", $$1, $$2}' Makefile
+describe = awk -F ':.*$(HASHES) ' '/^($(1)):.*$(HASHES) / {printf "make %-$(2) %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 help: ## the targets for every day
 	@$(call describe,demo|test|check|lint|bench|site|wheels|clean,7s)
 	@echo "\`make help-all\` also lists the long tests and the other benchmarks."
@@ -104,6 +103,7 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	$(if $(filter pycoll/%,$(CHANGED)),.venv/bin/mypy)
 	.venv/bin/python tools/check_layers.py
 	.venv/bin/python tools/check_words.py
+	.venv/bin/lint-imports --no-cache --no-logo
 	.venv/bin/python tools/check_python_layers.py
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
@@ -228,6 +228,7 @@ lint: $(OPENMPI)/build $(OPENMPI)/test $(OPENMPI)/lint ## formatting, ruff, mypy
 	.venv/bin/mypy
 	.venv/bin/python tools/check_layers.py
 	.venv/bin/python tools/check_words.py
+	.venv/bin/lint-imports --no-cache --no-logo
 	.venv/bin/python tools/check_python_layers.py
 	.venv/bin/python tools/check_stubs.py
 	.venv/bin/python tools/check_links.py
@@ -253,140 +254,6 @@ build/modules: always | build
 	@cmp -s $@.$$PPID $@ && rm $@.$$PPID || mv $@.$$PPID $@
 .PHONY: always
 
-# Tests run the kernels on processors. nvcc has to say that they compile, and spill no registers: for the oldest
-# device that every nvcc knows. `make wheels` asks the same for the newer ones. Outside CI, a machine with a GPU gets all
-# architectures, and so does whoever sets PYCOLL_CUDA, perhaps for another machine's GPU.
-CUDA_WISH = $(if $(or $(CI),$(if $(GPU)$(filter-out AUTO,$(PYCOLL_CUDA)),,yes)),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=75,-C cmake.args=-UCMAKE_CUDA_ARCHITECTURES)
+include $(addprefix tools/make/,environments.mk tests.mk benchmarks.mk)
 
-# ---- Set-up, remembered by stamps
-# Each argument is a test, what is missing if that fails, and the package of Debian and Ubuntu that has it.
-need = $(1) >/dev/null 2>&1 || { echo "pycoll needs $(strip $(2)) (Debian, Ubuntu: apt-get install $(strip $(3)))." >&2; is_missing=1; }
-define check_prerequisites
-	@is_missing=; \
-	$(call need,echo 'template <class T> concept c = true; int main() {}' | $${CXX:-c++} -std=c++20 -include bit -include span -include barrier -fsyntax-only -xc++ -, \
-	  a C++20 compiler such as GCC 11 or newer,g++); \
-	$(call need,"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3$(comma) 10))',Python 3.10 or newer,python3 python3-venv python3-dev); \
-	if test -n "$(PYTHON)"; then \
-	  $(call need,"$(PYTHON)" -c 'import ensurepip$(comma) venv',the venv module of $(PYTHON),$(DEBIANS_PYTHON)-venv); \
-	  $(call need,"$(PYTHON)" -c 'import sysconfig; open(sysconfig.get_path("include") + "/Python.h")',the headers of $(PYTHON),$(DEBIANS_PYTHON)-dev); \
-	fi; \
-	test -z "$$is_missing"
-endef
-DEBIANS_PYTHON = $$("$(PYTHON)" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
-
-# A failed attempt may have left an environment without pip, or with links to a Python that is gone.
-$(OPENMPI)/setup: requirements/setup.txt requirements/openmpi.txt
-	$(check_prerequisites)
-	@.venv/bin/python -c '' 2>/dev/null || rm -f .venv/bin/python*
-	@$(call step,setup,Installing NumPy$(comma) Open MPI and the build tools into .venv, \
-	  { test -x .venv/bin/pip && .venv/bin/python -c 'import pip' 2>/dev/null || "$(PYTHON)" -m venv .venv; } && \
-	  $(call INSTALL,.venv) -r requirements/setup.txt -r requirements/openmpi.txt $(if $(CMAKE_IS_THERE),,'cmake>=3.22'))
-	@mkdir -p $(OPENMPI) && touch $@
-
-$(OPENMPI)/torch: requirements/torch.txt | $(OPENMPI)/setup
-	@"$(PYTHON)" tools/reuse_torch.py .venv || { \
-	  test -d "$(call site_packages,.venv)/torch" || printf '%s\n' \
-	    "The rest needs torch, which $(PYTHON) lacks. PyPI's build for Linux brings CUDA, and is a download of about 2.9 GB." \
-	    "For a CPU build, press Ctrl-C, install one into that Python as pytorch.org/get-started shows, and run make again."; \
-	  $(call step,torch,Installing torch,$(call INSTALL,.venv) -r $<); }
-	@touch $@
-
-$(addprefix $(OPENMPI)/,demo test frameworks): | $(OPENMPI)/torch
-$(addprefix $(OPENMPI)/,demo test lint site wheels): $(OPENMPI)/%: requirements/%.txt | $(OPENMPI)/setup
-	@$(call step,$*,Installing $<,$(call INSTALL,.venv) -r $<)
-	@touch $@
-
-# What two examples run in; where it cannot be had, they are skipped.
-$(OPENMPI)/frameworks: requirements/frameworks.txt | $(OPENMPI)/setup
-	if ($(call step,frameworks,Installing $<,$(call INSTALL,.venv) -r $<)); then touch $@; \
-	  else echo "$<: not installed, its examples are not tested"; fi
-
-# What reads timelines and metrics; the same. HTA would bring all of JupyterLab, and speedscope is a page from npm.
-$(OPENMPI)/viewers: requirements/viewers.txt | $(OPENMPI)/setup
-	if ($(call step,viewers,Installing $<,$(call INSTALL,.venv) -r $< && $(call INSTALL,.venv) --no-deps HolisticTraceAnalysis==0.5.0)); \
-	  then touch $@; else echo "$<: not installed, timelines are not tried in other tools"; fi
-	timeout 60 npm install --silent --ignore-scripts --prefix .venv speedscope@1 || echo "no speedscope: its test is skipped"
-
-# Editable: the checkout's own pycoll/ is found first by anything started in it, and must be whole there.
-# The build folder is kept, so that a change compiles only what it touches. For the tests it has the modules of both MPIs.
-$(OPENMPI)/build: $(MPICH)/setup
-$(OPENMPI)/build $(OPENMPI)/build-without-cuda: $(OPENMPI)/setup build/core $(SOURCES)
-	@$(call step,modules,Compiling the Python modules, \
-	  $(call INSTALL,.venv) -vv --no-deps --no-build-isolation -C build-dir=build/openmpi -C cmake.define.PYCOLL_WERROR=$(WERROR) $(CUDA_WISH) \
-	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" \
-	  -C cmake.define.PYCOLL_MPI_HEADERS="$(CURDIR)/.venv/include$(if $(filter %/build,$@),;$(CURDIR)/.venv-mpich/include)" \
-	  -C cmake.define.PYCOLL_CUDA=$(if $(filter %/build,$@),$(PYCOLL_CUDA),OFF) -e .)
-	@touch $@
-
-# ---- Layered environments find .venv's packages behind their own, so nothing is installed or compiled twice.
-# Further environments go into .venvs, unless a released command names their folder.
-site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-define layer_on_venv
-	echo "import site; site.addsitedir('$(call site_packages,.venv)')" >"$(call site_packages,$(1))/venv.pth"
-	for name in pip pycoll pytest torchrun; do \
-	  test -e $(1)/bin/$$name && continue; \
-	  printf '#!/bin/sh\nexec "%s" "%s" "$$@"\n' "$(CURDIR)/$(1)/bin/python" "$(CURDIR)/.venv/bin/$$name" >$(1)/bin/$$name; \
-	  chmod +x $(1)/bin/$$name; \
-	done
-endef
-
-# The packages in a file that is named *-no-deps.txt are installed without their dependencies.
-$(addsuffix /.stamps/setup,.venv-mpich .venv-keras .venvs/apps .venvs/optimizers): %/.stamps/setup: | $(OPENMPI)/setup
-	.venv/bin/python -m venv --clear --without-pip $*
-	$(call layer_on_venv,$*)
-	$(foreach file,$^,$(call INSTALL,$*) $(if $(filter %-no-deps.txt,$(file)),--no-deps) -r $(file);)
-	mkdir -p $(@D) && touch $@
-.venv-mpich/.stamps/setup: requirements/mpich.txt
-.venv-keras/.stamps/setup: requirements/keras.txt requirements/keras-no-deps.txt | $(addprefix $(OPENMPI)/,demo test frameworks)
-.venvs/apps/.stamps/setup: requirements/applications.txt | $(OPENMPI)/frameworks
-.venvs/apps/.stamps/setup: export DS_ACCELERATOR = cpu
-.venvs/optimizers/.stamps/setup: requirements/optimizers-no-deps.txt | $(OPENMPI)/demo
-
-# ---- The recipes of these targets are in tools/make/tests.mk.
-release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; it resumes; root
-message-programs: ## 2,000 random programs of messages, none of which may stall; root
-campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
-device-differential: ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
-mutations: ## mutation tests of the CUDA code; ONLY="staging lead" for some
-mpich-test: ## the tests that start ranks by MPI or send over it, under MPICH
-mpi-test: ## Open MPI 4 and 5, MPICH 3 to 5, MVAPICH, Intel MPI and a build for it, and together with PETSc; needs micromamba
-slurm-test: ## sbatch, salloc and srun on a real Slurm of two nodes; root, Debian or Ubuntu
-pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
-tcp-test: ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
-asan: ## the C++ tests under the address and undefined-behaviour sanitizers
-tsan: ## the C++ tests under the thread sanitizer
-arm-test: ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
-torch-suite: ## PyTorch's own distributed tests over pycoll, and over Gloo
-differential: ## 30,000 random torch.distributed programs over pycoll and Gloo
-option-differential: ## 300 random scripts of DDP and FSDP2, on plain Gloo and under --codec; root
-apps-test: ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
-ignite-suite: ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
-optimizers-test: ## every optimizer of timm and pytorch-optimizer through every wrapper; 3 minutes
-keras-test: ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
-simulate: ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, mutations; or SIMULATE="--help"
-model-check: ## the membership protocol, checked by Spin
-preemption: ## 100 random fault sequences of a job on preemptible hosts; root; PREEMPTION="--help" lists the options
-faults: ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, chosen by a seed; FAULTS="--help" lists the options
-
-# ---- The recipes of these targets are in tools/make/benchmarks.mk.
-bench-readme: ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
-bench-systems: ## the manual's figures of recovery, security, tracing, scale and the other systems, on a clean commit; root, 20 GB, 80 minutes; SYSTEMS="secure scale" for some
-bench-finetune: ## seconds to the dense loss of distilgpt2 with --codec auto, compared with Gloo, its hooks and one machine; root, 20 GB, two hours
-bench-apps: ## whole workloads compared with Gloo and two bounds; 22 minutes; out/apps.json and .png
-bench-peers: ## repeated calls compared with tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
-bench-codec: ## codecs compared with memory bandwidth and torch; allreduce with each of them
-bench-accuracy: ## seconds to 97 % test accuracy over slow links, compared with DDP on Gloo; root, an hour
-bench-language: ## a small GPT's loss against bytes and seconds, compared with DDP on Gloo; root, an hour
-bench-training: ## quantizers, error reset and SparseLoCo on small tasks, compared with three baselines; root, several hours
-bench-auto: ## --codec auto in 18 unchanged scripts, and compared with the best fixed codec in 40 conditions; root, 40 minutes
-bench-hosts: ## allreduce between hosts compared with Open MPI and MPICH; root
-bench-many-hosts: ## a training step on 2 to 16 near and distant hosts, compared with Gloo and its PowerSGD hook; root, 15 minutes
-bench-federated: ## deployed rounds and Fashion-MNIST compared with Flower; root, half an hour
-bench-mapreduce: ## word count and index of 2 GiB compared with PySpark; Java, half an hour
-bench-pool: ## tiny tasks a second by TaskPool, compared with mpi4py.futures
-bench-trace: ## overhead of events and pycoll top, clock alignment, diagnosis of 500 faults; root, 20 minutes
-gpu: ## on a machine with a GPU: build, tests, speeds compared with targets and peers, in 8 minutes on 16 cores; bench/results/DATE-gpu.md
-gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" lists the options
-simgrid: ## the predictions of pycoll advise compared with SimGrid at 1,024 ranks; needs Debian's python3-simgrid
-
-include $(wildcard tools/make/*.mk)
+.PHONY: $(shell sed -nE 's/^([a-z-]+):.*$(HASHES) .*/\1/p' $(MAKEFILE_LIST)) demo-build test-build py-test

@@ -37,7 +37,7 @@ def machine(tmp_path, monkeypatch):
 def sources(tmp_path_factory) -> Path:
     """What `make gpu` reads if it does not build."""
     folder = tmp_path_factory.mktemp("sources") / "pycoll-main"
-    for part in ("make", "bench/gpu", "bench/harness", "tests/cuda_stand_in", "tests/support", "tools/hosts"):
+    for part in ("tools/make", "bench/gpu", "bench/harness", "tests/cuda_stand_in", "tests/support", "tools/hosts"):
         shutil.copytree(ROOT / part, folder / part, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "Makefile", folder)
     return folder

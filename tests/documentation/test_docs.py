@@ -55,8 +55,9 @@ def test_example_is_quoted_from_its_file(block):
 
 def test_commands_name_targets_and_scripts_that_exist():
     commands = "".join(block.code for block in BLOCKS if block.language == "sh")
+    rules = "".join(file.read_text() for file in (ROOT / "Makefile", *ROOT.glob("tools/make/*.mk")))
     for target in re.findall(r"^make (\S+)", commands, re.MULTILINE):
-        assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+        assert f"\n{target}:" in rules
     for script in re.findall(r" ((?:bench|examples)/\S+\.py)", commands):
         assert (ROOT / script).exists()
 

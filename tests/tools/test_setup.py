@@ -12,8 +12,13 @@ from support.launch import run_command
 ROOT = Path(__file__).parents[2]
 
 
-def make_setup(folder, **variables):
+def copy_makefiles(folder):
     shutil.copy(ROOT / "Makefile", folder)
+    shutil.copytree(ROOT / "tools" / "make", folder / "tools" / "make", dirs_exist_ok=True)
+
+
+def make_setup(folder, **variables):
+    copy_makefiles(folder)
     (folder / "requirements").mkdir(exist_ok=True)
     for name in ("setup", "openmpi"):
         (folder / "requirements" / f"{name}.txt").write_text("pip\n")
@@ -39,7 +44,7 @@ def test_an_environment_without_pip_is_completed(tmp_path):
 
 @pytest.mark.parametrize("failing", ["", "ctest", ".venv/bin/pytest", ".venv-mpich/bin/pytest"])
 def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, tmp_path):
-    shutil.copy(ROOT / "Makefile", tmp_path)
+    copy_makefiles(tmp_path)
     (tmp_path / "build" / "cpp").mkdir(parents=True)
     for program, summary in {
         "ctest": "100% tests passed, 0 tests failed out of 5",

@@ -1,25 +1,25 @@
 # The tests that go beyond `make test`. docs/testing.md explains them.
 
-release-checks:
+release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; it resumes; root
 	@tools/run_stages.sh build/release-checks slow-test "keras-test PYCOLL_TEST_QUICK=1" asan tsan message-programs slurm-test
 
-message-programs: $(OPENMPI)/build $(OPENMPI)/test
+message-programs: $(OPENMPI)/build $(OPENMPI)/test ## 2,000 random programs of messages, none of which may stall; root
 	cd tests && ../.venv/bin/python -m message_programs
 
-campaigns:
+campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
 	PYCOLL_TEST_QUICK=0 $(MAKE) test MARKERS=
 	$(MAKE) asan
 
 DEVICE_DIFFERENTIAL ?=
-device-differential: $(addprefix $(OPENMPI)/,demo test cupy) stand-in
+device-differential: $(addprefix $(OPENMPI)/,demo test cupy) stand-in ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
 	cd tests && ../.venv/bin/python -m device_differential $(DEVICE_DIFFERENTIAL)
 
 # Which test misses each wait and event of the code for CUDA; for developers.
-mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in
+mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in ## mutation tests of the CUDA code; ONLY="staging lead" for some
 	mkdir -p out
 	.venv/bin/python tests/cuda_stand_in/mutations.py $(ONLY) | tee out/mutations.txt
 
-mpich-test: $(OPENMPI)/build $(OPENMPI)/test
+mpich-test: $(OPENMPI)/build $(OPENMPI)/test ## the tests that start ranks by MPI or send over it, under MPICH
 	$(call PYTEST,.venv-mpich) -m mpi $(UNDER_MPICH) $(PYTEST_ARGS)
 
 # pycoll's MPI modules are linked to no MPI, so these environments share the one build. Their Python is conda-forge's,
@@ -46,10 +46,10 @@ $(INTEL_BUILD)/build.stamp: $(INTEL_BUILD)/pycoll.stamp $(SOURCES) $(shell find 
 	  -C cmake.define.PYCOLL_WERROR=$(WERROR) -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" .)
 	touch $@
 
-mpi-test: $(MPIS) $(INTEL_BUILD)/build.stamp $(OPENMPI)/build $(OPENMPI)/test
+mpi-test: $(MPIS) $(INTEL_BUILD)/build.stamp $(OPENMPI)/build $(OPENMPI)/test ## Open MPI 4 and 5, MPICH 3 to 5, MVAPICH, Intel MPI and a build for it, and together with PETSc; needs micromamba
 	.venv/bin/pytest tests/other_mpis.py $(PYTEST_ARGS)
 
-slurm-test: $(addprefix $(OPENMPI)/,build demo test slurm)
+slurm-test: $(addprefix $(OPENMPI)/,build demo test slurm) ## sbatch, salloc and srun on a real Slurm of two nodes; root, Debian or Ubuntu
 	.venv/bin/pytest tests/slurm/check_slurm.py $(PYTEST_ARGS)
 
 $(OPENMPI)/slurm: | $(OPENMPI)/setup
@@ -57,12 +57,12 @@ $(OPENMPI)/slurm: | $(OPENMPI)/setup
 	touch $@
 
 PARTS ?=
-pythons-test:
+pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
 	PYTEST_ARGS="$(PYTEST_ARGS)" tools/test_pythons.sh $(PARTS)
 
 # Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
 ENCRYPTED = $(if $(SECURE),PYCOLL_SECURE=1 PYCOLL_SECRET=of-the-tests-alone)
-tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test
+tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
 	$(ENCRYPTED) PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives.py or test_compressed or test_optim or \
 	  test_torch_backend or test_torch_group or test_torch_training or test_sharded or test_local or test_federated or \
 	  test_gossip or test_parameter_server or test_server or test_pool or test_mapreduce or test_failures"
@@ -71,28 +71,28 @@ tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test
 # ASAN_TESTS names some of the programs of tests/cpp/CMakeLists.txt; by default all run.
 # UNSANITIZED names tests that both sanitizers leave out, with | between them.
 UNSANITIZED ?= none
-asan: $(OPENMPI)/setup | build
+asan: $(OPENMPI)/setup | build ## the C++ tests under the address and undefined-behaviour sanitizers
 	$(call cpp_tests,asan,address$(comma)undefined,PYCOLL_TEST_QUICK=1 \
 	  ASAN_OPTIONS=detect_stack_use_after_return=1 UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1,-j $(JOBS) -E "^test_(selection|$(UNSANITIZED))$$" \
 	  $(if $(ASAN_TESTS),-L "$(subst $() ,|,$(ASAN_TESTS))"),$(ASAN_TESTS))
 
 # Only the tests that have threads. Without address randomization: the thread sanitizer of older compilers cannot map its
 # shadow on some kernels otherwise.
-tsan: $(OPENMPI)/setup | build
+tsan: $(OPENMPI)/setup | build ## the C++ tests under the thread sanitizer
 	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-L thread_tests -E "^test_($(UNSANITIZED))$$",thread_tests)
 NO_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
 # All of the core is compiled, and its arithmetic is run. qemu-user keeps the host's memory order, so tests of threads and
 # shared memory would show nothing new.
 ARM_MISSING := $(strip $(foreach tool,aarch64-linux-gnu-g++ qemu-aarch64,$(if $(shell command -v $(tool)),,$(tool))))
-arm-test: $(if $(ARM_MISSING),,$(OPENMPI)/setup) | build
+arm-test: $(if $(ARM_MISSING),,$(OPENMPI)/setup) | build ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
 ifeq ($(ARM_MISSING),)
 	$(call cpp_tests,arm,,PYCOLL_TEST_QUICK=1,-j $(JOBS) -L kernel_tests,kernel_tests)
 else
 	@echo "arm-test is skipped: PATH has no $(subst $() , and no ,$(ARM_MISSING)) (Debian: apt-get install g++-aarch64-linux-gnu qemu-user)."
 endif
 
-torch-suite: $(OPENMPI)/build $(OPENMPI)/demo
+torch-suite: $(OPENMPI)/build $(OPENMPI)/demo ## PyTorch's own distributed tests over pycoll, and over Gloo
 	mkdir -p out
 	.venv/bin/python tests/torch_suite.py --json out/torch-suite.json
 
@@ -100,19 +100,19 @@ torch-suite: $(OPENMPI)/build $(OPENMPI)/demo
 LOOPBACK_ONLY = $(if $(shell unshare --net ip link set lo up 2>/dev/null && echo yes),unshare --net sh -c 'ip link set lo up && exec "$$@"' -)
 
 DIFFERENTIAL ?=
-differential: $(OPENMPI)/build $(OPENMPI)/test
+differential: $(OPENMPI)/build $(OPENMPI)/test ## 30,000 random torch.distributed programs over pycoll and Gloo
 	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) ../.venv/bin/python -m differential $(DIFFERENTIAL)
 
-option-differential: $(OPENMPI)/build $(OPENMPI)/test
+option-differential: $(OPENMPI)/build $(OPENMPI)/test ## 300 random scripts of DDP and FSDP2, on plain Gloo and under --codec; root
 	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m option_differential $(DIFFERENTIAL)
 
 APPS ?=
-apps-test: $(OPENMPI)/build .venvs/apps/.stamps/setup .venvs/oldest-torch/.stamps/setup
+apps-test: $(OPENMPI)/build .venvs/apps/.stamps/setup .venvs/oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
 	cd tests && ../.venvs/apps/bin/python -m applications --oldest ../.venvs/oldest-torch/bin/python $(APPS)
 	$(if $(APPS),,$(MAKE) ignite-suite)
 
 IGNITE ?=
-ignite-suite: $(addprefix $(OPENMPI)/,build demo test frameworks) build/applications/ignite/.stamp
+ignite-suite: $(addprefix $(OPENMPI)/,build demo test frameworks) build/applications/ignite/.stamp ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
 	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m applications.ignite_suite $(IGNITE)
 
 build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
@@ -121,11 +121,11 @@ build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
 	tar -xzf $(@D)/*.tar.gz -C $(@D) --strip-components=1
 	touch $@
 
-optimizers-test: $(OPENMPI)/build .venvs/optimizers/.stamps/setup
+optimizers-test: $(OPENMPI)/build .venvs/optimizers/.stamps/setup ## every optimizer of timm and pytorch-optimizer through every wrapper; 3 minutes
 	.venv/bin/pycoll run -q -n 2 .venvs/optimizers/bin/python tests/other_optimizers.py
 
 # PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
-keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest
+keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
 	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(PYTEST_ARGS)
 ifneq ($(PYCOLL_TEST_QUICK),1)
 	.venv-keras/bin/python bench/run.py keras_steps --json out/keras-steps.json
@@ -151,18 +151,18 @@ endif
 	mkdir -p $(@D) && touch $@
 
 SIMULATE ?=
-simulate: build/core
+simulate: build/core ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, mutations; or SIMULATE="--help"
 	$(CMAKE) --build build/cpp -j $(JOBS) --target simulate
 	build/cpp/tests/cpp/simulate $(SIMULATE)
 	$(if $(SIMULATE),,build/cpp/tests/cpp/simulate --first 3 --seeds 1 --ranks 1024)
 	$(if $(SIMULATE),,.venv/bin/python tests/cpp/simulation/mutations.py)
 
-model-check:
+model-check: ## the membership protocol, checked by Spin
 	tools/model_check.sh
 
 FAULTS ?= --transport shm network 2x4-tcp 2x4-mpi
-preemption: $(addprefix $(OPENMPI)/,demo test)
+preemption: $(addprefix $(OPENMPI)/,demo test) ## 100 random fault sequences of a job on preemptible hosts; root; PREEMPTION="--help" lists the options
 	cd tests && ../.venv/bin/python -m faults.preemption $(PREEMPTION)
 
-faults: $(OPENMPI)/build $(OPENMPI)/test
+faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, chosen by a seed; FAULTS="--help" lists the options
 	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
