@@ -19,9 +19,9 @@ repos:
         files: \.(h|cc|cu)$
       - id: mypy
         name: mypy
-        entry: .venv/bin/mypy pycoll
+        entry: .venv/bin/mypy
         language: system
-        files: ^pycoll/.*\.pyi?$
+        files: ^(pycoll|_pycoll_startup)/.*\.pyi?$
         pass_filenames: false
       - id: layers
         name: include rules
@@ -29,8 +29,14 @@ repos:
         language: system
         files: ^csrc/
         pass_filenames: false
-      - id: python-layers
-        name: import rules
+      - id: import-linter
+        name: layers of the package
+        entry: .venv/bin/lint-imports --no-cache
+        language: system
+        files: ^pycoll/
+        pass_filenames: false
+      - id: python-rules
+        name: cycles, sockets and pickles
         entry: .venv/bin/python tools/check_python_layers.py
         language: system
         files: ^pycoll/

@@ -47,10 +47,12 @@ def new_tests(root: Path, release: str) -> set[str] | None:
     commits = _git(root, "merge-base", release, "HEAD") or _git(root, "rev-list", "--max-parents=0", "HEAD")
     if not commits:
         return None
+    moves = _git(root, "diff", "--name-status", "--relative", "-M", "--diff-filter=R", commits[0], "--", "tests")
+    moved_from = {new: old for _, old, new in (line.split("\t") for line in moves)}
     found: set[str] = set()
     for file in _changed_since(root, commits[0]):
         if fnmatch(file, "tests/*.py") and (root / file).exists():
             with suppress(SyntaxError):  # pytest reports it, if the file is one of those that it runs.
-                before = ast.parse("\n".join(_git(root, "show", f"{commits[0]}:./{file}")))
+                before = ast.parse("\n".join(_git(root, "show", f"{commits[0]}:./{moved_from.get(file, file)}")))
                 found |= {*_tests_in(ast.parse((root / file).read_bytes()), file)} - {*_tests_in(before, file)}
     return found

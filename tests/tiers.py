@@ -1,6 +1,5 @@
 """A pytest plugin that adds the markers which decide what `make test` and CI run. README.md has their table."""
 
-import re
 from collections import defaultdict
 from fnmatch import fnmatch
 
@@ -8,24 +7,25 @@ import pytest
 from changes import changed_files, new_tests
 from released import RELEASES
 
-CORE = ("codec/*", "comm/*", "device/*", "messages/*", "optim/*", "torch_backend/*", "torch_internals/*", "test_mpi_*")
+CORE = ("codec/*", "comm/*", "device/*", "optim/*", "torch_backend/*", "test_mpi_*")
+CORE += ("messages/*", "probes/*", "torch_internals/*", "gradients/*", "state/*")
 # CI runs a case of each of the core's test functions, except of these.
 NOT_IN_CI = {"test_transformers.py::test_the_example_fine_tunes_distilgpt2": "It downloads a pretrained model."}
 # Any other folder of tests runs in depth after a change of itself, of the package of its name, or of these paths.
 SOURCES = {
     "base": (
         "tests/released*",
+        "pycoll/errors.py",
         "pycoll/codec/*",
         "csrc/codec/*",
-        "pycoll/optim/*saved*",
         "pycoll/training/gradients/*saved*",
         "pycoll/training/state/*",
     ),
     "benchmarks": ("bench/*.py",),
-    "bootstrap": (
+    "runtime/bootstrap": (
         "pycoll/runtime/environment/*",
         "pycoll/runtime/control/*",
-        "pycoll/comm/*probe.py",
+        "pycoll/*probe.py",
         "pycoll/comm/world.py",
     ),
     "cli": ("csrc/predict/*",),
@@ -34,10 +34,15 @@ SOURCES = {
     "jax_tests": ("pycoll/jax/*", "_pycoll_startup/*", "csrc/bind/*jax*"),
     "keras_tests": ("pycoll/keras/*", "pycoll/training/gradients/*"),
     "mapreduce": ("csrc/records/*",),
-    "membership": ("csrc/membership/*", "csrc/liveness/*", "pycoll/comm/continuing.py", "pycoll/optim/*recovery.py"),
+    "runtime/membership": (
+        "csrc/membership/*",
+        "csrc/liveness/*",
+        "pycoll/comm/continuing.py",
+        "pycoll/optim/*recovery.py",
+    ),
     "systems": tuple(f"pycoll/{name}/*" for name in ("federated", "gossip", "mapreduce", "parameter_server", "pool")),
-    "tools": ("tools/*", "cmake/*", "Makefile", "make/*"),
-    "trace": ("csrc/trace/*",),
+    "tools": ("tools/*", "cmake/*", "Makefile"),
+    "runtime/monitor": ("csrc/trace/*", "pycoll/trace.py"),
     "transport": ("csrc/transport/*", "csrc/liveness/*"),
 }
 
@@ -48,8 +53,7 @@ def pytest_addoption(parser):
 
 def has_changed(folder, files):
     patterns = (f"tests/{folder}/*", f"pycoll/{folder}/*", *SOURCES.get(folder, ()))
-    is_base_module = folder == "base" and any(re.fullmatch(r"pycoll/\w+\.py", file) for file in files)
-    return is_base_module or any(fnmatch(file, pattern) for file in files for pattern in patterns)
+    return any(fnmatch(file, pattern) for file in files for pattern in patterns)
 
 
 def has(item, *markers):
@@ -115,7 +119,8 @@ def pytest_collection_modifyitems(config, items):
     for path, tests in files.items():
         is_core = any(map(path.match, CORE))
         order[path] = not is_core, not any(has(test, "slow", "sweep", "campaign") for test in tests)
-        mark_file(tests, new, is_core=is_core, is_changed=has_changed(path.parent.name, changed))
+        folder = path.parent.as_posix().rpartition("/tests/")[2]
+        mark_file(tests, new, is_core=is_core, is_changed=has_changed(folder, changed))
         if is_core and config.option.base and (unlisted := left_out(tests) - NOT_IN_CI.keys()):
             raise pytest.UsageError(
                 f"CI runs no case of {', '.join(sorted(unlisted))}: see NOT_IN_CI in tests/tiers.py"

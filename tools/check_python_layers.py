@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Who may import whom in pycoll/: the layers of docs/architecture.md, checked; and that no imports form a cycle.
+"""The rules of pycoll/ beyond its layers, which import-linter checks by the contracts in .importlinter.
 
-Imports under `if TYPE_CHECKING:` and within functions count like any other.
-Four more rules: only control/ opens network sockets, only listed modules load a pickle, only comm/ uses a
-communicator's private attributes, and only torch_internals/ reads frame locals or closures or searches the heap.
+No imports form a cycle, even under `if TYPE_CHECKING:` or within functions. Only control/ opens network sockets, only
+listed modules load a pickle, only comm/ uses a communicator's private attributes, and only torch_internals/ reads frame
+locals or closures or searches the heap.
 Prints one line for each broken rule and exits with 1 if there is any.
 """
 
@@ -16,64 +16,6 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-# A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
-GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
-GROUND |= {"checksums", "lazy", "threads", "torch_versions", "uncaught"}
-BASE = set(GROUND)
-GROUND |= {"key", "security"}
-TALK = GROUND | {"messages", "codec", "trace", "comm", "membership"}
-START = {"bootstrap", "environment"}
-TRAIN = TALK | {"rank_states", "gradients"}
-SYSTEM = TRAIN | {"data", "optim"}  # not on each other
-LAYERS: dict[str, set[str]] = {
-    "errors": set(),
-    "key": {"security"},
-    "security": BASE,
-    "checksums": set(),
-    "lazy": set(),
-    "logger": set(),
-    "quantities": set(),
-    "uncaught": set(),
-    "arguments": {"errors"},
-    "deprecated": {"errors"},
-    "device_arrays": {"errors"},
-    "files": {"checksums", "errors"},
-    "formats": {"errors"},
-    "torch_versions": {"errors"},
-    "threads": {"errors"},
-    "environment": GROUND,
-    "control": GROUND,
-    "messages": GROUND,
-    "codec": GROUND | {"messages", "trace"},
-    "trace": GROUND | {"messages", "control", "environment", "torch_internals"},
-    "bootstrap": GROUND | {"environment", "control", "trace"},
-    "membership": GROUND | START | {"control", "messages", "trace"},
-    "comm": TALK | START,
-    "loopback": TALK | START,
-    "weights": TALK,
-    "data": TALK | {"torch_internals"},
-    "rank_states": TALK | {"environment", "torch_internals"},
-    "gradients": TRAIN | {"environment", "torch_internals"},
-    "optim": TRAIN | {"data", "environment", "torch_internals", "keras"},  # DistributedOptimizer hands it Keras's.
-    "torch_internals": GROUND | {"environment"},
-    "torch": TRAIN | START | {"torch_internals"},
-    "keras": TRAIN | {"data", "environment"},
-    "jax": TALK | {"control", "environment"},
-    "torchft": {"torch", "torch_versions"},
-    "transformers": TRAIN | {"optim", "torch"},
-    "parameter_server": SYSTEM | {"torch_internals"},
-    "federated": SYSTEM | {"control", "environment", "keras"},
-    "gossip": SYSTEM,
-    "mapreduce": SYSTEM,
-    "pool": SYSTEM,
-    "elastic": SYSTEM | {"control"},
-}
-LAYERS["cli"] = set(LAYERS)
-LAYERS["__init__"] = set(LAYERS)
-LAYERS["__main__"] = {"cli"}
-# The packages of torch/, with the others of them that each may import. All may import the backend beside them.
-TORCH_PACKAGES = {"payloads": set(), "ddp": {"payloads"}, "fsdp": {"payloads"}}
-
 # Below, a path that ends with a slash stands for all files in the folder.
 SOCKET_NAMES = re.compile(
     r"socket\.(socket|create_connection|create_server|fromfd)|(socketserver|http\.server)\.\w*Server"
@@ -81,10 +23,10 @@ SOCKET_NAMES = re.compile(
     r"|multiprocessing\.connection\.(Listener|Client)|.*\.(TCPStore|start_http_server)"
 )
 OPENS_SOCKETS = (
-    "control/",
+    "runtime/control/",
     "cli/top/web.py",  # The two HTTP servers.
-    "trace/exporters.py",
-    "bootstrap/store_rendezvous.py",  # torch's store.
+    "runtime/monitor/exporters.py",
+    "runtime/bootstrap/store_rendezvous.py",  # torch's store.
     "torch/rendezvous.py",
     "cli/doctor/hosts_rank.py",  # A probe of addresses.
     "cli/doctor/check_machine.py",  # A probe of the kernel, which connects to nothing.
@@ -94,8 +36,8 @@ PICKLE_NAMES = re.compile(
     r"(_?pickle|cloudpickle|dill)\.(_?loads?|_?Unpickler)|torch\.load|shelve\.open|(.*\.)?(unpickle|DeviceUnpickler)"
 )
 LOADS_PICKLES = (
-    "messages/pickling.py",
-    "messages/unpickling.py",
+    "runtime/messages/pickling.py",
+    "runtime/messages/unpickling.py",
     "elastic/state_tree.py",
     "elastic/handover/state_fetch.py",
     "cli/run/function.py",
@@ -105,15 +47,13 @@ LOADS_PICKLES = (
 INSPECTION_NAMES = {"f_locals", "getargvalues", "cell_contents", "getclosurevars"}
 INSPECTION_NAMES |= {"get_referrers", "get_referents", "get_objects"}
 
-# These rooms lie below comm/. Each may use the private names that the Protocol in its communicator.py declares.
-HAS_PROTOCOL = ("messages", "membership")
+# These packages lie below comm/. Each may use the private names that the Protocol in its communicator.py declares.
+HAS_PROTOCOL = ("runtime/messages", "runtime/membership")
 
 
 class Import(NamedTuple):
-    line: int
     module: str  # from the package on, with dots: "comm.world"; "" is the package itself
     names: list[str]
-    relative: bool
 
 
 def imports(tree: ast.AST, package: list[str]) -> Iterator[Import]:
@@ -121,38 +61,14 @@ def imports(tree: ast.AST, package: list[str]) -> Iterator[Import]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             for name in (alias.name for alias in node.names if alias.name.split(".")[0] == "pycoll"):
-                yield Import(node.lineno, name.partition(".")[2], [], False)
+                yield Import(name.partition(".")[2], [])
         elif isinstance(node, ast.ImportFrom):
             names = [alias.name for alias in node.names]
             if node.level:
                 base = package[: len(package) - node.level + 1]
-                yield Import(node.lineno, ".".join([*base, *filter(None, [node.module])]), names, True)
+                yield Import(".".join([*base, *filter(None, [node.module])]), names)
             elif str(node.module).split(".")[0] == "pycoll":
-                yield Import(node.lineno, str(node.module).partition(".")[2], names, False)
-
-
-def complaint(room: str, found: Import) -> str | None:
-    """Why a module of `room` may not import this, or None."""
-    if not found.relative:
-        return "write it as a relative import"
-    others = {found.module.split(".")[0]} if found.module else set(found.names)
-    for other in sorted(others - {room}):
-        if other.startswith("_") or other in LAYERS[room]:
-            continue
-        if other not in LAYERS:
-            return "take it from the module that has it"
-        return f"{room} may import {', '.join(sorted(LAYERS[room])) or 'nothing of ours'}"
-    return None
-
-
-def torch_complaint(parts: tuple[str, ...], found: Import) -> str | None:
-    """Why this module of torch/ may not import from one of its packages, or None."""
-    room, _, rest = found.module.partition(".")
-    if parts[0] != "torch" or room != "torch" or parts[1] == "__init__":
-        return None
-    others = {rest.partition(".")[0]} if rest else set(found.names)
-    forbidden = others & TORCH_PACKAGES.keys() - {parts[1], *TORCH_PACKAGES.get(parts[1], ())}
-    return f"torch/{parts[1]} may not import torch/{min(forbidden)}" if forbidden else None
+                yield Import(str(node.module).partition(".")[2], names)
 
 
 def needs(name: str, found: Import, modules: set[str]) -> set[str]:
@@ -169,8 +85,8 @@ def needs(name: str, found: Import, modules: set[str]) -> set[str]:
     return needed & modules - {name}
 
 
-def circle(graph: dict[str, set[str]]) -> list[str]:
-    """Modules that import each other, the first one again at the end; none if there is no circle."""
+def cycle(graph: dict[str, set[str]]) -> list[str]:
+    """Modules that import each other, the first one again at the end; none if there is no cycle."""
     done: set[str] = set()
 
     def walk(path: list[str]) -> list[str]:
@@ -215,7 +131,7 @@ def sockets_and_pickles(path: str, tree: ast.AST) -> Iterator[str]:
 
 def inspections(path: str, tree: ast.AST) -> Iterator[str]:
     """Finds the names as attributes, in imports, and as strings, which getattr() takes."""
-    if path.startswith("torch_internals/"):
+    if path.startswith("runtime/torch_internals/"):
         return
     for node in ast.walk(tree):
         match node:
@@ -270,10 +186,10 @@ def private_attributes(trees: dict[str, ast.Module]) -> Iterator[str]:
     others = (path for path in trees if not path.startswith(("comm/", "_core.pyi")) and "/communicator.py" not in path)
     only_theirs = theirs - private_names(classes_in(trees, *others))
     for path, tree in trees.items():
-        room = path.partition("/")[0]
-        if room == "comm":
+        package = path.rpartition("/")[0]
+        if package == "comm":
             continue
-        declared = private_names(classes_in(trees, f"{room}/communicator.py")) if room in HAS_PROTOCOL else set()
+        declared = private_names(classes_in(trees, f"{package}/communicator.py")) if package in HAS_PROTOCOL else set()
         for line, owner, name in private_uses(tree):
             named_so = re.search(r"(\b|_)(comm|communicator)$", owner, re.IGNORECASE)
             if name not in declared and (named_so or name in only_theirs):
@@ -288,29 +204,23 @@ def complaints(root: Path) -> list[str]:
         parts = source.relative_to(root).with_suffix("").parts
         if parts[0] == "_build_info":
             continue  # written by the build
-        if parts[0] not in LAYERS:
-            lines.append(f"{'/'.join(parts)}.py: no such room; the rooms are {', '.join(LAYERS)}")
-            continue
         name = ".".join(parts).removesuffix("__init__").rstrip(".")
         path = source.relative_to(root).as_posix()
         trees[path] = ast.parse(source.read_text())
         lines += sockets_and_pickles(path, trees[path])
         lines += inspections(path, trees[path])
         found[name] = list(imports(trees[path], list(parts[:-1])))
-        for each in found[name]:
-            if why := complaint(parts[0], each) or torch_complaint(parts, each):
-                lines.append(f"{path}:{each.line}: imports {each.module or ', '.join(each.names)}: {why}")
     lines += private_attributes(trees)
     graph = {name: set().union(*(needs(name, each, set(found)) for each in those)) for name, those in found.items()}
-    if names := circle(graph):
-        lines.append(f"imported in a circle: {' -> '.join(name or '__init__' for name in names)}")
+    if names := cycle(graph):
+        lines.append(f"imported in a cycle: {' -> '.join(name or '__init__' for name in names)}")
     return lines
 
 
 def main() -> int:
     root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).resolve().parent.parent / "pycoll"
     found = complaints(root)
-    print("\n".join(found) or "Python layers: ok")
+    print("\n".join(found) or "Python rules: ok")
     return bool(found)
 
 

@@ -74,7 +74,7 @@ COMMUNICATOR = {
     "comm/members.py": "class Members:\n    def _leave(self): ...",
     "comm/communicator.py": "class Communicator(Members):\n    def __init__(self):\n        self._roster = []",
 }
-PROTOCOL = {"messages/communicator.py": "class Communicator(Protocol):\n    def _abort(self): ..."}
+PROTOCOL = {"runtime/messages/communicator.py": "class Communicator(Protocol):\n    def _abort(self): ..."}
 
 
 def check_python(package: Path) -> subprocess.CompletedProcess:
@@ -96,34 +96,23 @@ def test_the_package_keeps_its_rules():
 @pytest.mark.parametrize(
     ("files", "sentence"),
     [
-        ({"errors.py": "from .codec import Int8"}, "errors may import nothing of ours"),
-        (
-            {"messages/objects.py": "from ..comm import Communicator"},
-            "messages may import arguments, checksums, deprecated, device_arrays, errors, ",
-        ),
-        ({"codec/parse.py": "def parse():\n    from .. import optim"}, "codec may import"),
-        ({"pool/pool.py": "from ..gossip.mixing import Gossip"}, "pool may import"),
-        ({"optim/local_sgd.py": "from pycoll.errors import Error"}, "write it as a relative import"),
-        ({"optim/local_sgd.py": "import pycoll"}, "write it as a relative import"),
-        ({"optim/local_sgd.py": "def wrap():\n    from .. import init"}, "take it from the module that has it"),
-        ({"helpers/things.py": ""}, "no such room"),
         (
             {"codec/base.py": "from .parse import parse", "codec/parse.py": "from . import base"},
-            "in a circle: codec.base -> codec.parse -> codec.base",
+            "in a cycle: codec.base -> codec.parse -> codec.base",
         ),
         (
             {"codec/__init__.py": "from .base import Codec", "codec/base.py": "from . import Codec"},
-            "in a circle: codec -> codec.base -> codec",
+            "in a cycle: codec -> codec.base -> codec",
         ),
         (
             {"codec/a.py": "def load():\n    from .b import B", "codec/b.py": "from .a import A"},
-            "in a circle: codec.a -> codec.b -> codec.a",
+            "in a cycle: codec.a -> codec.b -> codec.a",
         ),
-        ({"messages/objects.py": "if TYPE_CHECKING:\n    from ..comm import Communicator"}, "messages may import"),
         (
             {"codec/a.py": "if TYPE_CHECKING:\n    from .b import B", "codec/b.py": "from .a import A"},
-            "in a circle: codec.a -> codec.b -> codec.a",
+            "in a cycle: codec.a -> codec.b -> codec.a",
         ),
+        ({"errors.py": "from . import init"}, "in a cycle: __init__ -> errors -> __init__"),
         ({"pool/pool.py": "import socket\nsocket.socket()"}, SOCKETS),
         ({"pool/pool.py": "from socket import create_connection as dial\ndial(place)"}, SOCKETS),
         ({"pool/pool.py": "from http.server import HTTPServer\nclass Page(HTTPServer): ..."}, SOCKETS),
@@ -131,7 +120,7 @@ def test_the_package_keeps_its_rules():
         ({"pool/pool.py": "import pickle\npickle.loads(data)"}, "load pickles"),
         ({"pool/pool.py": "from pickle import loads\nmap(loads, data)"}, "load pickles"),
         ({"pool/pool.py": "import pickle\nclass Reader(pickle.Unpickler): ..."}, "load pickles"),
-        ({"pool/pool.py": "from ..messages.unpickling import unpickle\nunpickle(data)"}, "load pickles"),
+        ({"pool/pool.py": "from ..runtime.messages.unpickling import unpickle\nunpickle(data)"}, "load pickles"),
         ({"optim/checkpoint.py": "import torch\ntorch.load(path)"}, "load pickles"),
         ({"data/shards.py": "import numpy as np\nnp.load(path, allow_pickle=True)"}, "load pickles"),
         ({"optim/wrapper.py": "sys._getframe(1).f_locals"}, "only torch_internals/"),
@@ -143,7 +132,7 @@ def test_the_package_keeps_its_rules():
         ({"pool/pool.py": "getattr(comm, '_anything')"}, PRIVATE),
         ({**COMMUNICATOR, "pool/pool.py": "ranks._roster"}, PRIVATE),
         ({**COMMUNICATOR, "pool/pool.py": "ranks._leave()"}, PRIVATE),
-        ({**PROTOCOL, "messages/requests.py": "comm._roster"}, PRIVATE),
+        ({**PROTOCOL, "runtime/messages/requests.py": "comm._roster"}, PRIVATE),
         ({**PROTOCOL, "pool/pool.py": "comm._abort()"}, PRIVATE),
     ],
     ids=str,
@@ -173,12 +162,12 @@ def test_sockets_pickles_and_private_names_that_are_allowed_pass(tmp_path):
     files = {
         **COMMUNICATOR,
         **PROTOCOL,
-        "control/dial.py": "import socket\nsocket.socket()",
+        "runtime/control/dial.py": "import socket\nsocket.socket()",
         "pool/worker.py": "import pickle, socket\nsocket.socket(socket.AF_UNIX), socket.gethostname(), pickle.dumps(1)",
-        "messages/pickling.py": "import pickle\npickle.loads(data)",
-        "messages/requests.py": "comm._abort()",
+        "runtime/messages/pickling.py": "import pickle\npickle.loads(data)",
+        "runtime/messages/requests.py": "comm._abort()",
         "comm/world.py": "comm._roster",
-        "torch_internals/frames.py": "frame.f_locals, gc.get_objects()",
+        "runtime/torch_internals/frames.py": "frame.f_locals, gc.get_objects()",
         "pool/pool.py": "class Pool:\n    _roster = []\n\npool._roster, self._comm.rank, comm.__class__",
     }
     write(tmp_path, files)

@@ -90,6 +90,15 @@ def test_a_released_test_is_no_longer_new():
     assert selected(MAKE_TEST) == BRIEF
 
 
+def test_a_moved_test_is_not_new():
+    Path("tests/runtime").mkdir()
+    git("mv", "tests/pool", "tests/runtime/pool")
+    commit()
+    assert "pool second" in selected(MAKE_TEST)  # Its file has just changed.
+    commit()
+    assert selected(MAKE_TEST) == BRIEF
+
+
 def test_new_tests_that_do_not_run_are_named():
     Path("tests/pool/test_added.py").write_text(TESTS + "def test_skipped(): pytest.skip()")
     Path("tests/pool/check_pool.py").write_text("def test_not_collected(): pass")
