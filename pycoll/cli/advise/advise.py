@@ -28,9 +28,7 @@ from ..error import CommandError
 from . import evidence, groups, local_methods, report, scaling, speeds, verify, workload
 from .cost import MOST_RANKS, Bucket
 
-CODECS = "bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4"
-# The default table also has these: the rest of what "auto" can choose, and what it suggests.
-FURTHER_CODECS = f"elias:3,elias:2,{LOW_RANK}"
+CODECS = f"bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4,elias:3,elias:2,{LOW_RANK}"
 MOST_PARAMETERS = 10**13  # every matrix of a million is listed
 # What a list of ranks is predicted with where the command line leaves it open: each with the words for it.
 ASSUMED = {"parameters": (25 * 10**6, "25e6"), "compute": (1.0, "1")}
@@ -56,7 +54,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     what.add_argument(
         "--from", dest="model", metavar="FILE.py:FUNCTION", help="returns a torch model or (model, optimizer)"
     )
-    add("--codecs", default=CODECS, metavar="A,B", help=f"codecs to compare (default {CODECS}, with {FURTHER_CODECS})")
+    add("--codecs", metavar="A,B", help=f"codecs to compare (default {CODECS})")
     add("--methods", metavar="A,B", help="local methods to compare, or none; default: all, but none with --codecs")
     add("--optimizer", metavar="NAME", help="adamw, sgd, muon, ...: selects the quality benchmark (default adamw)")
     add("--compute", type=values.duration, default=0.0, metavar="S", help="compute time per step, in seconds")
@@ -79,8 +77,7 @@ def main(args: argparse.Namespace) -> int:
         raise CommandError(HOW)
     check(args)
 
-    names = f"{CODECS},{FURTHER_CODECS}" if args.codecs == CODECS else args.codecs
-    codecs, methods = codecs_of(names), methods_of(args)
+    codecs, methods = codecs_of(CODECS if args.codecs is None else args.codecs), methods_of(args)
     with init() as comm:
         disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         if comm.rank == 0:
@@ -197,7 +194,7 @@ def codecs_of(names: str) -> dict[str, Codec]:
 def methods_of(args: argparse.Namespace) -> list[evidence.Result]:
     known = evidence.local_methods()
     if args.methods is None:
-        return known if args.codecs == CODECS else []
+        return known if args.codecs is None else []
     wanted = {name.lower() for name in values.names(args.methods)}
     names = sorted({method.method.lower() for method in known})
     if not wanted or wanted - {*names, "none"}:
