@@ -78,6 +78,6 @@ def _row(report: Report, before: Report, wait: Wait | None) -> dict[str, Any]:
         "waiting_for": awaited or ([peer] if waited > _NOTICEABLE * sums["elapsed"] else []),
         "bytes_per_second": sums["wire_bytes"] * 10**9 // max(sums["elapsed"], 1),
         # An operation's bytes are counted at its end, so one interval could show more saved than sent.
-        "saved": round(min(report.sums.get("saved_bytes", 0) / max(report.sums["wire_bytes"], 1), 1), 3),
+        "saved": round(min(report.sums["saved_bytes"] / max(report.sums["wire_bytes"], 1), 1), 3),
         "shares": {name: round(share, 3) for name, share in shares_of(sums).items()},
     }

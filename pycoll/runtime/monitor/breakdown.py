@@ -33,7 +33,7 @@ def _exposed_codec_time(sums: Mapping[str, Any]) -> float:
 
 def breakdown(reports: Sequence[Report]) -> list[str]:
     """Means over the ranks."""
-    mean = {name: sum(report.sums.get(name, 0) for report in reports) / len(reports) for name in ALL_SUMS}
+    mean = {name: sum(report.sums[name] for report in reports) / len(reports) for name in ALL_SUMS}
     waited_for = Counter[int]()
     for report in reports:
         waited_for.update(dict(report.sums["waited_for"]))

@@ -60,8 +60,8 @@ class Span(NamedTuple):
 
 
 def codec_time_of(sums: Mapping[str, Any]) -> int:
-    """All processor time of codecs. Ranks of earlier releases report none."""
-    return sum(sums.get(name, 0) for name in ("codec_time", *SPAN_SUMS.values()))
+    """All processor time of codecs."""
+    return sum(sums[name] for name in ("codec_time", *SPAN_SUMS.values()))
 
 
 #: Bytes of an element, and its name in torch's traces.

@@ -18,7 +18,7 @@ from typing import Any
 from ...base.logger import log
 from ...errors import InvalidArgument
 from . import clock
-from .events import SPAN_SUMS, SUMS, Span, as_dicts, describe
+from .events import ALL_SUMS, SPAN_SUMS, Span, as_dicts, describe
 from .group import ALL, TracedGroup
 from .report import PROGRAM, RECENT_STEPS, GroupReport, Report
 
@@ -50,7 +50,7 @@ class Journal:
         self._lock = threading.RLock()
         self._room = _HISTORY_BYTES
         self._past: list[GroupReport] = []  # history of groups that are forgotten
-        self._sums = Counter(dict.fromkeys((*SUMS, *SPAN_SUMS.values()), 0))  # of these too, and of all spans
+        self._sums = Counter(dict.fromkeys(ALL_SUMS, 0))  # of these too, and of all spans
         self._waited_for = Counter[int]()
         self._wire = 0
         self._spans = deque[Span](maxlen=_SPANS)

@@ -32,7 +32,7 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
         "parallel_efficiency": max(1 - training["exposed"] / training["elapsed"], 0.0),
         "operations": sums["calls"],
         "wire_bytes": sums["wire_bytes"],
-        "saved_bytes": sums.get("saved_bytes", 0),
+        "saved_bytes": sums["saved_bytes"],
         "communication_seconds": sums["time"] / 1e9,
         "exposed_seconds": sums["exposed"] / 1e9,
         "codec_seconds": codec_time_of(sums) / 1e9,
@@ -49,10 +49,10 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
 
 
 def difference(later: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """Of two Journal.sums(), which may be those of an earlier release."""
+    """What has been added between two Journal.sums()."""
     before = dict(earlier["waited_for"])
     return {
-        **{name: max(later.get(name, 0) - earlier.get(name, 0), 0) for name in ALL_SUMS},
+        **{name: max(later[name] - earlier[name], 0) for name in ALL_SUMS},
         "waited_for": [(rank, spent - before.get(rank, 0)) for rank, spent in later["waited_for"]],
     }
 
