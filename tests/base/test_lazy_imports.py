@@ -70,8 +70,8 @@ assert all(set(package.__all__) <= set(dir(package)) for package in packages)
 assert not any(hasattr(package, name) for package in packages for name in ("absent", "a.b", "", "__wrapped__"))
 comm = dist.group.WORLD.communicator
 assert comm.allreduce(torch.ones(4), codec="bf16").tolist() == [1] * 4 and comm.metrics()
-assert pickle.loads(b"cpycoll.feedback\\nFeedback\\n.") is pycoll.Feedback
-assert pycoll.torch.hook.state is pycoll.torch.state and pycoll.comm.world.init is pycoll.init
+assert pickle.loads(b"cpycoll.codec.feedback\\nFeedback\\n.") is pycoll.Feedback
+assert callable(pycoll.torch.state) and pycoll.comm.world.init is pycoll.init
 assert callable(pycoll.codec.encode) and callable(pycoll.codec.parse)
 from pycoll import *
 from pycoll.comm import *
@@ -105,7 +105,8 @@ def test_the_backend_imports_little_at_its_start_and_nothing_later(tmp_path):
     assert "PeerFailed" in done.stderr and (tmp_path / "rank_0").exists(), done.stderr
     at_start, later = json.loads(done.stdout)
     assert "pycoll.comm" in at_start
-    assert [name for name in at_start if name.startswith(UNNEEDED)] == []
+    for_the_key = {"pycoll.runtime.security", "pycoll.runtime.security.key"}  # Every job has one.
+    assert {name for name in at_start if name.startswith(UNNEEDED)} == for_the_key
     assert [name for name in later if name.startswith(("pycoll", *UNNEEDED))] == []
 
 

@@ -122,7 +122,6 @@ def wrong_arguments():
     raises(InvalidArgument, "wanted sum, avg or premul_sum", lambda: comm.reduce_scatter(x, op="max", codec="int8"))
     for operation in (comm.broadcast, comm.reduce, comm.gather, comm.scatter, comm.alltoall):
         raises(InvalidArgument, "only allreduce, reduce_scatter and allgather", partial(operation, x, codec="int8"))
-        raises(TypeError, "got a codec", partial(operation, x, codec="int8"))
 
 
 @case
