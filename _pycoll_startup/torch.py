@@ -9,7 +9,7 @@ import functools
 import importlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -35,7 +35,7 @@ class _Plugins(dict[str, Any]):
 
 def register() -> None:
     """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed, and applies
-    PYCOLL_REPLACE_GLOO, PYCOLL_CODEC and PYCOLL_DDP_CODEC. Idempotent."""
+    PYCOLL_REPLACE_GLOO and PYCOLL_CODEC. Idempotent."""
     import torch.distributed as dist
 
     if not dist.is_available():
@@ -47,8 +47,10 @@ def register() -> None:
             dist.register_rendezvous_handler("mpi", _meet_by_mpi)
     if os.environ.get("PYCOLL_REPLACE_GLOO", "").strip() not in ("", "0"):
         _replace_gloo()
-    if _codec_variables():
+    if os.environ.get("PYCOLL_CODEC", "").strip():
         _compress()
+    if os.environ.get("PYCOLL_DDP_CODEC", "").strip():
+        _refuse_ddp("PYCOLL_DDP_CODEC")
 
 
 @functools.cache
@@ -60,33 +62,47 @@ def _replace_gloo() -> None:
         sys.stderr.write(f"pycoll: PYCOLL_REPLACE_GLOO is set, but all process groups stay on Gloo: {error}\n")
 
 
-def _codec_variables() -> list[str]:
-    return [name for name in ("PYCOLL_DDP_CODEC", "PYCOLL_CODEC") if os.environ.get(name, "").strip()]
-
-
 @functools.cache
 @_lazily()
 def _compress() -> None:
-    """If both variables name a codec, DistributedDataParallel follows its own."""
-
     @functools.cache
     def load(module: str) -> Any:
         _load_backend()
         return importlib.import_module(f"pycoll.torch.{module}")
 
     try:
-        from pycoll.runtime.environment.settings import CODEC, imposed_codecs
+        from pycoll.runtime.environment.settings import imposed_codec
         from pycoll.runtime.torch_internals import codec_option, ddp_codec, fsdp_codec
 
-        options = [codec_option.Option(*each) for each in imposed_codecs().items()]
-        if not options:
-            return
-        watch = codec_option.UseWatch(options[-1])
-        ddp_codec.install(options[0], functools.partial(load, "ddp.default_hook"), watch)
-        if options[-1].variable == CODEC:
-            fsdp_codec.install(functools.partial(load, "fsdp.default_fsdp"), options[-1], watch)
+        if codec := imposed_codec():
+            option = codec_option.Option(codec)
+            watch = codec_option.UseWatch(option)
+            ddp_codec.install(option, functools.partial(load, "ddp.default_hook"), watch)
+            fsdp_codec.install(functools.partial(load, "fsdp.default_fsdp"), option, watch)
     except Exception as error:  # It would make `import torch` fail.
-        sys.stderr.write(f"pycoll: {_codec_variables()[0]} is set, but gradients stay uncompressed: {error}\n")
+        sys.stderr.write(f"pycoll: PYCOLL_CODEC is set, but gradients stay uncompressed: {error}\n")
+
+
+@functools.cache
+def _refuse_ddp(setting: str) -> None:
+    """Makes DistributedDataParallel raise for a removed setting, since a script may never call pycoll."""
+    from torch.nn.parallel import DistributedDataParallel
+
+    def checked(method: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(method)
+        def call(*given: Any, **named: Any) -> None:
+            with _lazily():
+                from pycoll.errors import InvalidArgument
+                from pycoll.runtime.environment.settings import refusal_of
+
+            if refusal := refusal_of(setting):
+                raise InvalidArgument(f"DistributedDataParallel: {refusal}")
+            method(*given, **named)
+
+        return call
+
+    for name in "__init__", "__setstate__":
+        setattr(DistributedDataParallel, name, checked(getattr(DistributedDataParallel, name)))
 
 
 def _create(options: Any, backend_options: Any = None) -> Any:

@@ -1,4 +1,4 @@
-"""Loss against seconds on a slow link: codec="auto" and PYCOLL_DDP_CODEC, beside fixed codecs and Gloo. Needs root.
+"""Loss against seconds on a slow link: codec="auto" and PYCOLL_CODEC, beside fixed codecs and Gloo. Needs root.
 
     sudo make bench-finetune    # --model distilbert/distilgpt2
     sudo .venv/bin/python bench/run.py slow_link --plot out/slow-link.png
@@ -12,7 +12,7 @@ only that, in a few minutes. Without --codecs, it adds gradient_as_bucket_view=T
 
 Without it, the hosts train the small diffusion model of docs/performance/training.md, which needs Debian's
 dataset-fashion-mnist. Evaluations are not timed. Compressed runs get a longer schedule, so that they can reach the
-loss at which dense training ends. The exit code is 1 if one of Gloo's hooks does so before PYCOLL_DDP_CODEC.
+loss at which dense training ends. The exit code is 1 if one of Gloo's hooks does so before PYCOLL_CODEC.
 
 {"schema": "pycoll-finetune/2", "environment", "settings", "runs": see training/finetune/results.py}
 {"schema": "pycoll-slow-link/1", "environment", "settings", "curves": {method: [[seconds, held-out loss]]}}
@@ -45,7 +45,7 @@ from .finetune import report, steps
 from .finetune.runs import Measurement
 from .suite.tasks import TASKS, Task, loss_of
 
-GLOO, OPTION = "DDP on Gloo", "DDP with --ddp-codec auto"
+GLOO, OPTION = "DDP on Gloo", "DDP with --codec auto"
 FP16, POWER_SGD = "Gloo, fp16 hook", "Gloo, PowerSGD hook of rank 4"
 HOOKS = {FP16: "fp16", POWER_SGD: "powersgd"}
 LONGER = 1.25
@@ -121,7 +121,7 @@ def train(task: Task, method: str, rank: int) -> dict[str, Any]:
         comm: Any = pycoll.init()
         optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=CODECS[method])
     else:
-        os.environ["PYCOLL_DDP_CODEC"] = "auto" * (method == OPTION)
+        os.environ["PYCOLL_CODEC"] = "auto" * (method == OPTION)
         _pycoll_startup.torch.register()  # Importing torch does this, which the parent has done without the variable.
         training.start_process_group("gloo")
         comm = dist

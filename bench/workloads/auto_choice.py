@@ -88,7 +88,7 @@ class Run:
         net = nn.Sequential(nn.Embedding(WORDS, WIDTH) if condition.embeds else nn.Identity(), layers)
         self._dtype = torch.bfloat16 if condition.precision == "bfloat16" else torch.float32
         self.model: Any = net.to(self._dtype)
-        option, world = Option("PYCOLL_CODEC", codec), dist.group.WORLD
+        option, world = Option(codec), dist.group.WORLD
         if condition.front_end == "hsdp":
             fully_shard(layers, mesh=mesh)
             fully_shard(net, mesh=mesh)

@@ -4,7 +4,7 @@
 
 Two emulated hosts train a transformer of 7.1 M parameters with fused AdamW, each with one thread. The methods take
 turns in the same two processes, and a turn's time is the slower rank's. "hook" is DDP with the hook and the buckets
-that `--ddp-codec auto` gives it. The exit code is 1 if a target is missed.
+that `--codec auto` gives it. The exit code is 1 if a target is missed.
 
 {"schema": "pycoll-step-time/1", "environment", "settings", "results": [{"rate", "tokens", "ms": {method: median}}]}
 """

@@ -53,11 +53,6 @@ def is_invariant(comm: Communicator) -> bool:
     return comm._settings.invariant
 
 
-def error_reset_per_rank(comm: Communicator) -> bool | None:
-    """Whether each rank sends for itself under error reset; None if the user has not said."""
-    return comm._settings.error_reset_per_rank
-
-
 def expects_losses(comm: Communicator) -> bool:
     """Whether survivors of a failure continue."""
     return comm._settings.expects_losses

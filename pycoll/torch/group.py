@@ -20,7 +20,7 @@ from ..runtime.bootstrap import group as bootstrap
 from ..runtime.bootstrap.mpi_link import mpi_link
 from ..runtime.bootstrap.store_rendezvous import rendezvous_for
 from ..runtime.environment import variables
-from ..runtime.environment.settings import CODEC, DDP_CODEC, Settings
+from ..runtime.environment.settings import Settings
 from ..runtime.torch_internals.dynamo import not_compiled, on_methods
 from ..runtime.torch_internals.frames import called_by_destroy, called_by_sharded_tensor, destroy_interrupts_call
 from ..runtime.torch_internals.gloo_backend import BackendView
@@ -212,18 +212,13 @@ def make_group(
     except Timeout as error:
         if not replaces_gloo:
             raise
-        variable = codec_variable() if name in ("hook", "fsdp") else "PYCOLL_REPLACE_GLOO"
+        variable = "PYCOLL_CODEC" if name in ("hook", "fsdp") else "PYCOLL_REPLACE_GLOO"
         raise without_variable(error, variable) from None
     group = ProcessGroup(store, rendezvous.session, communicator, name)
     if replaces_gloo:
         group._backend_name = "gloo"
         move_as_bytes(communicator)
     return group
-
-
-def codec_variable() -> str:
-    """The one by which this process compresses an unchanged script."""
-    return DDP_CODEC if variables.text(DDP_CODEC) else CODEC
 
 
 def without_variable(error: Timeout, variable: str) -> Timeout:

@@ -81,7 +81,7 @@ def test_loops_over_nccl(start, case):
 @pytest.mark.skipif(cuda_stand_in.has_gpu() or not HAS_TORCH, reason="wants the stand-in's four devices, with torch")
 @pytest.mark.slow
 def test_the_tutorials_script_learns():
-    env = on_device(seed=1, torch=1, devices=4) | {"PYCOLL_DDP_CODEC": "int8", "PYCOLL_INTERFACE": "lo"}
+    env = on_device(seed=1, torch=1, devices=4) | {"PYCOLL_CODEC": "int8", "PYCOLL_INTERFACE": "lo"}
     script = str(TESTS.parent / "examples" / "gpu_ddp.py")
     done = run_ranks(TESTS / "workers" / "without_nccl.py", 4, "torchrun", [script], 200, env=env)
     assert done.ok and "is int8: DistributedDataParallel compresses its gradients" in done.stderr, done

@@ -102,23 +102,6 @@ def test_nothing_is_lost_and_neighbours_have_equal_shares_of_the_error(on_hosts,
     on_hosts(nodes, body, sites=sites)
 
 
-@pytest.mark.parametrize("per_rank", ["", "0", "1"])
-def test_a_setting_restores_the_rule_of_0_3_0_and_one_line_names_it(on_hosts, per_rank, monkeypatch, caplog):
-    monkeypatch.setenv("PYCOLL_ERROR_RESET_PER_RANK", per_rank)
-
-    def body(comm):
-        for _ in range(2):
-            weights, optimizer = make(comm, 64)
-            walk(comm.rank, weights, optimizer, range(6))
-        weights.grad = None
-        optimizer.step()  # It merges the third quarter of the rows.
-        residuals = comm.allgather_object(optimizer.residuals()[0][32:48])
-        assert torch.equal(residuals[0], residuals[1]) == (per_rank != "1")
-        assert caplog.text.count("PYCOLL_ERROR_RESET_PER_RANK=1") == (comm.rank == 0 and not per_rank)
-
-    on_hosts("0011", body)
-
-
 def test_a_checkpoint_resumes_bit_for_bit(on_hosts):
     def body(comm):
         (weights, optimizer), (again, resumed) = make(comm, 64), make(comm, 64)

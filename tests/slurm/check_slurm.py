@@ -107,7 +107,7 @@ def test_script_of_the_manual(slurm):
         ("srun python", "tcp"),
         ("srun --mpi=pmix python", "mpi"),
         ("mpirun python", "mpi"),
-        ("pycoll run -n 4", "mpi"),
+        ("pycoll run", "mpi"),
         ("pycoll run -n 4 --ulfm off", "mpi"),
         ("pycoll run -n 4 --secure", "tcp"),
         (f"{WITHOUT_MPI} -n 4", "tcp"),
@@ -146,7 +146,6 @@ class TestPycollRun:
         done = slurm.run("salloc -N2 --ntasks-per-node=2 sh loop.sh", input="a\nb\n")
         wanted = [f"{job} {rank} {rank // 2}" for job in "ab" for rank in range(4)]
         assert done.returncode == 0 and sorted(re.findall(r"place (.*)", done.stdout)) == wanted, done
-        assert done.stderr.count("4 ranks on 2 nodes; --launcher env keeps") == 2, done
 
     def test_a_signal_before_the_end_reaches_all_ranks(self, slurm, run):
         number = submit(slurm, f"exec {run} -n 4 train.py wait")

@@ -178,7 +178,7 @@ def test_small_buckets_do_not_cut_a_compiled_model():
             buckets.append(len(model.reducer._get_zeros_like_grad_buckets()))
         assert graphs[0] == graphs[1] and buckets[0] < buckets[1], (graphs, buckets)
 
-    run((0, 0), body, "compresses its gradients", PYCOLL_DDP_CODEC="int8")
+    run((0, 1), body, "compresses its gradients", rate="none", PYCOLL_CODEC="int8")
 
 
 def test_on_one_host_nothing_is_rounded():
@@ -193,8 +193,8 @@ def test_on_one_host_nothing_is_rounded():
     run((0, 0), body, "all ranks are on one host", "its ranks are on one host", PYCOLL_CODEC="int4")
 
 
-@pytest.mark.parametrize(("variable", "backend"), [("PYCOLL_CODEC", "gloo"), ("PYCOLL_DDP_CODEC", "pycoll")])
-def test_equal_weights_and_buffers_stay_at_home_until_a_rank_changes_them(variable, backend):
+@pytest.mark.parametrize("backend", ["gloo", "pycoll"])
+def test_equal_weights_and_buffers_stay_at_home_until_a_rank_changes_them(backend):
     def body(rank):
         net, made = nn.Sequential(nn.Linear(WIDTH, WIDTH).requires_grad_(False), nn.Linear(WIDTH, 1)), []
         net.register_buffer("table", torch.randn(WIDTH, WIDTH).T)
@@ -209,15 +209,11 @@ def test_equal_weights_and_buffers_stay_at_home_until_a_rank_changes_them(variab
             assert net.table.equal(wanted)
         assert bytes_of(lambda: dist.broadcast(wanted.contiguous(), 0)) > size / 2 or rank
 
-    run((0, 1), body, "compresses its gradients", backend=backend, **{variable: "int8"})
+    run((0, 1), body, "compresses its gradients", backend=backend, PYCOLL_CODEC="int8")
 
 
 def by_hand(rank):
     train(nn.Linear(WIDTH, 4), 4)
-
-
-def fsdp(rank):
-    train(sharded(nn.Linear(WIDTH, 4), 2), 4)
 
 
 def zero_redundancy(rank):
@@ -236,13 +232,12 @@ def other_collectives(rank):
     ("script", "lines"),
     [
         (by_hand, ["compressed nothing, since no model has trained under DistributedDataParallel"]),
-        (fsdp, ["use --codec or PYCOLL_CODEC"]),
         (zero_redundancy, ["compresses its gradients", "ShardedOptimizer"]),
         (other_collectives, ["compresses its gradients", "travel uncompressed"]),
     ],
 )
 def test_one_line_says_what_stays_uncompressed(script, lines):
-    run((0, 1), script, *lines, backend="pycoll", rate="none", PYCOLL_DDP_CODEC="int8")
+    run((0, 1), script, *lines, backend="pycoll", rate="none", PYCOLL_CODEC="int8")
 
 
 @pytest.mark.slow

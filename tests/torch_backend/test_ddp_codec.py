@@ -1,6 +1,7 @@
-"""PYCOLL_DDP_CODEC: an unchanged DistributedDataParallel gets pycoll's hook, unless it has one."""
+"""PYCOLL_CODEC: an unchanged DistributedDataParallel gets pycoll's hook, unless it has one."""
 
 import os
+import pickle
 import sys
 from datetime import timedelta
 from pathlib import Path
@@ -19,13 +20,15 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 
 import _pycoll_startup.torch  # noqa: E402
 import pycoll  # noqa: E402
+from pycoll.runtime.bootstrap import group  # noqa: E402
 
 
 def said(tmp_path, body, codec="int8"):
-    """What rank 0 has written."""
+    """What rank 0 has written. Each rank passes for a host."""
 
     def run(comm):
-        os.environ.update(PYCOLL_DDP_CODEC=codec, GLOO_SOCKET_IFNAME="lo")
+        group.node_key = lambda: f"host {comm.rank}"
+        os.environ.update(PYCOLL_CODEC=codec, GLOO_SOCKET_IFNAME="lo")
         _pycoll_startup.torch.register()
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         body(comm.rank)
@@ -60,7 +63,7 @@ def test_gradients_are_compressed_and_a_hook_of_the_script_wins(tmp_path):
             late.register_comm_hook(None, allreduce_hook)
 
     text = said(tmp_path, body)
-    assert text.count("PYCOLL_DDP_CODEC is int8: DistributedDataParallel compresses its gradients") == 1
+    assert text.count("PYCOLL_CODEC is int8: DistributedDataParallel compresses its gradients") == 1
     assert text.count("stays as it is, since it has a hook of its own") == 1
 
 
@@ -85,10 +88,10 @@ def test_a_variable_that_only_one_rank_has_is_named(tmp_path, owner):
         os.environ.update({"PYCOLL_CODEC": "auto"} if comm.rank == owner else {}, GLOO_SOCKET_IFNAME="lo")
         _pycoll_startup.torch.register()
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
-        group = dist.new_group(timeout=timedelta(seconds=2))
+        pair = dist.new_group(timeout=timedelta(seconds=2))
         kind, words = (pycoll.Timeout, "PYCOLL_CODEC is in effect") if comm.rank == owner else (RuntimeError, None)
         with pytest.raises(kind, match=words):
-            nn.parallel.DistributedDataParallel(nn.Linear(64, 64), process_group=group)
+            nn.parallel.DistributedDataParallel(nn.Linear(64, 64), process_group=pair)
         comm.barrier()
 
     run_group(2, run)
@@ -98,7 +101,22 @@ def test_a_codec_that_needs_another_optimizer_is_named_and_not_used(tmp_path):
     def body(rank):
         assert error_of_mean(make(), rank) < 1e-6
 
-    assert "gradients stay uncompressed: init: PYCOLL_DDP_CODEC is 'topk:0.01'" in said(tmp_path, body, "topk:0.01")
+    assert "gradients stay uncompressed: init: PYCOLL_CODEC is 'topk:0.01'" in said(tmp_path, body, "topk:0.01")
+
+
+@pytest.mark.parametrize("codec", ["", "int8"])
+def test_ddp_refuses_the_removed_variable(tmp_path, codec):
+    def body(rank):
+        pickled = pickle.dumps(make())
+        os.environ["PYCOLL_DDP_CODEC"] = "int8"
+        _pycoll_startup.torch.register()
+        for construct in make, lambda: pickle.loads(pickled):
+            with pytest.raises(pycoll.InvalidArgument, match=r"PYCOLL_DDP_CODEC is set, .* set PYCOLL_CODEC"):
+                construct()
+        os.environ["PYCOLL_DDP_CODEC"] = "none"
+        assert (error_of_mean(make(), rank) > 1e-4) == bool(codec)
+
+    said(tmp_path, body, codec)
 
 
 @pytest.mark.slow
@@ -111,6 +129,6 @@ def test_the_option_of_pycoll_run_reaches_a_script_that_never_imports_pycoll(tmp
         "model(torch.ones(64)).sum().backward()\n"
         "torch.distributed.destroy_process_group()\n"
     )
-    command = [Path(sys.executable).with_name("pycoll"), "run", "-q", "--ddp-codec", "int4", "-n", "2", program]
+    command = [Path(sys.executable).with_name("pycoll"), "run", "-q", "--codec", "int4", "-n", "2", program]
     done = run_command(command, 200, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
-    assert done.returncode == 0 and "is int4: DistributedDataParallel compresses" in done.stderr, done.stderr
+    assert done.returncode == 0 and "is int4: DistributedDataParallel stays as it is" in done.stderr, done.stderr

@@ -281,7 +281,7 @@ def test_a_rank_that_is_lost(end, words, tmp_path):
         pytest.skip("MPICH ends the job")
     with Hosts(3, "1gbit") as hosts, ThreadPoolExecutor(1) as thread:
         command = [sys.executable, WORKER.replace("hosts.py", "hosts_lost.py"), end, str(tmp_path)]
-        silence = {"PYCOLL_SILENCE": "2" if end == "is cut off" else "3600"}
+        silence = {"PYCOLL_HEARTBEAT": "4" if end == "is cut off" else "3600"}
         job = thread.submit(hosts.run, hosts.ranks(Path(sys.prefix), 1, command, survive=True), DEADLINE, silence)
         if end == "is cut off":
             until(lambda: job.done() or len(list(tmp_path.glob("under way *"))) == 3)

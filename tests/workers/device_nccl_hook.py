@@ -222,7 +222,7 @@ def the_option_compresses_fsdp():
         mesh = dist.device_mesh.DeviceMesh.from_group(other_backend(), "cuda")
         model = fully_shard(nn.Linear(64, 96, bias=False).cuda(), mesh=mesh)
         if codec:
-            default_fsdp.compress(model, Option("PYCOLL_CODEC", codec))
+            default_fsdp.compress(model, Option(codec))
         x = torch.rand(64, generator=torch.Generator().manual_seed(RANK)).cuda()
         for _ in range(4):
             model.zero_grad()

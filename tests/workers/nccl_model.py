@@ -31,7 +31,7 @@ def other_backend():
 
 
 def default_hook(codec):
-    return DefaultHook(other_backend(), Option("PYCOLL_DDP_CODEC", codec))
+    return DefaultHook(other_backend(), Option(codec))
 
 
 class Tensors(nn.Module):

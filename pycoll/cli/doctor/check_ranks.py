@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from ...runtime.environment.launcher import is_launched
-from ...runtime.environment.settings import NAMES
+from ...runtime.environment.settings import NAMES, REMOVED
 from .check import Check, fail, ok
 from .check_software import reinstall
 
@@ -26,7 +26,7 @@ def everything() -> list[Check]:
 
 def remedy() -> str:
     """The least that makes ranks start, found by trying it."""
-    settings = [name for name in NAMES if name in os.environ]
+    settings = [name for name in (*NAMES, *REMOVED) if name in os.environ]
     for without in [[name] for name in settings] + [settings] * (len(settings) > 1):
         if not attempt(without):
             return f"unset {' '.join(without)}"
@@ -35,10 +35,11 @@ def remedy() -> str:
 
 def attempt(without: Sequence[str] = (), launcher: str = "auto") -> str:
     """What went wrong; "" if nothing did. without: variables of the environment."""
-    line = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", launcher, "--grace", "1", sys.executable]
+    line = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", launcher, "--grace", "1", "-n", "2"]
+    line += [sys.executable, "-c", PROGRAM]
     env = {name: value for name, value in os.environ.items() if name not in without}
     try:
-        done = subprocess.run([*line, "-c", PROGRAM], env=env, capture_output=True, text=True, timeout=SECONDS)
+        done = subprocess.run(line, env=env, capture_output=True, text=True, timeout=SECONDS)
     except subprocess.TimeoutExpired:
         return f"two ranks timed out after {SECONDS} s"
     if not done.returncode:

@@ -13,7 +13,6 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ...base.logger import counted
 from ...errors import InvalidArgument
 from ...runtime.control.sockets import master_port
 from ...runtime.environment.ancestors import TASK
@@ -37,9 +36,11 @@ from .processes import rank_environment, signal_by_remote_shell, start_mpi, star
 from .relay import Relay
 from .roster import Roster
 from .standard_input import IN_CHUNKS, NO_INPUT, has_data, terminal_restored
-from .variables import adopt, makes_secure, sites_of, variables_of
+from .variables import adopt, makes_secure, sites_of, transport_of, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
+HISTORY_IS_LOCAL = "--history works on one machine only; run `pycoll status` on each host instead"
+STAY_HERE = "pass --launcher env to keep all ranks on this machine"
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
@@ -61,23 +62,22 @@ def _run(args: argparse.Namespace) -> int:
     check(args, entries)
     if args.replace_gloo and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         say("--replace-gloo: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so Gloo stays unless ranks import pycoll.torch")
-    if (args.codec or args.ddp_codec) and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
-        option = "--codec" if args.codec else "--ddp-codec"
-        say(f"{option}: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
+    if args.codec and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+        say("--codec: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
     is_task = not entries and passes_task_on(args) and not choose(args.launcher)
     if not entries:
         warn_of_copies(args, is_task=is_task)
     allocation = None if entries or is_task else allocation_of(args)
     if allocation:
-        entries = allocation.hosts_for(args.ranks)
+        entries = allocation.hosts_for(args.ranks or allocation.tasks)
         if args.ssh == host_options.SSH and shutil.which("srun"):
             args.ssh = slurm.REMOTE_SHELL
-        if not allocation_wants_mpirun(args):
-            return on_hosts(args, [replace(host, name="localhost") if is_here(host) else host for host in entries])
-    elif entries and not wants_mpirun(args, entries):
+        # mpirun would pass a secure job's key in plaintext.
+        if not asks_for_mpi(args) and (args.secure or not choose("auto")):
+            return on_nodes(args, entries)
+    elif entries and not asks_for_mpi(args):
         return on_hosts(args, entries)
-    if args.ranks is None:
-        args.ranks = default_ranks(args, entries)
+    args.ranks = args.ranks or sum(entry.ranks for entry in entries) or 2
     check_elastic(args)
     # An MPI has a say in how ranks end, and nobody can join its job.
     mpi = None if args.elastic and args.launcher == "auto" else choose("mpi" if entries else args.launcher)
@@ -169,30 +169,21 @@ def input_of(args: argparse.Namespace) -> tuple[int, Feeder | None]:
 
 
 def allocation_of(args: argparse.Namespace) -> slurm.Allocation | None:
-    """The Slurm job, if ranks are to run on other nodes of it than this machine. Then sets the number of ranks."""
-    if args.part:
+    """The Slurm job, if ranks are to run on other nodes of it than this machine. Without -n, they fill its tasks."""
+    if args.part or args.launcher == "env" or (args.elastic and args.launcher == "auto"):
         return None
-    if args.launcher == "env" or (args.elastic and args.launcher == "auto") or not (found := slurm.allocation()):
+    if not (found := slurm.allocation()):
         return None
-    if args.ranks is None and found.tasks > 2 and len(found.nodes) > 1:
-        say(f"starting 2 ranks; -n {found.tasks} fills Slurm's job")
-    args.ranks = args.ranks or 2
-    if len(hosts := found.hosts_for(args.ranks)) == 1 and is_here(hosts[0]):
-        return None
-    if not allocation_wants_mpirun(args) and (args.history or not shutil.which("srun")):
-        why = "--history works on one machine only" if args.history else "there is no srun in PATH"
-        say(f"all ranks run on this machine, and none on the other nodes of Slurm's job, because {why}")
-        args.launcher = "env"
-        return None
-    if args.launcher == "auto":  # Release 0.3.0 kept all ranks here, unless an mpirun spread them.
-        where = f"{counted(args.ranks, 'rank')} on {counted(len(hosts), 'node')}"
-        say(f"using Slurm's job for {where}; --launcher env keeps all ranks on this machine")
-    return found
+    return None if all(map(is_here, found.hosts_for(args.ranks or found.tasks))) else found
 
 
-def allocation_wants_mpirun(args: argparse.Namespace) -> bool:
-    """Whether mpirun starts the ranks on Slurm's nodes, and not srun. It would pass a secure job's key in plaintext."""
-    return bool(choose(args.launcher)) and (args.launcher == "mpi" or not args.secure or bool(args.history))
+def on_nodes(args: argparse.Namespace, nodes: Sequence[Host]) -> int:
+    """Starts the ranks on Slurm's nodes without mpirun."""
+    if args.history:
+        raise CommandError(f"{HISTORY_IS_LOCAL}, or {STAY_HERE}")
+    if args.ssh == host_options.SSH:
+        raise CommandError(f"Slurm's job has other nodes, but there is no srun in PATH; add it, or {STAY_HERE}")
+    return on_hosts(args, [replace(node, name="localhost") if is_here(node) else node for node in nodes])
 
 
 def warn_of_mpirun(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi, env: Mapping[str, str]) -> None:
@@ -239,16 +230,16 @@ def check(args: argparse.Namespace, entries: Sequence[Host]) -> None:
         raise CommandError("--timeout 0: wanted more than 0 seconds, or inf for no timeout")
     if args.program.startswith("-"):  # Python, or the `pycoll run` of another host, would take it for an option
         raise CommandError(f"{args.program}: a program cannot begin with -; write a file as ./{args.program}")
-    if entries and args.elastic and args.launcher == "mpi":
-        raise CommandError("--elastic with --hosts starts ranks by ssh: leave --launcher mpi out")
+    if entries and args.elastic and asks_for_mpi(args):
+        raise CommandError("--elastic with --hosts starts ranks by ssh: leave --launcher mpi and --transport mpi out")
     if args.elastic and args.launcher == "mpi" and args.ulfm == "off":
         raise CommandError("--elastic with --ulfm off: without ULFM, Open MPI aborts all ranks when one is lost")
-    if args.secure and args.transport == "mpi":
+    if args.secure and transport_of(args) == "mpi":
         raise CommandError(
             "--secure with --transport mpi: MPI carries data in plaintext, so leave the transport at auto"
         )
     if entries and args.history:
-        raise CommandError("--history works on one machine only; run `pycoll status` on each host instead")
+        raise CommandError(HISTORY_IS_LOCAL)
 
 
 def check_elastic(args: argparse.Namespace) -> None:
@@ -256,32 +247,9 @@ def check_elastic(args: argparse.Namespace) -> None:
         raise CommandError(f"--elastic {args.elastic.least}: wanted at most the number of ranks, {args.ranks}")
 
 
-def wants_mpirun(args: argparse.Namespace, entries: Sequence[Host]) -> bool:
-    """Whether ranks on hosts are started by mpirun, and not by ssh."""
-    if args.launcher != "auto" or args.elastic:
-        return args.launcher == "mpi"
-    if args.transport == "mpi":  # which only ranks of an mpirun have
-        return True
-    if args.secure:  # An mpirun would pass the key and the ranks' output in clear.
-        return False
-    # A release in which --hosts always meant mpirun took this form, and none in which it meant ssh did. Programs that
-    # were written for it may count on MPI.
-    later_options = (args.hostfile, args.log_dir, args.timeline, args.flight_dir, args.quiet, args.transport == "tcp")
-    slots = sum(entry.ranks for entry in entries)
-    if args.ranks in (None, slots) or not all(entry.slots for entry in entries):
-        return False
-    mpi = choose("auto") if args.ssh == host_options.SSH and not any(later_options) else None
-    return bool(mpi and (args.ranks < slots or mpi.vendor == "MPICH"))  # which goes round the hosts again
-
-
-def default_ranks(args: argparse.Namespace, entries: Sequence[Host]) -> int:
-    """Without -n, on this machine or by mpirun."""
-    slots = sum(entry.ranks for entry in entries)
-    if args.hostfile:
-        return slots
-    if slots > 2:
-        say(f"mpirun starts 2 ranks; -n {slots} fills all slots of --hosts")
-    return 2
+def asks_for_mpi(args: argparse.Namespace) -> bool:
+    """Whether the user has chosen mpirun, or the transport that only its ranks have."""
+    return args.launcher == "mpi" or (args.launcher == "auto" and transport_of(args) == "mpi")
 
 
 def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
@@ -294,7 +262,7 @@ def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
     check_elastic(args)
     if args.ulfm:
         say(f"--ulfm {args.ulfm} has no effect on ranks that ssh starts; add --launcher mpi to use MPI")
-    elif args.dry_run and len(hosts) > 1 and args.transport != "tcp" and fast_adapters():  # Otherwise rank 0 says it.
+    elif args.dry_run and len(hosts) > 1 and transport_of(args) != "tcp" and fast_adapters():  # or rank 0 says it
         say("ranks that ssh starts use TCP and not the fast network; `--launcher mpi --ulfm off` uses MPI")
     args.tag = True
     options = ["--bind", args.bind, "--grace", f"{args.grace:g}", "--tag"]

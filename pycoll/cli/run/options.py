@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 
 from ..._build_info import VERSION
-from ...runtime.environment.settings import DDP_CODECS
+from ...runtime.environment.settings import IMPOSED_CODECS
 from .. import host_options, values
 from .elastic import Elastic
 from .hosts import Part
@@ -14,14 +14,15 @@ from .hosts import Part
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("-n", "-np", "--ranks", type=int, help="number of ranks (default: 2, or one per host slot)")
+    add("-n", "-np", "--ranks", type=int, help="number of ranks (default: one per host slot, or 2 on this machine)")
     host_options.add_to(parser, "where")
     add(
         "--launcher",
         type=str.lower,
         choices=("auto", "mpi", "env"),
         default="auto",
-        help="start ranks with mpirun, or directly with environment variables (default: auto, MPI if available)",
+        help="start ranks with mpirun, or directly with environment variables "
+        "(default: auto, which takes ssh for --hosts and --hostfile, and otherwise MPI if available)",
     )
     add(
         "--ulfm",
@@ -41,14 +42,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--codec",
         type=str.lower,
-        choices=DDP_CODECS,
+        choices=IMPOSED_CODECS,
         help="compress the gradients of an unchanged DDP, FSDP2 or HSDP script between hosts: sets PYCOLL_CODEC",
-    )
-    add(
-        "--ddp-codec",
-        type=str.lower,
-        choices=DDP_CODECS,
-        help="as --codec, but only for DistributedDataParallel, and also on a single host: sets PYCOLL_DDP_CODEC",
     )
     add("--secure", action="store_true", help="encrypt all traffic between hosts with mTLS: sets PYCOLL_SECURE")
     add("--audit", type=Path, metavar="FILE", help="write a secure job's audit log to FILE: sets PYCOLL_AUDIT")

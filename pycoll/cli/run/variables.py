@@ -62,8 +62,6 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
         chosen["PYCOLL_REPLACE_JAX"] = "1"
     if args.codec:
         chosen["PYCOLL_CODEC"] = args.codec
-    if args.ddp_codec:
-        chosen["PYCOLL_DDP_CODEC"] = args.ddp_codec
     if args.secure:
         chosen["PYCOLL_SECURE"] = "1"
     if args.timeout is not None:
@@ -91,6 +89,12 @@ def makes_secure(settings: list[str]) -> bool:
     given = _settings(settings)[1]
     said = given.get("PYCOLL_SECURE", "").strip().lower()
     return bool(given.get("PYCOLL_IDENTITY", "").strip()) or said in ("1", "true", "on", "yes")
+
+
+def transport_of(args: argparse.Namespace) -> str:
+    """PYCOLL_TRANSPORT as the ranks will have it, in lower case."""
+    name = "PYCOLL_TRANSPORT"
+    return _settings(args.env)[1].get(name, args.transport or os.environ.get(name, "")).strip().lower()
 
 
 def adopt(sent: Mapping[str, str]) -> dict[str, str]:

@@ -324,7 +324,6 @@ def _gather_facts(
         "agreed": {
             "PYCOLL_INVARIANT": settings.invariant,
             "PYCOLL_ROUND_ONCE": settings.round_once,
-            "PYCOLL_ERROR_RESET_PER_RANK": bool(settings.error_reset_per_rank),
             "PYCOLL_MESSAGE_BUFFER": settings.message_buffer,  # A sender derives its credit from its own value.
             "PYCOLL_LINK": settings.speed,
         },
@@ -368,7 +367,7 @@ def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: 
 def _peer(number: int, fact: dict[str, Any], process: _Process, site: str) -> Peer:
     member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"], process.program)
     node = f"{fact['node']} {fact['access']}"
-    identity = process.pid, process.started, fact.get("worlds", 0)
+    identity = process.pid, process.started, fact["worlds"]
     return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"], identity, site)
 
 

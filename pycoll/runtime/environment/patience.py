@@ -42,7 +42,7 @@ def patience_of(settings: Settings, transport: str) -> Patience:
 
 
 def _given(settings: Settings, transport: str) -> float | None:
-    """What the user has set. Each variable stands in for the other; MPI's questions are too rare for a short time."""
-    if transport != "mpi":
-        return settings.heartbeat or settings.silence
-    return settings.silence or (settings.heartbeat and max(settings.heartbeat, _SUSPICION["mpi"]))
+    """What the user has set. MPI's questions are too rare for a short time."""
+    if settings.heartbeat and transport == "mpi":
+        return max(settings.heartbeat, _SUSPICION["mpi"])
+    return settings.heartbeat

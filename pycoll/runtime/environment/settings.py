@@ -34,7 +34,6 @@ NAMES = (
     "PYCOLL_CODEC_THREADS",  # also read by csrc/core/codec_threads.cc
     "PYCOLL_CUDA_DIRECT",  # read by csrc/device/trial.cc
     "PYCOLL_CUDA_MPI",
-    "PYCOLL_DDP_CODEC",
     "PYCOLL_EVENTS",
     "PYCOLL_FLIGHT_DIR",
     "PYCOLL_FLIGHT_PREFIX",
@@ -44,7 +43,6 @@ NAMES = (
     "PYCOLL_INTERFACES",
     "PYCOLL_INVARIANT",
     "PYCOLL_ROUND_ONCE",
-    "PYCOLL_ERROR_RESET_PER_RANK",
     "PYCOLL_JOB_ID",
     "PYCOLL_JOIN",
     "PYCOLL_KEY_PASSPHRASE",  # read by security/certificates.py
@@ -67,7 +65,6 @@ NAMES = (
     "PYCOLL_REPLICA_CHECK",
     "PYCOLL_SECRET",
     "PYCOLL_SECURE",
-    "PYCOLL_SILENCE",
     "PYCOLL_SIMD",  # read by csrc/kernels/simd.cc
     "PYCOLL_SINGLE_COPY",  # read by csrc/transport/shm/probe.cc, as is the next one
     "PYCOLL_STORES",
@@ -79,9 +76,14 @@ NAMES = (
     "PYCOLL_TUNED",
     "PYCOLL_WEIGHT",
 )
+#: Settings that a job must not count on, with what to do instead.
+REMOVED = {
+    "PYCOLL_DDP_CODEC": "set PYCOLL_CODEC instead, or on a single host register pycoll.torch.compress_hook",
+    "PYCOLL_ERROR_RESET_PER_RANK": "unset it, and each host sends the sum of its ranks' changes",
+    "PYCOLL_SILENCE": "set PYCOLL_HEARTBEAT instead, which is at least 4 s over MPI",
+}
 #: The codecs that train well with an unchanged optimizer.
-CODEC, DDP_CODEC = "PYCOLL_CODEC", "PYCOLL_DDP_CODEC"
-DDP_CODECS = (
+IMPOSED_CODECS = (
     *("none", "auto", "int8", "int4", "elias", "elias:1", "elias:2", "elias:3", "bf16", "fp16", "fp8"),
     *("lowrank:0.25", "lowrank:0.5", "lowrank:1"),
 )
@@ -111,9 +113,9 @@ _LONGEST_SILENCE = 1e8  # seconds, three years: the core adds multiples of it to
 class Settings:
     """transport "auto", "shm", "mpi" or "tcp"; algo a name or None; rules: the measured table.
 
-    timeout: seconds that an operation may take. silence, heartbeat: seconds that a rank may give no sign of life over
-    MPI and over TCP; None: as patience.py has it. interface: names of the
-    network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time.
+    timeout: seconds that an operation may take. heartbeat: seconds that a rank may give no sign of life; None: as
+    patience.py has it. interface: names of the network interfaces for TCP, with commas; "": any.
+    interfaces: that data take at the same time.
     spreads: data take those of `interface` at the same time, as far as all ranks have them. key: of the job.
     join: addresses of members of a job under way, one of whom lets this process in.
     weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
@@ -130,7 +132,6 @@ class Settings:
     """
 
     timeout: float = 300.0
-    silence: float | None = None
     transport: str = "auto"
     algo: str | None = None
     rules: list[Rule] = field(default_factory=list)
@@ -158,7 +159,6 @@ class Settings:
     spreads: bool = False
     invariant: bool = False
     round_once: bool = False
-    error_reset_per_rank: bool | None = None
     site: str = ""
     sites: Listed = ()
     message_buffer: int = 32 << 20
@@ -186,6 +186,8 @@ class Settings:
     @staticmethod
     def _read(timeout: float | None, transport: str | None, key: Key, default_interface: tuple[str, ...]) -> Settings:
         set_up_logging()
+        if refusal := next(filter(None, map(refusal_of, REMOVED)), ""):
+            raise InvalidArgument(f"init: {refusal}")
         if timeout is not None:
             seconds = variables.checked_seconds("timeout", timeout)
         else:
@@ -205,7 +207,6 @@ class Settings:
             )
         return Settings(
             timeout=seconds,
-            silence=_silence("PYCOLL_SILENCE"),
             heartbeat=_silence("PYCOLL_HEARTBEAT"),
             transport=transport,
             algo=_algo(),
@@ -226,7 +227,6 @@ class Settings:
             job_id=variables.text("PYCOLL_JOB_ID"),
             invariant=bool(variables.flag("PYCOLL_INVARIANT")),
             round_once=bool(variables.flag("PYCOLL_ROUND_ONCE")),
-            error_reset_per_rank=variables.flag("PYCOLL_ERROR_RESET_PER_RANK"),
             site=variables.text("PYCOLL_SITE"),
             sites=listed_sites(variables.text("PYCOLL_SITES")),
             message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),
@@ -239,6 +239,13 @@ def set_up_logging() -> None:
     if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
         log.setLevel(level.upper())
     set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
+
+
+def refusal_of(name: str) -> str:
+    """The sentence for a setting of REMOVED, or "" if that is unset or switched off."""
+    if variables.text(name).lower() in ("", "0", "false", "off", "no", "none"):
+        return ""
+    return f"{name} is set, but pycoll has removed this setting; {REMOVED[name]}"
 
 
 def transport_named(given: str) -> str:
@@ -358,14 +365,10 @@ def replaces_jax() -> bool:
     return bool(variables.flag("PYCOLL_REPLACE_JAX"))
 
 
-def imposed_codecs() -> dict[str, str]:
-    """What PYCOLL_DDP_CODEC and PYCOLL_CODEC name, in this order. Raises InvalidArgument."""
-    synonyms = {"0": "none", "off": "none"}
-    named = {
-        DDP_CODEC: variables.choice("PYCOLL_DDP_CODEC", DDP_CODECS, synonyms),
-        CODEC: variables.choice("PYCOLL_CODEC", DDP_CODECS, synonyms),
-    }
-    return {variable: codec for variable, codec in named.items() if codec and codec != "none"}
+def imposed_codec() -> str | None:
+    """The codec that PYCOLL_CODEC names. Raises InvalidArgument."""
+    codec = variables.choice("PYCOLL_CODEC", IMPOSED_CODECS, {"0": "none", "off": "none"})
+    return None if codec == "none" else codec
 
 
 def on_divergence() -> str:

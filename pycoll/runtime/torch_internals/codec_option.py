@@ -1,4 +1,4 @@
-"""PYCOLL_CODEC and PYCOLL_DDP_CODEC in a script that knows nothing of pycoll: what its user is told of them."""
+"""PYCOLL_CODEC in a script that knows nothing of pycoll: what its user is told of it."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from ..environment.settings import CODEC
 from .dynamo import not_compiled
-from .fsdp import sharded_shapes
 
 _STEPS = 3  # After so many steps of optimizers, training has begun.
 _said: set[str] = set()
@@ -24,9 +22,8 @@ stepped_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Option(NamedTuple):
-    """A variable, and the codec that it names."""
+    """The codec that PYCOLL_CODEC names, and the lines that report its effect."""
 
-    variable: str
     codec: str
 
     def say(self, sentence: str) -> None:
@@ -41,7 +38,7 @@ class Option(NamedTuple):
     def _say(self, topic: str, sentence: str) -> None:
         if topic not in _said:
             _said.add(topic)
-            sys.stderr.write(f"pycoll: {self.variable} is {self.codec}: {sentence}\n")
+            sys.stderr.write(f"pycoll: PYCOLL_CODEC is {self.codec}: {sentence}\n")
 
 
 class UseWatch:
@@ -90,12 +87,8 @@ class UseWatch:
         if self._is_settled:
             return
         self._is_settled = True
-        if self._option.variable != CODEC and sharded_shapes():
-            cause = f"this variable applies only to DistributedDataParallel; for FSDP2, use --codec or {CODEC} instead"
-        else:
-            models = "DistributedDataParallel" + " or FSDP2" * (self._option.variable == CODEC)
-            cause = (
-                f"no model has trained under {models}, and pycoll cannot find the gradients of DeepSpeed, FSDP1 or "
-                f'averaging by hand; use {models}, or pycoll.DistributedOptimizer(codec="{self._option.codec}")'
-            )
-        self._option.say(f"the option has compressed nothing, since {cause}")
+        self._option.say(
+            "the option has compressed nothing, since no model has trained under DistributedDataParallel or FSDP2, "
+            "and pycoll cannot find the gradients of DeepSpeed, FSDP1 or averaging by hand; "
+            f'use DistributedDataParallel or FSDP2, or pycoll.DistributedOptimizer(codec="{self._option.codec}")'
+        )

@@ -1,4 +1,4 @@
-"""PYCOLL_CODEC and PYCOLL_DDP_CODEC: a DistributedDataParallel without a communication hook gets pycoll's."""
+"""PYCOLL_CODEC: a DistributedDataParallel without a communication hook gets pycoll's."""
 
 # No postponed annotations: DDP compares those of a hook with its own types.
 import functools
@@ -51,7 +51,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
             option.say(f"DistributedDataParallel stays as it is, since {obstacle}")
 
     def route_of(model: Any) -> _Route | None:
-        if not (obstacle := _obstacle(model) or load().known_obstacle(model.process_group, option)):
+        if not (obstacle := _obstacle(model) or load().known_obstacle(model.process_group)):
             route = _Route(load().DefaultHook(model.process_group, option, carriers))
             with suppress(RuntimeError):  # Frameworks also register hooks in the reducer directly.
                 register_in_reducer(model.reducer, route, _pass_on)

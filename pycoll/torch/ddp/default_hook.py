@@ -1,4 +1,4 @@
-"""What PYCOLL_CODEC and PYCOLL_DDP_CODEC give to a DistributedDataParallel: its hook, buckets and broadcasts."""
+"""What PYCOLL_CODEC gives to a DistributedDataParallel: its hook, buckets and broadcasts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from ...codec import parse
 from ...comm import Communicator
 from ...errors import InvalidArgument
 from ...runtime.environment.link_speed import LinkSpeed
-from ...runtime.environment.settings import CODEC
 from ...runtime.torch_internals.codec_option import Option, stepped_optimizers
 from ...training.gradients.auto.link_probe import latency_of
 from ...training.gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, least_bytes
@@ -50,7 +49,7 @@ class _ImposedState(HookState):
     _is_imposed = True
 
     def __init__(self, option: Option, plain: PlainMean, device: torch.device, carrier: Carrier | None) -> None:
-        self._option, self._plain, self._device, self._shared = option, plain, device, carrier
+        self._plain, self._device, self._shared = plain, device, carrier
         super().__init__(option.codec, process_group=plain.group, timeout=timeout_of(plain.group))
 
     def _connect(self, group: Any) -> Carrier:
@@ -58,8 +57,7 @@ class _ImposedState(HookState):
 
     def _begin(self, device: torch.device) -> HookAveraging:
         averaging = super()._begin(device)
-        if self._option.variable == CODEC:
-            averaging.start_dense = self._plain.start
+        averaging.start_dense = self._plain.start
         return averaging
 
 
@@ -104,7 +102,7 @@ class DefaultHook:
             if self._search.begin_pass(device):
                 return
             self._search = None
-        self._stays_plain = self._option.variable == CODEC and is_on_one_host
+        self._stays_plain = is_on_one_host
         if self._stays_plain:
             self._say(f"stays as it is, since {_ONE_HOST}")
         else:
@@ -126,7 +124,7 @@ class DefaultHook:
         state = _ImposedState(self._option, self.plain, device, carrier)
         self._carriers[key], state._made_at = state._carrier, self._made_at
         if auto := state._compressor.auto:
-            auto.who, auto.optimizers = f"DistributedDataParallel under {self._option.variable}", stepped_optimizers
+            auto.who, auto.optimizers = "DistributedDataParallel under PYCOLL_CODEC", stepped_optimizers
             auto.add_model()
         return state
 
@@ -152,9 +150,9 @@ def _say(group: Any, option: Option, result: str) -> None:
         option.say(f"DistributedDataParallel {result}")
 
 
-def known_obstacle(group: Any, option: Option) -> str:
+def known_obstacle(group: Any) -> str:
     """Why a model needs no hook at all, as far as that is known without communicating."""
-    is_known = option.variable == CODEC and is_known_on_one_host(group) and not copies.may_have_copies(group.size())
+    is_known = is_known_on_one_host(group) and not copies.may_have_copies(group.size())
     return _ONE_HOST * is_known
 
 
@@ -167,8 +165,8 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
         return None  # A GPU's backward pass is too quick for the Python of many buckets.
     if copies.may_have_copies(group.size()):
         return None
-    is_certain, cpu = option.variable != CODEC and option.codec != "auto", torch.device("cpu")
-    if not (is_certain or (may_measure and spans_hosts(group, cpu))):
+    cpu = torch.device("cpu")
+    if not (may_measure and spans_hosts(group, cpu)):
         return None
     model_bytes = sum(parameter.nbytes for parameter in trained)
     if option.codec != "auto":

@@ -103,7 +103,7 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
     shards, replicas, is_first = on_any_rank(facts, dimensions, device)
     if not (shards or replicas):
         return say("stays as it is, since its ranks are on one host")
-    who = f"FSDP2 under {option.variable}"
+    who = "FSDP2 under PYCOLL_CODEC"
     if why := why_no_kernels(device, [GroupLink(group, (), device) for group in dimensions]):
         if option.codec != "auto":
             raise DeviceError(f"{who}: rank {dist.get_rank()} got {option.codec}, but {why}")

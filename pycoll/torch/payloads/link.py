@@ -21,7 +21,7 @@ from ...runtime.bootstrap import group as bootstrap
 from ...training.gradients.compression import Compression
 from ...training.gradients.compressor import Compressor
 from ...training.gradients.layout import FlatLayout
-from ..group import codec_variable, without_variable
+from ..group import without_variable
 from .group_mean import GroupMean
 
 _OPS = {"avg": dist.ReduceOp.SUM, "max": dist.ReduceOp.MAX}
@@ -102,7 +102,7 @@ def _await_option(group: Any) -> None:
         store.wait(["0"], limit)
     except RuntimeError:
         error = Timeout(f"init: rank {dist.get_rank()} has not met all ranks of its model within {seconds:g} s")
-        raise without_variable(error, codec_variable()) from None
+        raise without_variable(error, "PYCOLL_CODEC") from None
 
 
 def timeout_of(group: Any) -> float:

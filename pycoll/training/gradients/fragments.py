@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 from typing import Any
 
-from ...base.logger import log
 from ...codec import Codec, TileTopK
 from ...codec.feedback import Feedback
 from ...comm import Communicator
-from ...comm.internal import await_devices, error_reset_per_rank, expects_losses, node_of, site_of
+from ...comm.internal import await_devices, expects_losses, node_of, site_of
 from ...errors import PeerFailed
 
 # A step sends from one of so many fragments, at as many times the ratio. Positions then take fewer bits, and the
@@ -70,8 +68,6 @@ class HostMean:
             self.close()
             self._host = comm.split(node_of(comm)[comm.rank]) if _sends_by_host(comm) else None
             self._comm = comm
-            if self._host is not None and comm.rank == 0 and error_reset_per_rank(comm) is None:
-                _warn_of_rule()
 
     @property
     def has_neighbours(self) -> bool:
@@ -103,12 +99,4 @@ def senders_of(comm: Communicator) -> int:
 
 
 def _sends_by_host(comm: Communicator) -> bool:
-    return 1 < len(set(node_of(comm))) < comm.size and not error_reset_per_rank(comm)
-
-
-@functools.cache
-def _warn_of_rule() -> None:
-    log.warning(
-        "error reset: each host sends the sum of its ranks' changes, while in 0.3.0 each rank sent its own; "
-        "PYCOLL_ERROR_RESET_PER_RANK=1 restores that, and 0 hides this line"
-    )
+    return 1 < len(set(node_of(comm))) < comm.size

@@ -369,8 +369,7 @@ class Job:
             ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)
             world._world = None  # An earlier test may have made one in the parent.
             self.hosts.enter(self.places[index])
-            for name in ("PYCOLL_HEARTBEAT", "PYCOLL_SILENCE"):
-                os.environ.pop(name, None)
+            os.environ.pop("PYCOLL_HEARTBEAT", None)
             settings = {"HEARTBEAT": self.layout.heartbeat, "JOIN": join, "FLIGHT_DIR": self._folder, "SECRET": SECRET}
             settings["SECURE"] = int(self.layout.secure)
             settings["MESSAGE_BUFFER"] = "1GiB"  # A message closes a window only if it has the credit to be sent.

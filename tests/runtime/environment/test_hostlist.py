@@ -178,9 +178,10 @@ def dry_run(capsys, monkeypatch):
         ("--hosts a:4,b:4 -n 5 --launcher env", "ssh a 4 b 1"),
         ("--hosts a:4,b:4 -n 5 --transport tcp", "ssh a 4 b 1"),
         ("--hostfile FILE -n 3", "ssh a 2 b 1"),
-        ("--hosts a:4,b:4 -n 4", "mpirun a:4,b:4 4"),
+        ("--hosts a:4,b:4 -n 4", "ssh a 4"),
         ("--hosts a:2,b:2 -n 4 --transport mpi", "mpirun a:2,b:2 4"),
-        ("--hosts a:2,b:2 --launcher mpi", "mpirun a:2,b:2 2"),
+        ("--hosts a:2,b:2 --launcher mpi", "mpirun a:2,b:2 4"),
+        ("--hosts a:2,b:2 --env PYCOLL_TRANSPORT=MPI", "mpirun a:2,b:2 4"),
         ("--hosts a,b --launcher mpi", "mpirun a,b 2"),
         ("--hosts a,b -n 4 --launcher mpi", "mpirun a:2,b:2 4"),
         ("--hostfile FILE --launcher mpi", "mpirun a:2,b:2 4"),
@@ -194,6 +195,51 @@ def test_who_starts_which_ranks(dry_run, hostfile, words, wanted):
     else:
         assert all((line[0], line[-3]) == ("ssh", "--") for line in lines)
         assert " ".join(["ssh", *(f"{line[-2]} {re.search(r' -n (.)', line[-1])[1]}" for line in lines)]) == wanted
+
+
+UNRELATED = (
+    *("--quiet", "--tag", "--log-dir logs", "--timeline t.json", "--flight-dir records", "--timeout 5", "--grace 1"),
+    *("--bind none", "--codec int8", "--replace-gloo", "--env A=b", "--transport tcp", "--ulfm off", "--ssh rsh"),
+)
+
+
+@pytest.fixture
+def in_slurm(monkeypatch):
+    """A job of six tasks on two other nodes."""
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "a,b")
+    monkeypatch.setenv("SLURM_TASKS_PER_NODE", "4,2")
+    monkeypatch.setattr(launch.shutil, "which", lambda name: name)
+
+
+@pytest.mark.parametrize(("count", "ranks"), [("", 6), ("-n 3", 3)])
+@pytest.mark.parametrize(
+    ("words", "by_mpirun"),
+    [
+        ("--hosts a:4,b:2", False),
+        ("--hosts a:4,b:2 --launcher mpi", True),
+        ("--hostfile FILE", False),
+        ("--hostfile FILE --launcher mpi", True),
+        ("", True),
+        ("--secure", False),
+    ],
+)
+def test_other_options_change_neither_launcher_nor_ranks(
+    dry_run, hostfile, in_slurm, words, by_mpirun, count, ranks, monkeypatch, tmp_path
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(launch, "first_address", lambda *_: "a")
+    words = words.replace("FILE", str(hostfile("a slots=4\nb slots=2\n")))
+    for options in "", *UNRELATED, " ".join(UNRELATED):
+        lines = dry_run(*f"{words} {count} {options}".split())
+        started = sum(int(re.search(r" -n (\d+) ", " ".join(line))[1]) for line in lines)
+        assert ("mpirun" in lines[0], started) == (by_mpirun, ranks), options
+
+
+def test_ranks_never_stay_here_instead_of_on_slurms_nodes(dry_run, in_slurm, monkeypatch):
+    assert "--history works on one machine only" in dry_run("--secure", "--history", "history")
+    monkeypatch.setattr(launch.shutil, "which", lambda name: None if name == "srun" else name)
+    assert "there is no srun in PATH" in dry_run("--secure")
+    assert "WORLD_SIZE=2" in dry_run("--launcher", "env")[0]
 
 
 def test_a_script_in_the_place_of_ssh_gets_the_host_first(dry_run):
@@ -219,6 +265,7 @@ def test_options_win_over_the_environment_on_other_hosts(dry_run, monkeypatch):
         (["--hosts", "a", "--ssh", ""], "--ssh is empty"),
         (["--hosts", "a", "--env=-x=1"], "does not begin with -"),
         (["--hosts", "a", "--", "-c"], "cannot begin with -"),
+        (["--hosts", "a", "--elastic", "1", "--transport", "mpi"], "starts ranks by ssh"),
         (["--hosts", "a", "-n", "0"], "at least one rank"),
     ],
 )

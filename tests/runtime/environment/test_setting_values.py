@@ -17,6 +17,7 @@ from pycoll.cli.run import history
 from pycoll.runtime.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.runtime.control.sockets import free_port
 from pycoll.runtime.environment.job import Job
+from pycoll.runtime.environment.patience import limits_of
 from pycoll.runtime.environment.settings import Settings
 from pycoll.runtime.environment.tuning import load_rules
 
@@ -26,7 +27,7 @@ VALUES = [
     ("PYCOLL_TIMEOUT", "5s", "timeout", 5),
     ("PYCOLL_TIMEOUT", "inf", "timeout", math.inf),
     ("PYCOLL_TIMEOUT", "", "timeout", 300),
-    ("PYCOLL_SILENCE", "2 min", "silence", 120),
+    ("PYCOLL_HEARTBEAT", "2 min", "heartbeat", 120),
     ("PYCOLL_HEARTBEAT", "500ms", "heartbeat", 0.5),
     ("PYCOLL_TRANSPORT", "tcp", "transport", "tcp"),
     ("PYCOLL_ALGO", "ring", "algo", "ring"),
@@ -68,9 +69,29 @@ def test_any_value_is_taken_or_refused_by_name(read):
         settings = read(**{name: text})
         assert name in settings.refusal or not settings.refusal, (name, text)
         assert min(settings.timeout, settings.weight, settings.trace.events) > 0
-        assert all(seconds is None or seconds > 0 for seconds in (settings.silence, settings.heartbeat))
+        assert settings.heartbeat is None or settings.heartbeat > 0
         refused += bool(settings.refusal)
     assert 500 < refused < 1000
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "advice"),
+    [
+        ("PYCOLL_SILENCE", "60", "set PYCOLL_HEARTBEAT"),
+        ("PYCOLL_DDP_CODEC", "int8", "set PYCOLL_CODEC"),
+        ("PYCOLL_ERROR_RESET_PER_RANK", "1", "unset it"),
+    ],
+)
+def test_a_removed_setting_is_refused_unless_it_is_off(read, name, value, advice):
+    refusal = read(**{name: value}, PYCOLL_HEARTBEAT="5").refusal
+    assert name in refusal and advice in refusal
+    assert not any(read(**{name: off}).refusal for off in (" ", "0", "None"))
+
+
+@pytest.mark.parametrize(("given", "over_tcp", "over_mpi"), [("0.5", 0.5, 4), ("2min", 120, 120)])
+def test_the_heartbeat_applies_to_both_transports(read, given, over_tcp, over_mpi):
+    settings = read(PYCOLL_HEARTBEAT=given)
+    assert (limits_of(settings, "tcp").patience, limits_of(settings, "mpi").patience) == (over_tcp, over_mpi)
 
 
 def test_levels_lists_and_paths(read, tmp_path):

@@ -280,6 +280,6 @@ def test_a_refused_start_does_not_spoil_the_audit_log(tmp_path):
 
 @pytest.mark.parametrize("option", [["--secure"], ["--env", "PYCOLL_SECURE=1"], ["--env", "PYCOLL_IDENTITY=own"]])
 def test_a_secure_job_is_not_left_to_mpirun(option):
-    line = [sys.executable, "-m", "pycoll.cli", "run", "--dry-run", "--hosts", "localhost:2,127.0.0.1:2", "-n", "3"]
-    said = run_command([*line, *option, str(WORKER)]).stdout
+    line = [sys.executable, "-m", "pycoll.cli", "run", "--dry-run", "--ssh", "false"]
+    said = run_command([*line, *option, str(WORKER)], env=os.environ | {"SLURM_JOB_NODELIST": "127.0.0.[2-3]"}).stdout
     assert "PYCOLL_SECURE=1" in said and "mpirun" not in said

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+from unittest import mock
 
 import pytest
 from released import HERE
@@ -103,8 +104,9 @@ def test_only_a_codec_without_a_given_size_takes_small_buckets():
 @pytest.mark.parametrize(("codec", "wanted_mib"), [("elias:2", 2), ("lowrank:0.5", 16), ("topk:0.01", 4)])
 def test_ddps_buckets_for_a_named_codec(codec, wanted_mib):
     def body(comm):
-        option, trained = Option("PYCOLL_DDP_CODEC", codec), [torch.empty(32 * MIB, dtype=torch.uint8)]
-        assert bucket_mib(torch.distributed.group.WORLD, option, trained, may_measure=False) == wanted_mib
+        option, trained = Option(codec), [torch.empty(32 * MIB, dtype=torch.uint8)]
+        with mock.patch("pycoll.torch.ddp.default_hook.spans_hosts", return_value=True):
+            assert bucket_mib(torch.distributed.group.WORLD, option, trained, may_measure=True) == wanted_mib
 
     run_group(2, body, backend="gloo")
 
