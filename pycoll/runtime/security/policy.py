@@ -20,6 +20,7 @@ POLICY = "policy.json"
 _ACTIONS = "join", "fetch", "watch", "evict", "deny", "train"
 _OPTIONS = "exact_names", "suspend_if_unreadable"
 _PARTY = "party:"
+_MOST_WARNINGS = 20  # about the places of one file
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[][{}]|[^][{}\s,:]+')  # of valid JSON, without its commas and colons
 _LIST_OR_PATTERN = re.compile(r'[][,;:*?|"<>=]')
 _SEPARATOR = re.compile("[,;|]")
@@ -30,9 +31,9 @@ _WORD = re.compile(r"[\w.@-]+")
 class Policy:
     """For each action, roles and "party:NAME". Those under `deny` may do nothing, whatever the others say.
 
-    exact_names: whether `deny` matches only whole names in their case; see _means(). as_typed: the actions and entries
-    that were decoded or trimmed for the other fields, and that also match as they are. lists: the denied names that
-    may be lists of parties.
+    exact_names: whether `deny` matches only whole names in their case; see _matches(). as_typed: the actions and
+    entries that were decoded or trimmed for the other fields, and that also match as they are. lists: the denied names
+    that may be lists of parties.
     """
 
     join: tuple[str, ...] = ("member", "admin")
@@ -56,8 +57,9 @@ class Policy:
 
     def denied_beyond(self, parties: Iterable[str]) -> list[str]:
         """The entries of `deny` that name a party, but none of these."""
-        known = list(parties)
-        return [name for name in self.deny if name not in ROLES and not any(self._means(name, each) for each in known)]
+        known = set(parties)
+        folded = set(map(_folded, known))
+        return [entry for entry in self.deny if entry not in ROLES and not self._matches(entry, known, folded)]
 
     def facts(self) -> dict[str, Any]:
         """For the audit log."""
@@ -67,38 +69,40 @@ class Policy:
     def _names(self, party: str, action: str) -> bool:
         return _PARTY + party in getattr(self, action) or (action, _PARTY + party) in self.as_typed
 
-    def _means(self, entry: str, party: str) -> bool:
-        """Under `deny`, "party:a b" may be one party or two, so it denies in both readings.
+    def _matches(self, entry: str, parties: set[str], folded: set[str]) -> bool:
+        """Whether an entry of `deny` matches one of the parties. folded: their names after _folded().
 
+        "party:a b" may be one party or two, so it denies in both readings.
         By default a word with capitals must match in its case: "Old Clinic" reads as a name, not as a list of two.
         """
         name = entry.removeprefix(_PARTY)
         parts = _SEPARATOR.split(name) if name in self.lists else ()
-        if any(_folded(party) == _folded(_trimmed(part).removeprefix(_PARTY).strip(" \"'[]")) for part in parts):
+        if any(_folded(_trimmed(part).removeprefix(_PARTY).strip(" \"'[]")) in folded for part in parts):
             return True
         if self.exact_names is None:
-            return _folded(name) == _folded(party) or not {party, _folded(party)}.isdisjoint(_WORD.findall(name))
-        return name == party if self.exact_names else _resembles(entry, party)
+            return _folded(name) in folded or any(word in parties or word in folded for word in _WORD.findall(name))
+        return name in parties if self.exact_names else _resembles(entry, folded)
 
     def _denies(self, party: str) -> bool:
         if self._names(party, "deny"):
             return True
-        entries = [each for each in self.deny if each not in ROLES]
+        entries, folded = [each for each in self.deny if each not in ROLES], {_folded(party)}
         for entry in entries:
-            if self._means(entry, party):
+            if self._matches(entry, {party}, folded):
                 log.warning(
                     'secure: the policy denies party %r, because it resembles %r; "exact_names": true would admit it',
                     *(party, entry),
                 )
                 return True
         for entry in entries:
-            if _resembles(entry, party):
+            if _resembles(entry, folded):
                 log.warning(
                     'secure: %r in the policy does not deny party %r; that takes %r, or "exact_names": false',
                     entry,
                     party,
                     _PARTY + party,
                 )
+                break
         return False
 
     @staticmethod
@@ -113,8 +117,10 @@ class Policy:
             doubts = list(_doubts_in(text, is_exact=given.get("exact_names") is True))
         except ValueError as error:
             raise InvalidArgument(f"{operation}: {path} {error}") from None
-        for doubt in doubts:
-            log.warning("%s: %s %s", operation, path, doubt)
+        for token, wanted in doubts[:_MOST_WARNINGS]:
+            log.warning("%s: %s %s", operation, path, _has(token, wanted))
+        if len(doubts) > _MOST_WARNINGS:
+            log.warning("%s: %s has %d suspicious places in all", operation, path, len(doubts))
         actions: dict[str, Any] = {action: tuple(given[action]) for action in _ACTIONS if action in given}
         actions["deny"] = tuple(_denied_in(json.loads(text, object_pairs_hook=tuple)))
         options = {name: given[name] for name in _OPTIONS if name in given}
@@ -123,7 +129,7 @@ class Policy:
         meant: dict[str, Any] = {
             action: tuple(_meant(action, name) for name in names) for action, names in actions.items()
         }
-        as_typed = {(action, name) for action, names in actions.items() for name in names if name not in meant[action]}
+        as_typed = {(action, name) for action, names in actions.items() for name in set(names) - set(meant[action])}
         lists = {_meant("deny", name).removeprefix(_PARTY) for name in actions["deny"] if _SEPARATOR.search(name)}
         return Policy(**meant, **options, as_typed=frozenset(as_typed), lists=frozenset(lists))
 
@@ -137,37 +143,38 @@ def _denied_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
         yield value if value in ROLES else _PARTY + value.removeprefix(_PARTY)
 
 
-def _doubts_in(text: str, *, is_exact: bool) -> Iterator[str]:
-    """Yields the end of a sentence about each suspicious place. Raises ValueError."""
+def _has(token: re.Match[str], wanted: str) -> str:
+    """The end of a sentence about a place. It counts the lines before it, so it is only for what is reported."""
+    line = token.string.count("\n", 0, token.start()) + 1
+    return f"has {token[0]} in line {line}, wanted {wanted}"
 
-    def has(token: re.Match[str], wanted: str) -> str:
-        line = text.count("\n", 0, token.start()) + 1
-        return f"has {token[0]} in line {line}, wanted {wanted}"
 
+def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[re.Match[str], str]]:
+    """Yields each suspicious token, and what is wanted in its place. Raises ValueError."""
     members: dict[str, list[re.Match[str]]] = {}
     for key, *value in _members_of(text):
         if (name := json.loads(key[0])) not in (*_ACTIONS, *_OPTIONS):
-            raise ValueError(has(key, f"one of {', '.join((*_ACTIONS, *_OPTIONS))}"))
+            raise ValueError(_has(key, f"one of {', '.join((*_ACTIONS, *_OPTIONS))}"))
         if name in members:
-            yield has(key, 'each key once; this one is repeated, and only the last counts, except for "deny"')
+            yield key, 'each key once; this one is repeated, and only the last counts, except for "deny"'
         members[name] = value
     for name, (first, *rest) in members.items():
         if name in _OPTIONS and first[0] not in ("true", "false"):
-            raise ValueError(has(first, f'true or false for "{name}"'))
+            raise ValueError(_has(first, f'true or false for "{name}"'))
         if name in _ACTIONS and first[0] != "[":
-            raise ValueError(has(first, f'a list for "{name}"'))
+            raise ValueError(_has(first, f'a list for "{name}"'))
         for token in rest[:-1]:
             if (entry := json.loads(token[0]) if token[0].startswith('"') else "") in ROLES:
                 continue
             if not entry.startswith(_PARTY) or not (party := entry.removeprefix(_PARTY)):
-                raise ValueError(has(token, f'{", ".join(ROLES)} or "{_PARTY}NAME"'))
+                raise ValueError(_has(token, f'{", ".join(ROLES)} or "{_PARTY}NAME"'))
             if party != _trimmed(party):
-                yield has(token, "a name without surrounding spaces or invisible characters")
+                yield token, "a name without surrounding spaces or invisible characters"
             elif len(unquote(party)) > 64:
-                yield has(token, "a name of at most 64 characters")
+                yield token, "a name of at most 64 characters"
             elif (sign := _LIST_OR_PATTERN.search(party)) and not is_exact:
                 hint = f"if it is one name, write {sign[0]!r} as {quote(sign[0])}"
-                yield has(token, f"one whole name in each entry; {hint}")
+                yield token, f"one whole name in each entry; {hint}"
 
 
 def _members_of(text: str) -> Iterator[list[re.Match[str]]]:
@@ -188,9 +195,9 @@ def _meant(action: str, entry: str) -> str:
     return unquote(entry)
 
 
-def _resembles(entry: str, party: str) -> bool:
+def _resembles(entry: str, folded: set[str]) -> bool:
     name = _folded(entry.removeprefix(_PARTY))
-    return _folded(party) in (name, *_WORD.findall(name))
+    return not folded.isdisjoint((name, *_WORD.findall(name)))
 
 
 def _trimmed(name: str) -> str:

@@ -6,6 +6,7 @@ import pytest
 from support.secure_jobs import parties
 from support.waiting import until
 
+from pycoll import InvalidArgument
 from pycoll.runtime.security.certificates import Identity
 from pycoll.runtime.security.policy import Policy
 from pycoll.runtime.security.rank_guard import Sources, guard_of_caller, guard_of_rank
@@ -97,6 +98,15 @@ def test_only_the_last_of_repeated_grants_counts(tmp_path):
 def test_a_repeated_key_warns(tmp_path, caplog):
     policy = read(tmp_path, '{"deny": {"x": [1]}, "deny": ["party:b"],\n"d\\u0065ny": ["party:A"]}')
     assert denied(policy) == {"A", "a", "b"} and "line 2, wanted each key once" in caplog.text
+
+
+def test_warnings_are_bounded_and_every_entry_counts(tmp_path, caplog):
+    entries = [*(f"party:Clinic *{n}" for n in range(1000)), "party:b "]
+    policy = read(tmp_path, {"deny": entries})
+    assert len(caplog.records) == 21 and "1001 suspicious places" in caplog.text
+    assert denied(policy) == {"Clinic", "b"} and caplog.text.count("does not deny party 'clinic'") == 1
+    with pytest.raises(InvalidArgument, match='"nobody" in line 1'):
+        read(tmp_path, {"deny": [*entries, "nobody"]})
 
 
 def test_a_grant_is_not_widened(tmp_path):
