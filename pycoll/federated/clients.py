@@ -133,7 +133,7 @@ class TorchClients:
 
     @property
     def _layout(self) -> Layout:
-        """A program may have replaced the model, and a pickle of an earlier release has no layout."""
+        """It is bound anew if the program has replaced the model."""
         layout = getattr(self, "_bound", None)
         return layout if layout and layout.model is self.model else bind_layout(self, "average")
 

@@ -15,7 +15,6 @@ from .ledger import Ledger
 from .links import Link
 from .method import Method
 from .privacy import Central, Mechanism
-from .protocol import FrozenChanged
 from .rounds import Cohort, Report, Round
 from .schema import Schema
 
@@ -51,13 +50,7 @@ class Coordinator:
         for left in reversed(range(_ATTEMPTS)):
             self.ledger.record_round(mechanism)
             self.asked.update(report.asked)
-            try:
-                update = (round := begin(report)).update(self.model.rounded)
-            except FrozenChanged:
-                with self.model.following():
-                    schema.model.average_frozen("a client changes them; Federation(frozen='local') drops such changes")
-                report = Report(number, report.asked, late=report.late)
-                update = (round := begin(report)).update(self.model.rounded)
+            update = (round := begin(report)).update(self.model.rounded)
             if update is not None or not (left and (present := await_missing())):
                 break
             chosen = report.asked

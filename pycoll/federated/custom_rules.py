@@ -1,114 +1,72 @@
-"""Runs a program's own aggregation rule or server optimizer on arrays that have the frozen weights.
-
-Programs of version 0.1.0 expect those. A rule that fails on them was written for 0.2.0, and gets the short arrays.
-"""
+"""Runs a program's own aggregation rule or server optimizer on arrays that have the shared frozen weights."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import numpy as np
 
-from ..errors import InvalidArgument
-from .aggregate import Accumulator, Aggregate, TooFewUpdates
+from ..errors import Error, InvalidArgument
+from .aggregate import Accumulator, Aggregate
+from .fusion import Distill
 from .optimizer import FedAvg
 from .shared_model import HOW_TO_AVERAGE, SharedModel
 
-if TYPE_CHECKING:
-    from .model.layout import Layout
-
-
-def is_custom(rule: object, *methods: str) -> bool:
-    """Whether the program defines one of these methods."""
-    return any(not getattr(type(rule), name).__module__.startswith(f"{__package__}.") for name in methods)
+_HOW_TO_OMIT = "its arrays have the frozen weights, which Federation(frozen='local') leaves out"
 
 
 def accumulator_of(rule: Aggregate, model: SharedModel, parameters: np.ndarray, round: int) -> Accumulator:
-    if model.layout and _is_long(rule, model, "__call__", "accumulator"):
-        return _Long(rule, model, model.layout, parameters, round)
+    # The model of Distill needs the clients' frozen weights, whichever it was built with.
+    is_distilled = isinstance(rule, Distill) and model.base and model.shows_frozen and not model.has_frozen
+    if is_distilled or (model.kept and _is_custom(rule, "__call__", "accumulator")):
+        return _WithFrozen(rule, model, parameters, round)
     return rule.accumulator(parameters, round)
 
 
 def step_of(optimizer: FedAvg, model: SharedModel, parameters: np.ndarray, update: np.ndarray) -> np.ndarray:
-    layout, base, before = model.layout, model.kept, dict(optimizer.state)
-    if not (layout and base and _is_long(optimizer, model, "step", "direction")):
+    layout, base = model.layout, model.kept
+    if not (layout and base and _is_custom(optimizer, "step", "direction")):
         return optimizer.step(parameters, update)
-
-    def long() -> np.ndarray:
-        optimizer.state = {name: layout.widened(each) for name, each in before.items()}
+    optimizer.state = {name: layout.widened(each) for name, each in optimizer.state.items()}
+    with _explained(optimizer):
         stepped = optimizer.step(base.added_to(parameters), layout.widened(update))
-        return _cut(optimizer, model, stepped, base.added_to(parameters))
-
-    def short() -> np.ndarray:
-        optimizer.state = {name: layout.exchanged(each) for name, each in before.items()}
-        return optimizer.step(parameters, update)
-
-    return _either(optimizer, model, long, short)
+    return _cut(optimizer, model, stepped, base.added_to(parameters))
 
 
-class _Long:
-    """It keeps the updates for a second attempt, unless the rule has an accumulator that is known to work."""
+class _WithFrozen:
+    """A rule's accumulator, which gets zeros as the updates of the frozen weights."""
 
-    def __init__(self, rule: Aggregate, model: SharedModel, layout: Layout, parameters: np.ndarray, round: int) -> None:
-        self._rule, self._model, self._layout = rule, model, layout
-        self._parameters, self._round = parameters, round
-        self._added: list[tuple[Any, ...]] = []
-        self._inner = self._begin() if type(rule) in model.takes_frozen and is_custom(rule, "accumulator") else None
+    def __init__(self, rule: Aggregate, model: SharedModel, parameters: np.ndarray, round: int) -> None:
+        assert model.layout and model.base
+        self._rule, self._model, self._layout = rule, model, model.layout
+        with _explained(rule):
+            self._inner = rule.accumulator(model.base.added_to(parameters), round)
 
     def add(self, update: np.ndarray, weight: int, *fisher: np.ndarray) -> None:
-        if self._inner is None:
-            self._added.append((update, weight, *fisher))
-        else:
+        with _explained(self._rule):
             self._inner.add(self._layout.widened(update), weight, *map(self._layout.widened, fisher))
 
     def result(self) -> np.ndarray:
-        return self._long() if self._inner is not None else _either(self._rule, self._model, self._long, self._short)
-
-    def _begin(self) -> Accumulator:
-        assert self._model.base
-        return self._rule.accumulator(self._model.base.added_to(self._parameters), self._round)
-
-    def _long(self) -> np.ndarray:
-        inner = self._begin() if self._inner is None else self._inner
-        for update, weight, *fisher in self._added:
-            inner.add(self._layout.widened(update), weight, *map(self._layout.widened, fisher))
-        return _cut(self._rule, self._model, inner.result(), np.broadcast_to(0.0, max(self._layout.lengths)))
-
-    def _short(self) -> np.ndarray:
-        inner = self._rule.accumulator(self._parameters, self._round)
-        for added in self._added:
-            inner.add(*added)
-        return inner.result()
+        with _explained(self._rule):
+            result = self._inner.result()
+        return _cut(self._rule, self._model, result, np.broadcast_to(0.0, max(self._layout.lengths)))
 
 
-def _is_long(rule: object, model: SharedModel, *methods: str) -> bool:
-    return bool(model.kept) and is_custom(rule, *methods) and model.takes_frozen.get(type(rule), True)
+def _is_custom(rule: object, *methods: str) -> bool:
+    """Whether the program defines one of these methods."""
+    return any(not getattr(type(rule), name).__module__.startswith(f"{__package__}.") for name in methods)
 
 
-def _either(
-    rule: object, model: SharedModel, long: Callable[[], np.ndarray], short: Callable[[], np.ndarray]
-) -> np.ndarray:
+@contextmanager
+def _explained(rule: object) -> Iterator[None]:
+    """Names the way out for a rule that fails as NumPy, torch or an assertion does on an array of another length."""
     try:
-        result = long()
-    except (TooFewUpdates, ArithmeticError):
-        raise
-    except Exception as error:
-        try:
-            result = short()
-        except (TooFewUpdates, ArithmeticError):
+        yield
+    except (AssertionError, IndexError, RuntimeError, ValueError) as error:
+        if isinstance(error, Error) or isinstance(rule, Distill):
             raise
-        except Exception:
-            raise error from None
-        model.takes_frozen[type(rule)] = False
-        return result
-    model.takes_frozen[type(rule)] = True
-    if model.is_default:
-        model.warn_once(
-            f"{type(rule).__name__} gets arrays with the frozen weights; Federation(frozen='local') leaves them out, "
-            "and frozen='shared' ends this warning"
-        )
-    return result
+        raise InvalidArgument(f"Federation: {type(rule).__name__} raised {error!r}; {_HOW_TO_OMIT}") from error
 
 
 def _cut(rule: object, model: SharedModel, result: np.ndarray, unchanged: np.ndarray) -> np.ndarray:
@@ -116,7 +74,9 @@ def _cut(rule: object, model: SharedModel, result: np.ndarray, unchanged: np.nda
     assert model.layout
     name = type(rule).__name__
     if np.shape(result) != unchanged.shape:
-        raise InvalidArgument(f"Federation: {name} returned {list(np.shape(result))}, wanted [{unchanged.size}]")
+        raise InvalidArgument(
+            f"Federation: {name} returned {list(np.shape(result))}, wanted [{unchanged.size}]; {_HOW_TO_OMIT}"
+        )
     if model.layout.changes(np.asarray(result), unchanged):
         model.warn_once(f"{name} changes frozen weights, which is undone; {HOW_TO_AVERAGE}")
     return model.layout.exchanged(np.asarray(result))

@@ -26,7 +26,6 @@ from ..training.state.state_dicts import VERSION, Entries, stored
 from .account import check_deployed, restore, spent_epsilon
 from .clients import Clients
 from .coordinator import Coordinator
-from .custom_rules import is_custom
 from .deployed.deployment import Party, Server, deployment_of, path_of
 from .deployed.frozen_file import FrozenFile
 from .deployed.ledger_file import read_ledger
@@ -69,6 +68,7 @@ class Federation:
     frozen: for the frozen weights in the flat array of TorchClients. With "shared", the federation keeps a copy, sends
     it once to those who have others, and saves it. With "local", they belong to each model. With "average", they travel
     and change like all weights. The default is "shared", or "local" for clients with `optimizer` or without `loss`.
+    Only with "average" may they be trained or unfrozen later.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class Federation:
                 facts.update(self.method.facts(), parameters=layout, metrics=self._schema.metrics, server=server)
                 facts.update(frozen=frozen)
             self._has_summaries = comm.size == 1 or len(set(comm.allgather_object(self._schema.summaries))) == 1
-            self._model.compare(comm, server, self.method)
+            self._model.compare(comm, server)
             self._rank, self._size, self._server = comm.rank, comm.size, server
             self.is_server = self._rank == server
         self.round = 0  # the next one
@@ -124,7 +124,8 @@ class Federation:
             self._client = Client(deployment, self._schema, self._host, len(clients))
             self._ledger = self._client.ledger
         self._coordinator = Coordinator(self._schema, self._global, Cohort(self._clients, self.parties), self._ledger)
-        self._steering = Steering(clients, self._model, is_remote=bool(deployment) or self._size > 1)
+        self._is_remote = bool(deployment) or self._size > 1  # whether clients train in other processes
+        self._steering = Steering(clients, self._model, is_remote=self._is_remote)
         self._config: Config | Callable[[int], Config] | None = None  # of the present run
         self._runs, self._is_stopping = 0, False
         self._has_central_test = getattr(clients, "_has_central_test", False)
@@ -156,12 +157,10 @@ class Federation:
         self._model = SharedModel(clients, self.method, frozen)
         if self._model.layout and isinstance(self._deployment, Party):
             self._model.layout.buffers.is_shared = False
-        initial, privacy = self._model.initial(), self.method.privacy
+        initial = self._model.initial()
         self._schema, self._clients = Schema.of(clients, self.method, initial, self._model), count
         if self.method.secure:
             self.method.secure.check(self.method.sample.most(count))
-        if frozen is None and self._model.kept and privacy and is_custom(privacy, "clipped", "noisy"):
-            self._model.warn_once(f"{type(privacy).__name__} gets updates without frozen weights; {HOW_TO_AVERAGE}")
         return initial
 
     def run(
@@ -186,8 +185,10 @@ class Federation:
         self._config, self._runs, self._is_stopping = config, self._runs + bool(rounds), False
         if self._journal and rounds:
             self._resume(self._journal)
-        with self._global.following():
-            self._model.begin_run(self._comm, self._server, self.method, is_party=bool(self._client))
+        if (edited := self._global.take_writes()) is not None:
+            self._model.replace_frozen(edited, "Federation.parameters")
+        self._model.begin_run(self._comm, self._server)
+        self._global.follow_layout()
         if self.is_server and rounds:
             self._model.warn_if_loaded(self._global.rounded)
         try:
@@ -350,13 +351,13 @@ class Federation:
             link = RemoteLink(self._comm, hosts, has_summaries=self._has_summaries)
         reports = []
         for left in reversed(range(rounds)):
+            self._model.check_frozen()
             reports.append(report := self._one_round(link, is_last=not left))
             if report.void:
                 causes = [report.void, *(report.missing[client] for client in report.refused[:3])]
                 log.warning("federation: round %d is void: %s", report.round, "; ".join(causes))
             if on_round is not None:
                 self._call(on_round, report)
-            self._follow_program(has_model=not hosts and on_round is not None)
             if self._is_stopping:
                 self._evaluate_exactly()
                 break
@@ -364,20 +365,26 @@ class Federation:
         return reports
 
     def _call(self, on_round: Callable[[Report], Any], report: Report) -> None:
-        self._model.note_weights()
+        """Calls on_round, and takes what it has changed. Raises InvalidArgument for what the clients cannot follow."""
+        model = self._model
+        model.note_weights()
+        agreed = model.facts(), model.updated()
         with self._steering.around_callback():
             on_round(report)
-        self._model.warn_if_loaded(self._global.written())
-
-    def _follow_program(self, *, has_model: bool) -> None:
-        """After on_round. has_model: whether it may have changed the very model that the clients train."""
-        with self._global.following():
-            if has_model:
-                self._model.reconcile()
-            if self._size == 1 and not self._deployment:
-                self._model.follow_unfrozen()
-            elif self._model.is_unsent:
-                self._model.include_frozen("a state with them was loaded during the run")
+        model.warn_if_loaded(self._global.written())
+        edited = self._global.take_writes()
+        if not self._is_remote:  # It may have changed the very model that the clients train.
+            model.reconcile()
+        elif agreed != (model.facts(), model.updated()):
+            raise InvalidArgument(
+                "Federation.run: on_round has loaded a state with other frozen weights, or in which they travel, "
+                f"wanted it loaded between runs; {HOW_TO_AVERAGE}"
+            )
+        if edited is not None and model.kept and model.kept.differ_from(edited):
+            raise InvalidArgument(
+                "Federation.run: on_round has changed frozen weights in Federation.parameters, wanted them constant "
+                f"during a run; {HOW_TO_AVERAGE}"
+            )
 
     def _resume(self, journal: Journal) -> None:
         goal, file = self._goal, self._frozen_file
@@ -392,14 +399,13 @@ class Federation:
         with journal.gateway() as gateway:
             reports += journal.announce(on_round)
             while self.round < goal and not self._is_stopping:
-                self._follow_program(has_model=False)
+                self._model.check_frozen()
                 gateway.await_parties()
                 report = self._one_round(gateway, gateway.await_missing, is_last=self.round + 1 == goal)
                 if self._frozen_file:
                     self._frozen_file.write(self._global.rounded)
                 journal.commit(self._state(is_long=False), report, gateway)
                 reports += journal.announce(on_round)
-            self._follow_program(has_model=False)
             if self.round < goal:
                 self._evaluate_exactly()
                 journal.note_stop(self._state(is_long=False), self._runs, goal)

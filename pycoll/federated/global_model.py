@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -14,7 +13,7 @@ from ..training.state.state_dicts import Entries
 from .bounds import finite_step
 from .model_entry import ModelEntry, entry_of
 from .schema import Schema
-from .shared_model import Sizes
+from .shared_model import HOW_TO_AVERAGE, Sizes
 
 
 class GlobalModel:
@@ -34,7 +33,7 @@ class GlobalModel:
         if not (model.base and model.shows_frozen) or self.rounded.size == max(model.lengths()):
             return self.rounded
         if not model.is_shared:  # The model's frozen weights may have changed since the last access.
-            self._take_writes()
+            self._take_shown()
         if self._shown is None:
             self._shown = model.base.added_to(self.rounded)
         return self._shown
@@ -57,8 +56,6 @@ class GlobalModel:
 
     def receive(self, parameters: np.ndarray) -> None:
         """Takes the server's result."""
-        if parameters.size > self._schema.count:
-            self._model.include_frozen("the server sends them")
         self.exact, self.rounded, self._shown = parameters, parameters, None
 
     def step(self, update: np.ndarray, scratch: np.ndarray | None) -> bool:
@@ -67,30 +64,29 @@ class GlobalModel:
             (self.exact, self.rounded), self._shown, self._is_lent = stepped, None, False
         return bool(stepped)
 
-    @contextmanager
-    def following(self) -> Iterator[None]:
-        """Takes what the program has written. Inside, the layout and the frozen weights may change."""
-        model, shown = self._model, self._take_writes()
-        is_edited = self._is_server and shown is not None and bool(model.kept and model.kept.differ_from(shown))
-        yield
-        # The program may have given the model the same new values, and then they need not travel.
-        if is_edited and model.base and shown is not None and model.base.differ_from(shown):
-            model.include_frozen("the program has changed them in Federation.parameters")
-            self.rounded = shown.astype(self._schema.dtype, copy=False)
-        if self.exact.size != self._schema.count:
-            self._convert()
+    def take_writes(self) -> np.ndarray | None:
+        """Takes what the server's program has written. Returns its array if that has other shared frozen weights."""
+        kept, shown = self._model.kept, self._take_shown()
         if self._is_lent and self._is_server:
             self.exact = self._with_writes(self.rounded)
+        return shown if self._is_server and shown is not None and kept and kept.differ_from(shown) else None
+
+    def follow_layout(self) -> None:
+        """Adds the frozen weights to the arrays, if another process has made them travel."""
+        if self.exact.size != self._schema.count:
+            self._convert()
 
     def _with_writes(self, rounded: np.ndarray) -> np.ndarray:
         """`exact`, where the elements that the program has left alone keep their precision."""
         is_written = self.exact.astype(rounded.dtype, copy=False) != rounded
         return np.where(is_written, rounded, self.exact) if is_written.any() else self.exact
 
-    def _take_writes(self) -> np.ndarray | None:
-        shown, self._shown = self._shown, None
+    def _take_shown(self) -> np.ndarray | None:
+        model, shown, self._shown = self._model, self._shown, None
         if shown is not None:
-            self.rounded = self._model.exchanged(shown).astype(self._schema.dtype, copy=False)
+            self.rounded = model.exchanged(shown).astype(self._schema.dtype, copy=False)
+            if self._is_server and model.base and not model.is_shared and model.base.differ_from(shown):
+                model.warn_once(f"local frozen weights are the model's, not those in `parameters`; {HOW_TO_AVERAGE}")
         return shown
 
     def _convert(self, sizes: Sizes = None) -> None:
@@ -107,6 +103,9 @@ class GlobalModel:
             exact = self._with_writes(written)
         if is_long and model.layout and model.kept:
             parameters, fitted = model.kept.added_to(np.asarray(exact, np.float64)), model.layout.widened
+            if self._is_server and self._shown is not None:  # The program may have written to the frozen weights too.
+                layout, shown = model.layout, self._shown.astype(np.float64)
+                parameters = layout.converted(exact, layout.sizes(layout.names), shown, layout.with_frozen)
         else:
             parameters, fitted, is_long = model.completed(np.asarray(exact, np.float64)), model.padded, False
         return {

@@ -16,7 +16,7 @@ from .bounds import bounded_samples, bounded_update
 from .fusion import Fisher
 from .links import HostLink
 from .privacy import Local
-from .protocol import CHANGES_FROZEN, DROPPED, REFUSED, FrozenChanged, Kind, Reply, Request, Topic
+from .protocol import DROPPED, REFUSED, Kind, Reply, Request, Topic
 from .schema import Schema
 from .steering import configure
 from .training import Training, shaped
@@ -32,7 +32,6 @@ class Host:
         self._clients, self._schema, self._method, self._dtype = clients, schema, schema.method, schema.dtype
         self.residuals: dict[int, np.ndarray] = {}
         self._training = Training(clients, schema)
-        self._earlier: dict[int, np.ndarray] = {}  # the residuals from before a round that may be repeated
         self._secure: SecureClients  # of the sum under way
 
     def serve(self, link: HostLink) -> tuple[int, np.ndarray]:
@@ -51,7 +50,6 @@ class Host:
 
     def answer(self, request: Request) -> Iterator[Reply]:
         """A reply for each client of the request."""
-        self._schema.model.follow(request.frozen)
         if request.kind == Kind.KEYS:
             from .secure.round import SecureClients
 
@@ -61,11 +59,7 @@ class Host:
         has_vector = request.kind in (Kind.PLAIN, Kind.MASKED)
         if has_vector and request.config:
             configure(self._clients, request.config, self._schema.model)
-        dropout = None
-        if has_vector and request.topic == Topic.UPDATE:
-            dropout, earlier, self._earlier = self._method.dropout, self._earlier, {}
-            if self._training.begin(request):
-                self.residuals |= earlier
+        dropout = self._method.dropout if has_vector and request.topic == Topic.UPDATE else None
         for client, blob in request.clients.items():
             reply = request.reply(client, 0)
             if dropout is not None and dropout(request.round, client):
@@ -83,11 +77,7 @@ class Host:
     def _fill_vector(self, reply: Reply, request: Request, blob: np.ndarray) -> None:
         client, schema = reply.client, self._schema.with_form(request.form)
         if request.topic == Topic.UPDATE:
-            try:
-                vector = self._update(client, request, schema.parameters_in(request.common))
-            except FrozenChanged:
-                reply.samples = CHANGES_FROZEN
-                return
+            vector = self._update(client, request.round, schema.parameters_in(request.common))
             weight = 1 if self._method.privacy else self._clients.samples(client)
         elif request.topic == Topic.METRICS:
             vector, weight = self._metrics(schema, schema.parameters_in(request.common), client)
@@ -116,13 +106,12 @@ class Host:
         else:
             reply.samples, reply.body = weight, vector.view(np.uint8)
 
-    def _update(self, client: int, request: Request, received: np.ndarray) -> np.ndarray | None:
+    def _update(self, client: int, round: int, parameters: np.ndarray) -> np.ndarray | None:
         """What the client's training changed, clipped and made noisy as the method says; None if it is not finite.
 
-        Its Fisher information follows, if the method wants that. Raises FrozenChanged.
+        Its Fisher information follows, if the method wants that.
         """
-        model, round = self._schema.model, request.round
-        parameters, trained = self._training.train(client, received, request)
+        trained = self._training.train(client, parameters, round)
         with np.errstate(over="ignore", invalid="ignore"):
             update = trained - parameters
         privacy, rule = self._method.privacy, self._method.aggregate
@@ -136,12 +125,12 @@ class Host:
             update = privacy.noisy(update, round, client)
         if isinstance(rule, Fisher):
             with self._training.lent(trained) as own:
-                fisher = model.exchanged(self._clients.fisher(client, own, round, rule.samples))
+                fisher = self._schema.model.exchanged(self._clients.fisher(client, own, round, rule.samples))
             return np.concatenate([update, shaped(client, "has Fisher information", fisher, update.size, self._dtype)])
         return update
 
     def _training_metrics(self, schema: Schema, client: int, samples: int) -> np.ndarray:
-        """They are NaN if a subclass has trained in its own way, or the result is one of an earlier attempt."""
+        """They are NaN if a subclass has trained in its own way."""
         if not schema.trained.length:
             return np.empty(0)
         whose, values = getattr(self._clients, "_trained", (None, {}))
@@ -181,6 +170,4 @@ class Host:
     def _residual(self, client: int, update: np.ndarray) -> np.ndarray:
         residual = self.residuals.get(client)
         self.residuals[client] = np.zeros_like(update) if residual is None else self._schema.model.padded(residual)
-        if self._training.is_open:
-            self._earlier[client] = self.residuals[client].copy()
         return self.residuals[client]

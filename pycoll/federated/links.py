@@ -32,10 +32,6 @@ class Link(Protocol):
         """Bytes."""
 
     @property
-    def knows_forms(self) -> bool:
-        """False if a party runs a release that knows no Form."""
-
-    @property
     def has_summaries(self) -> bool:
         """False unless all processes have the same Schema.summaries."""
 
@@ -53,7 +49,7 @@ class LocalLink:
     """To clients of this very rank. A reply is computed when it is asked for."""
 
     sent = received = 0
-    knows_forms = has_summaries = True
+    has_summaries = True
 
     def __init__(self, answer: Callable[[Request], Iterator[Reply]]) -> None:
         self._answer = answer
@@ -74,8 +70,6 @@ class LocalLink:
 
 class RemoteLink:
     """To the ranks `hosts`; client c is at hosts[c % len(hosts)]."""
-
-    knows_forms = True
 
     def __init__(self, comm: Communicator, hosts: list[int], *, has_summaries: bool) -> None:
         self._comm, self._hosts, self.has_summaries = comm, hosts, has_summaries

@@ -66,8 +66,7 @@ class ModelEntry:
             return
         stored = layout.sizes(layout.frozen).keys() & (self.sizes or {})
         if self.sizes and stored and stored <= set(self.constant):
-            model.take_frozen(layout.converted(parameters, self.sizes, model.base.read(), layout.frozen), "the state")
-            model.is_unsent = True
+            model.replace_frozen(parameters, "the state", self.sizes)
         elif stored or (not self.sizes and parameters.size > layout.count):
             model.include_frozen("the state has them")
         else:

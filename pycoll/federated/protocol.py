@@ -18,7 +18,6 @@ NOTHING = np.empty(0, np.uint8)
 DROPPED, REFUSED = -1, -2
 # Its privacy limits forbid the round; its vector is beyond the range of a secure sum; only vector * weight is.
 DECLINED, OUT_OF_RANGE, TOO_HEAVY = -3, -4, -5
-CHANGES_FROZEN = -6  # Its training has changed frozen weights, of which the server takes no updates yet.
 
 
 class Kind(IntEnum):
@@ -38,24 +37,11 @@ class Topic(IntEnum):
     LABELS = 2
 
 
-class Frozen(IntFlag):
-    """What a request says about a torch model's frozen weights."""
-
-    INCLUDED = 1  # Its arrays have them.
-    AVERAGED = 2  # The server takes updates of all of them.
-    OPEN = 4  # The server would, and repeat the round, if a client answered CHANGES_FROZEN.
-
-
 class Form(IntFlag):
-    """How a request's parameters, and the update that answers it, are laid out. Its bits share a byte with Frozen's."""
+    """How a request's parameters, and the vector that answers it, are laid out."""
 
-    STATISTICS_APART = 8  # They come before a codec's payload, as they are. In it they would round weights to zero.
-    UNROUNDED = 16  # The parameters bypass the method's downlink.
-    SUMMARIES = 32  # Metrics come with their states, and the metrics of its training precede an update.
-
-
-class FrozenChanged(Exception):
-    """Stands for CHANGES_FROZEN, at a client and at the server."""
+    UNROUNDED = 1  # The parameters bypass the method's downlink.
+    SUMMARIES = 2  # Metrics come with their states, and the metrics of its training precede an update.
 
 
 @dataclass
@@ -65,17 +51,12 @@ class Request:
     clients: dict[int, np.ndarray]
     common: np.ndarray  # what is for all its clients
     topic: Topic = Topic.UPDATE
-    frozen: Frozen = Frozen(0)  # noqa: RUF009
     form: Form = Form(0)  # noqa: RUF009
     config: bytes = b""  # JSON
 
-    @property
-    def flags(self) -> int:
-        return int(self.frozen) | int(self.form)
-
     def encode(self) -> np.ndarray:
         """The request as uint8[bytes]."""
-        header = np.array([self.kind, self.round, self.topic | self.flags << 8], np.int64)
+        header = np.array([self.kind, self.round, self.topic | self.form << 8], np.int64)
         config = {CONFIG: self.config} if self.config else {}
         return pack({HEADER: header, COMMON: self.common, **self.clients, **config})
 
@@ -85,7 +66,7 @@ class Request:
         parts = unpack(message)
         kind, round, topic = parts.pop(HEADER).view(np.int64).tolist()
         common, config = parts.pop(COMMON), parts.pop(CONFIG, NOTHING).tobytes()
-        return cls(Kind(kind), round, parts, common, Topic(topic & 255), *split_flags(topic >> 8), config)
+        return cls(Kind(kind), round, parts, common, Topic(topic & 255), Form(topic >> 8), config)
 
     def reply(self, client: int, samples: int = DROPPED, why: str = "") -> Reply:
         return Reply(self.kind, self.round, client, samples, topic=self.topic, why=why)
@@ -120,10 +101,6 @@ class Reply:
         parts = unpack(message)
         kind, round, client, samples, topic = parts[HEADER].view(np.int64).tolist()
         return cls(Kind(kind), round, client, samples, parts[COMMON], Topic(topic))
-
-
-def split_flags(flags: int) -> tuple[Frozen, Form]:
-    return Frozen(flags & sum(Frozen)), Form(flags & sum(Form))
 
 
 def pack(blobs: Mapping[int, bytes | np.ndarray]) -> np.ndarray:

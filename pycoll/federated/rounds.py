@@ -20,21 +20,7 @@ from .custom_rules import accumulator_of
 from .fusion import Fisher
 from .links import LOOK, Link, Record
 from .privacy import Central
-from .protocol import (
-    CHANGES_FROZEN,
-    DECLINED,
-    NOTHING,
-    OUT_OF_RANGE,
-    REFUSED,
-    TOO_HEAVY,
-    Form,
-    Frozen,
-    FrozenChanged,
-    Kind,
-    Reply,
-    Request,
-    Topic,
-)
+from .protocol import DECLINED, NOTHING, OUT_OF_RANGE, REFUSED, TOO_HEAVY, Form, Kind, Reply, Request, Topic
 from .schema import Schema
 from .summary import Summary, Totals
 
@@ -82,16 +68,14 @@ class Round:
         self, link: Link, schema: Schema, report: Report, cohort: Cohort, record: Record, config: bytes
     ) -> None:
         self.report, self._config = report, config
-        if schema.model.statistics and (schema.method.codec or schema.method.downlink) and link.knows_forms:
-            schema = schema.with_form(Form.STATISTICS_APART)
         if link.has_summaries and (schema.training.length or schema.evaluation != Summary(schema.metrics)):
-            schema = schema.with_form(schema.form | Form.SUMMARIES)
+            schema = schema.with_form(Form.SUMMARIES)
         self._link, self._schema, self._method = link, schema, schema.method
         self._trained = Totals(schema.trained)
         self._cohort, self._clients, self._parties, self._record = cohort, cohort.count, cohort.parties, record
 
     def update(self, parameters: np.ndarray) -> np.ndarray | None:
-        """The aggregated update, float64[count]; None if the round is void. Raises FrozenChanged."""
+        """The aggregated update, float64[count]; None if the round is void."""
         report, common = self.report, self._schema.for_clients(parameters, self.report.round)
         mean, weight = self._secure_mean(common) if self._method.secure else self._aggregate(common)
         report.refused = sorted(set(report.refused) - set(report.reported))
@@ -120,7 +104,7 @@ class Round:
     def evaluate(self, parameters: np.ndarray, *, is_last: bool) -> None:
         """is_last: the run ends with these parameters, so its report is to be of them, and not of their rounding."""
         report = self.report
-        if is_last and self._method.downlink and self._link.knows_forms:
+        if is_last and self._method.downlink:
             self._schema = self._schema.with_form(self._schema.form | Form.UNROUNDED)
         common, everyone = self._schema.for_clients(parameters, report.round), list(range(self._clients))
         totals, report.client_metrics = Totals(self._schema.evaluated), {}
@@ -270,13 +254,8 @@ class Round:
     def _ask(self, topic: Topic, kind: Kind, clients: dict[int, np.ndarray], common: np.ndarray) -> Iterator[Reply]:
         """The replies of those who answer before the deadline. Plain ones come in the order of the clients' numbers,
         since a sum of floats depends on it."""
-        frozen = self._schema.model.flags(self._method, is_deployed=bool(self._parties))
         config = self._config if kind in (Kind.PLAIN, Kind.MASKED) else b""
-        replies = self._replies(
-            Request(kind, self.report.round, clients, common, topic, frozen, self._schema.form, config)
-        )
-        may_change = Frozen.OPEN in frozen and topic == Topic.UPDATE and kind in (Kind.PLAIN, Kind.MASKED)
-        has_changed = False
+        replies = self._replies(Request(kind, self.report.round, clients, common, topic, self._schema.form, config))
         for reply in _in_order(replies, clients) if kind == Kind.PLAIN else replies:
             if reply.samples >= 0:
                 reply.body = np.asarray(reply.body)
@@ -285,8 +264,6 @@ class Round:
                 yield reply
             elif reply.samples == TOO_HEAVY and kind == Kind.MASKED and self._weighs(topic):
                 yield reply
-            elif reply.samples == CHANGES_FROZEN and may_change:
-                has_changed = True
             elif reply.samples in (OUT_OF_RANGE, TOO_HEAVY):
                 self._miss(topic, reply.client, "has an update beyond the range of Secure")
             elif reply.samples == DECLINED:
@@ -297,8 +274,6 @@ class Round:
                 self._miss(topic, reply.client, reply.why or _NOT_FINITE)
             else:
                 self._miss(topic, reply.client, reply.why or "left the round", is_refused=False)
-        if has_changed:  # Only now, since a reply that was still on its way would be taken for the next attempt's.
-            raise FrozenChanged
 
     def _replies(self, request: Request) -> Iterator[Reply]:
         """One for each of its clients, as they come."""

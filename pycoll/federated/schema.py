@@ -27,7 +27,7 @@ _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry
 class Schema:
     """dtype, initial_count: of the flat parameters. model: where they lie in a torch model. form: of one request.
 
-    metrics: the names that parties of all releases report. evaluation, training: what they do with Form.SUMMARIES.
+    metrics: the names that all processes know. evaluation, training: what clients report with Form.SUMMARIES.
     """
 
     method: Method
@@ -53,18 +53,18 @@ class Schema:
 
     @property
     def summaries(self) -> str:
-        """Form.SUMMARIES is used only if all processes have the same."""
+        """A digest that all processes must share for Form.SUMMARIES. Without data, Keras may not build a metric."""
         return fingerprint([(each.names, each.length) for each in (self.evaluation or Summary(), self.training)])
 
     @property
     def count(self) -> int:
-        """It grows if frozen weights start to travel."""
+        """The elements that travel, which a loaded state may have extended by the frozen weights."""
         return self.model.layout.count if self.model.layout else self.initial_count
 
     @property
     def encoded(self) -> int:
-        """So many of the first elements go through a codec, if there is one."""
-        return self.count - (self.model.statistics if Form.STATISTICS_APART in self.form else 0)
+        """So many of the first elements go through a codec. Statistics would make it round weights to zero."""
+        return self.count - self.model.statistics
 
     @property
     def _downlink(self) -> Codec | None:

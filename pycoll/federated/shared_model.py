@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,10 +13,8 @@ from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..runtime.messages.agreement import agreement
 from .clients import TorchClients, bind_layout, is_customized, use_layout
-from .fusion import Distill
 from .keras_clients import KerasClients
 from .method import Method
-from .protocol import Frozen
 
 if TYPE_CHECKING:
     from .model.frozen import FrozenWeights
@@ -34,7 +32,8 @@ HOW_TO_AVERAGE = "Federation(frozen='average') treats frozen weights like the ot
 class SharedModel:
     """`layout` is None for clients that define their own flat array, and then there is nothing to check or convert.
 
-    `base` is None unless the layout has a longer form with frozen weights. frozen: as for Federation.
+    `base` is None unless the layout has a longer form with frozen weights. frozen: as for Federation. What travels is
+    settled by the constructors and by loaded states, and the processes agree on it before the first round of a run.
     """
 
     def __init__(self, clients: Any, method: Method, frozen: str | None = None) -> None:
@@ -45,13 +44,12 @@ class SharedModel:
         self.layout: Layout | None = None
         self.base: FrozenWeights | None = None
         self.shows_frozen = False  # whether the clients' parameters() has them
-        self.is_default, self.is_shared = frozen is None, False
-        self.is_unsent = False  # whether a state has brought frozen weights that other processes may lack
-        self.takes_frozen: dict[type, bool] = {}  # for each custom rule that has run, whether on arrays with them
+        self.is_shared = False
+        self.is_unsent = False  # whether the program has brought frozen weights that other ranks may lack
         self._facts: dict[str, str] = {}
         self.outline: dict[str, str] = {}
         if isinstance(clients, TorchClients):
-            self._bind(clients, method, frozen or _default_role(clients))
+            self._bind(clients, method, frozen)
         elif isinstance(clients, KerasClients):
             self._facts = clients._facts()
             if method.privacy and clients._statistics:
@@ -60,9 +58,10 @@ class SharedModel:
                     "wanted GroupNormalization or LayerNormalization, or that layer with trainable=False"
                 )
 
-    def _bind(self, clients: TorchClients, method: Method, role: str) -> None:
+    def _bind(self, clients: TorchClients, method: Method, frozen: str | None) -> None:
         from .model.frozen import FrozenWeights
 
+        role = frozen or _default_role(clients)
         # Statistics would use up the clipping norm, and noise ruins a small variance.
         layout = bind_layout(clients, "local" if method.privacy else "average")
         if not clients.buffers and any(name.endswith("running_var") for name in layout.buffers.named("local")):
@@ -79,7 +78,7 @@ class SharedModel:
             if role == "average":
                 layout.include_frozen()
                 layout.learn_all()
-        elif role != "local" and not self.is_default and not all(p.requires_grad for p in clients.model.parameters()):
+        elif frozen not in (None, "local") and not all(p.requires_grad for p in clients.model.parameters()):
             log.warning("federation: frozen=%r has no effect, since this model's flat array lacks them", role)
         self._facts, self.outline = layout.facts(), {OUTLINE: layout.outline()} if self.is_shared else {}
 
@@ -163,7 +162,7 @@ class SharedModel:
     # ---- What becomes of frozen weights
 
     def include_frozen(self, why: str) -> bool:
-        """Exchanges frozen weights from now on, as version 0.1.0 did. Returns whether that is a change."""
+        """Makes the frozen weights travel, before a run. Returns whether that is a change."""
         if not (self.layout and self.base) or self.has_frozen:
             return False
         log.warning("federation: frozen weights travel in every round, because %s", why)
@@ -171,15 +170,8 @@ class SharedModel:
         self._facts = self.layout.facts()
         return True
 
-    def exclude_frozen(self) -> None:
-        """Undoes include_frozen() at a party."""
-        assert self.layout and self.base
-        self.layout.exclude_frozen()
-        self.base.restore(self.base.changed())
-        self._facts = self.layout.facts()
-
     def average_frozen(self, why: str) -> None:
-        """From now on, the server accepts updates of frozen weights too."""
+        """Makes the frozen weights travel and take updates, before a run."""
         self.include_frozen(why)
         if self.layout:
             self.layout.learn_all()
@@ -194,21 +186,12 @@ class SharedModel:
         self.base.write(values)
         self._facts = self.layout.facts()
 
-    def flags(self, method: Method, *, is_deployed: bool) -> Frozen:
-        """What the server tells its clients with a request."""
-        if not self.layout:
-            return Frozen(0)
-        flags = Frozen.INCLUDED if self.has_frozen else Frozen(0)
-        if self.layout.learns_all or not self.base:
-            return flags | Frozen.AVERAGED
-        # A change of the layout would reveal something about a client's data that no noise hides. And a server whose
-        # own script never changes frozen weights does not let its parties do so.
-        is_open = self.is_shared and not method.privacy and (not is_deployed or is_customized(self._clients))
-        return flags | Frozen.OPEN if is_open else flags
-
-    def follow(self, flags: Frozen) -> bool:
-        """The clients' side of flags(). Returns whether the layout has changed."""
-        return Frozen.INCLUDED in flags and self.include_frozen("the server sends them")
+    def replace_frozen(self, parameters: np.ndarray, whose: str, sizes: Sizes = None) -> None:
+        """Takes the frozen weights in a long array, or in one of these tensors. Others get them with the next run."""
+        assert self.layout and self.base
+        sizes = sizes or self.layout.sizes(self.layout.with_frozen)
+        self.take_frozen(self.layout.converted(parameters, sizes, self.base.read(), self.layout.frozen), whose)
+        self.is_unsent = True
 
     def reconcile(self, *, may_copy: bool = True) -> None:
         """Settles a difference between the federation's frozen weights and the model's."""
@@ -225,18 +208,34 @@ class SharedModel:
                 "Federation(frozen='average') would reset them"
             )
             base.copy_again()
+            self._facts = self.layout.facts()
 
-    def follow_unfrozen(self, elsewhere: Iterable[str] = ()) -> None:
-        """Trains what has been unfrozen here or on other ranks."""
-        if self.layout:
-            self.layout.learn(unfrozen := self.layout.unfrozen().union(elsewhere))
-            if unfrozen:
-                self.include_frozen(f"{min(unfrozen)!r} was unfrozen after the start")
+    def check_frozen(self) -> None:
+        """Raises InvalidArgument if the program has unfrozen a weight of which the server takes no updates."""
+        if not (self.layout and self.base):
+            return
+        if names := self.layout.unfrozen().intersection(self.layout.frozen) - self.layout.learning:
+            raise InvalidArgument(
+                f"Federation.run: {min(names)!r} was unfrozen after the Federation was constructed, wanted it frozen; "
+                f"{HOW_TO_AVERAGE}"
+            )
 
     # ---- Other processes
 
     def facts(self) -> dict[str, str]:
         return self._facts | ({WITH_FROZEN: "yes"} if self.has_frozen else {})
+
+    def updated(self) -> str:
+        """The tensors of which the server takes updates, as a hexadecimal bit mask; 0 if frozen ones stay behind."""
+        if not self.layout or self.layout.count < max(self.layout.lengths):
+            return "0"
+        return f"{sum(1 << i for i, name in enumerate(self.layout.names) if name in self.layout.learning):x}"
+
+    def follow(self, updated: str) -> None:
+        """Takes the server's updated() at a party."""
+        if self.layout and self.has_frozen:
+            mask = int(updated, 16)
+            self.layout.learning = {name for i, name in enumerate(self.layout.names) if mask >> i & 1}
 
     def has_outline_of(self, theirs: Mapping[str, Any]) -> bool:
         """Whether the models differ at most in which weights are frozen, and in the values of these."""
@@ -250,14 +249,12 @@ class SharedModel:
         """Whether a process with these facts has this model once it has got the frozen weights."""
         return bool(self.kept) and self.has_outline_of(theirs) and self.agrees_with(theirs, "exchanged")
 
-    def compare(self, comm: Communicator, server: int, method: Method) -> None:
+    def compare(self, comm: Communicator, server: int) -> None:
         """Collective. Raises MismatchError if the ranks' models differ in what the server cannot send them."""
         if comm.size == 1 or not all(every := comm.allgather_object(self._facts | self.outline)):
             return
         if not all(self.agrees_with(each, "") for each in every):
-            # What codecs and seeded noise do depends on the array's length, which has always been the long one here.
-            is_exact = not (method.codec or method.downlink or (method.privacy and method.privacy.seed is not None))
-            if is_exact and all(map(self.can_supply, every)):
+            if all(map(self.can_supply, every)):
                 self._broadcast(comm, server)
             else:
                 self.include_frozen("the ranks' models differ; seed torch before building them")
@@ -271,38 +268,28 @@ class SharedModel:
         values = comm.broadcast(own if comm.rank == server else np.empty_like(own), server)
         self.take_frozen(values, "the server")
 
-    def begin_run(self, comm: Communicator, server: int, method: Method, *, is_party: bool) -> None:
-        """Collective in a simulation. A party exchanges frozen weights only when its server asks for that."""
+    def begin_run(self, comm: Communicator, server: int) -> None:
+        """Gives all ranks what one has loaded. Collective in a simulation; a party gets the same in its handshake."""
         if not (layout := self.layout):
             return
         is_ours = use_layout(self._clients, layout) or not self._has_run
-        names = layout.unfrozen() | set(layout.at_start if self.has_frozen or not self.base else ())
-        own = self.has_frozen, self.is_unsent, not self.kept or bool(self.kept.changed()), names
+        names = layout.unfrozen().union(layout.at_start)
+        own = self.has_frozen, layout.learns_all, self.is_unsent, not self.kept or bool(self.kept.changed()), names
         every = comm.allgather_object(own) if self._is_collective else [own]
-        have_frozen, are_unsent, have_changed, trained = map(list, zip(*every, strict=True))
+        have_frozen, learn_all, are_unsent, have_changed, trained = map(list, zip(*every, strict=True))
         if len(every) > 1:
             del have_changed[server]  # New frozen weights count only if all clients have them.
-        if own[2]:
+        if own[3]:
             self.reconcile(may_copy=is_ours and all(have_changed))
-        if self._is_collective and any(are_unsent) and not any(have_frozen):
+        if any(have_frozen):
+            (self.average_frozen if any(learn_all) else self.include_frozen)("they do on another rank")
+            layout.learn(set(layout.frozen) & set().union(*trained))
+        elif self._is_collective and any(are_unsent):
             self._broadcast(comm, server)
         self.is_unsent, self._has_run = False, True
-        if is_party:
-            layout.learn(layout.unfrozen())
-            return
-        if isinstance(rule := method.aggregate, Distill) and self._differs_in_frozen(rule.model):
-            self.include_frozen("the model of Distill has others")
-        self.follow_unfrozen(set(layout.frozen) & set().union(*trained))
-        if any(have_frozen):
-            self.include_frozen("they do on another rank")
-
-    def _differs_in_frozen(self, model: Any) -> bool:
-        if not self.shows_frozen or self.has_frozen or model is None or model is self._clients.model:
-            return False
-        return bind_layout(TorchClients(model, None, []), "average").facts() != self._facts
 
 
 def _default_role(clients: TorchClients) -> str:
-    """Version 0.1.0, whose programs need the federation to keep frozen weights, could not run the other clients."""
+    """Clients with an optimizer or the model's own loss tend to fine-tune a base that is too large to copy."""
     needs_loss = type(clients).train is TorchClients.train
     return "local" if callable(clients.optimizer) or (clients.loss is None and needs_loss) else "shared"

@@ -88,21 +88,68 @@ def test_a_base_that_is_loaded_late_counts_unless_all_is_averaged(frozen, caplog
     assert ("frozen='average'" in caplog.text) == (frozen is None)
 
 
-@pytest.mark.parametrize("part", [slice(-3, None), slice(0, 7)], ids=["head", "base"])
-@pytest.mark.parametrize("in_place", [True, False])
-def test_writes_to_the_parameters_reach_all_ranks(part, in_place):
-    def pruned(federation):
-        def prune(_):
-            if not in_place:
-                federation.parameters = federation.parameters.copy()
-            federation.parameters[part] = 0
+def prune(federation, part, in_place=True):
+    if not in_place:
+        federation.parameters = federation.parameters.copy()
+    federation.parameters[part] = 0
 
-        return after(federation, 3, prune)
+
+@pytest.mark.parametrize(("part", "frozen"), [(slice(-3, None), None), (slice(0, 7), "average")], ids=["head", "base"])
+@pytest.mark.parametrize("in_place", [True, False])
+def test_writes_to_the_parameters_reach_all_ranks(part, frozen, in_place):
+    def pruned(federation):
+        return after(federation, 3, lambda _: prune(federation, part, in_place))
 
     wanted = pruned(oracle())
     assert not wanted[part].any()
-    for result in on_ranks(lambda comm: pruned(build(comm=comm)[1])).values():
+    for result in on_ranks(lambda comm: pruned(build(comm=comm, frozen=frozen)[1])).values():
         same(result, wanted)
+
+
+def test_a_base_that_is_written_between_runs_is_saved_and_sent_once():
+    def pruned(federation):
+        federation.run(1)
+        if federation.is_server:
+            prune(federation, slice(0, 7))
+            same(np.float32(federation.state_dict()["parameters"]), federation.parameters)
+        return federation.run(2), federation.parameters
+
+    results, (_, wanted) = on_ranks(lambda comm: pruned(build(comm=comm)[1])), pruned(oracle())
+    same(results[1][1], wanted)
+    assert is_short(results[0][0]) and not wanted[:7].any()
+
+
+def test_writes_to_a_local_base_are_dropped_aloud(caplog):
+    _, federation = build(frozen="local")
+    prune(federation, slice(0, 7))
+    same(after(federation), after(oracle()))
+    assert "frozen='average'" in caplog.text
+
+
+def test_on_round_may_load_a_base_into_the_only_model():
+    clients, federation = build()
+    base = network(1)[0].state_dict()
+    result = after(federation, 2, lambda _: (federation.parameters, clients.model[0].load_state_dict(base)))
+    same(result[:BASE], build(seed=1)[1].parameters[:BASE])
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        (lambda clients, federation: prune(federation, slice(0, 7)), "changed frozen weights"),
+        (lambda clients, federation: clients.model.requires_grad_(), "'0.bias' was unfrozen"),
+        (lambda clients, federation: federation.load_state_dict(build(seed=1)[1].state_dict()), "loaded a state"),
+        (lambda clients, federation: federation.load_state_dict(oracle().state_dict()), "loaded a state"),
+    ],
+    ids=["write", "unfreeze", "other base", "travelling base"],
+)
+def test_on_round_cannot_change_the_base(change, words):
+    def body(comm):
+        clients, federation = build(comm=comm)
+        with pytest.raises(pycoll.Error, match=f"{words}.*frozen='average'"):
+            federation.run(2, lambda _: change(clients, federation))
+
+    on_ranks(body)
 
 
 def test_each_round_has_its_own_array():
@@ -132,20 +179,21 @@ def masked_rules(mask):
 
 
 @pytest.mark.parametrize("which", range(3))
-@pytest.mark.parametrize("length", [BASE + HEAD, HEAD])
-def test_custom_rules_get_the_length_that_they_were_written_for(which, length):
+@pytest.mark.parametrize(("frozen", "length"), [(None, BASE + HEAD), ("local", HEAD)])
+def test_custom_rules_get_the_frozen_weights_unless_they_are_local(which, frozen, length):
     mask = np.float32(np.arange(BASE + HEAD) % 2)
     method = masked_rules(mask[-length:])[which]
-    _, first = build(method=method)
+    _, first = build(method=method, frozen=frozen)
     first.run(1)
-    _, second = build(method=method)
+    _, second = build(method=method, frozen=frozen)
     second.load_state_dict(first.state_dict())
     same(after(second, 2), after(oracle(method=masked_rules(mask)[which])))
 
 
-def test_a_rule_that_fails_on_both_lengths_raises_its_error():
-    with pytest.raises(ValueError, match=f"{BASE + HEAD}"):
-        build(method=masked_rules(np.ones(5))[0])[1].run(1)
+@pytest.mark.parametrize("which", range(3))
+def test_a_rule_for_the_trained_weights_alone_is_told_the_way_out(which):
+    with pytest.raises(pycoll.InvalidArgument, match=f"{BASE + HEAD}.*frozen='local'"):
+        build(method=masked_rules(np.ones(HEAD))[which])[1].run(1)
 
 
 class Decay(federated.FedAvg):
@@ -165,12 +213,9 @@ def test_only_averaging_lets_the_server_change_frozen_weights(caplog):
 
 
 class Late(TorchClients):
-    """Only client 1 trains the base, and from round 1 on. Each call counts, so none may be repeated."""
+    """Only client 1 trains the base, and from round 1 on."""
 
     def train(self, client, parameters, round):
-        calls = vars(self).setdefault("calls", {})
-        calls[client] = calls.get(client, 0) + 1
-        self.lr = 0.1 / calls[client]
         self.model[0].requires_grad_(client == 1 and round > 0)
         trained = super().train(client, parameters, round)
         self.model[0].requires_grad_(False)
@@ -201,34 +246,24 @@ def in_forward(model, loss, data):
 
 
 @pytest.mark.parametrize("kind", [Late, Teacher, Flat, in_forward])
-def test_changes_of_frozen_weights_are_averaged(kind):
+def test_changes_of_frozen_weights_are_averaged_or_refused(kind):
     wanted = after(oracle(kind))
     assert (wanted != oracle().parameters)[:BASE].any()
-    same(after(build(kind)[1]), wanted)
-    for result in on_ranks(lambda comm: after(build(kind, comm=comm)[1]), 3).values():
+    for result in on_ranks(lambda comm: after(build(kind, comm=comm, frozen="average")[1]), 3).values():
         same(result, wanted)
+    clients, federation = build(kind)
+    with pytest.raises(pycoll.InvalidArgument, match=r"has changed frozen '0\..*frozen='average'"):
+        federation.run(3)
+    same(clients.parameters()[:BASE], oracle().parameters[:BASE])
 
 
-@pytest.mark.parametrize(
-    "method",
-    [
-        Method(federated.Median(), federated.FedAdam()),
-        Method(federated.Fisher(2)),
-        Method(secure=federated.Secure()),
-        Method(codec="bf16"),
-    ],
-    ids=["median", "fisher", "secure", "feedback"],
-)
-def test_the_round_of_the_first_change_counts_once(method):
-    # Each of the secure sums rounds to a multiple of 2^-19.
-    np.testing.assert_allclose(
-        after(build(Late, method)[1]), after(oracle(Late, method)), 0, 1e-5 if method.secure else 0
-    )
+def test_noise_on_the_whole_array_is_dropped_aloud(caplog):
+    class Noisy(TorchClients):
+        def train(self, client, parameters, round):
+            return super().train(client, parameters, round) + 0.01
 
-
-def test_frozen_weights_travel_only_from_the_first_change():
-    reports = on_ranks(lambda comm: build(Late, comm=comm)[1].run(3))[0]
-    assert [is_short([report]) for report in reports] == [True, False, False]
+    same(after(build(Noisy)[1])[:BASE], oracle().parameters[:BASE])
+    assert "updates are dropped" in caplog.text
 
 
 @pytest.mark.parametrize("privacy", [federated.Local(1, 0.1), federated.Central(1, 0.1)])
@@ -257,7 +292,7 @@ def test_ranks_may_freeze_different_weights():
 @pytest.mark.parametrize("kind", [TorchClients, Teacher])
 def test_a_checkpoint_brings_its_base_to_all_ranks(kind, tmp_path):
     method = Method(optimizer=federated.FedAdam())
-    _, first = build(kind, method)
+    _, first = build(kind, method, frozen="average" if kind is Teacher else None)
     first.run(2)
     first.save(tmp_path / "state")
     assert {len(each) for each in first.state_dict()["optimizer"].values()} == {BASE + HEAD}
@@ -274,13 +309,23 @@ def test_a_checkpoint_brings_its_base_to_all_ranks(kind, tmp_path):
     assert is_short(results[0][0]) == (kind is TorchClients)
 
 
-def test_a_state_that_is_loaded_during_a_run_brings_its_base():
+def test_on_round_may_load_a_state_with_the_same_base():
     def body(comm):
-        _, federation = build(seed=1, comm=comm)
-        states = [build()[1].state_dict()]
+        _, federation = build(comm=comm)
+        states = [federation.state_dict()]
         return after(federation, 3, lambda _: states and federation.load_state_dict(states.pop()))
 
     same(on_ranks(body)[1], after(oracle(), 2))
+
+
+def test_a_base_that_travels_in_a_state_may_be_unfrozen():
+    def resumed(clients, federation):
+        if federation.is_server:
+            federation.load_state_dict(oracle().state_dict())
+        clients.model.requires_grad_()
+        return after(federation)
+
+    same(on_ranks(lambda comm: resumed(*build(comm=comm)))[1], resumed(*build(frozen="average")))
 
 
 @pytest.mark.parametrize(("options", "frozen"), [({}, "local"), ({"optimizer": torch.optim.SGD}, None)])
@@ -324,13 +369,15 @@ def keys(tmp_path_factory):
     return identities(tmp_path_factory.mktemp("keys"))
 
 
-def served(keys, folder, clients, at_parties, method=None, rounds=3, **options):
-    """The reports and the result, which both parties must have too."""
+def served(keys, folder, clients, at_parties, method=None, rounds=3, frozen=None, start=None, **options):
+    """The reports and the result, which both parties must have too. start: a state that the server loads."""
     options |= {"least": 2, "timeout": DEADLINE}
     with Deployment(keys, folder, method, rounds, at_parties) as deployment:
         deployment.join("a", "b")
         server = federated.Server(deployment.port, ["a", "b"], keys / "server", host="127.0.0.1", **options)
-        federation = federated.Federation(clients, method, deployment=server)
+        federation = federated.Federation(clients, method, deployment=server, frozen=frozen)
+        if start:
+            federation.load_state_dict(start)
         reports = federation.run(rounds)
         deployment.end("a"), deployment.end("b")
     for name in "ab":
@@ -350,30 +397,38 @@ def test_parties_and_a_restarted_server_get_the_base_once(keys, tmp_path):
 
 
 @pytest.mark.parametrize("method", [Method(codec="bf16"), Method(secure=federated.Secure())], ids=["codec", "secure"])
-def test_parties_train_what_they_unfreeze(keys, tmp_path, method):
+def test_parties_follow_a_server_that_averages(keys, tmp_path, method):
     def clients(seed):
         return Late(network(seed), cross_entropy, DATA[:2])
 
-    _, parameters = served(keys, tmp_path, clients(0), partial(clients, 1), method)
+    _, parameters = served(keys, tmp_path, clients(0), partial(clients, 1), method, frozen="average")
     np.testing.assert_allclose(parameters, after(oracle(Late, method, DATA[:2])), 0, 1e-5)
 
 
-def test_a_party_follows_a_server_that_has_lost_the_round_of_the_first_change(keys, tmp_path):
+def test_parties_follow_a_state_that_was_averaged(keys, tmp_path):
     def clients():
-        return Teacher(network(), cross_entropy, DATA[:1])
+        return Teacher(network(), cross_entropy, DATA[:2])
 
-    def fail(_):
-        raise KeyError
+    _, first = build(Teacher, data=DATA[:2], frozen="average")
+    first.run(1)
+    _, parameters = served(keys, tmp_path, clients(), clients, rounds=2, start=first.state_dict())
+    same(parameters, after(first, 2))
 
-    with Deployment(keys, tmp_path, None, 2, clients) as deployment:
-        deployment.join("a")
-        server = federated.Server(deployment.port, ["a"], keys / "server", host="127.0.0.1", timeout=DEADLINE)
-        with pytest.raises(KeyError):
-            federated.Federation(clients(), deployment=server).run(2, fail)
-        result = after(federated.Federation(clients(), deployment=server), 2)
-        deployment.end("a")
-    same(result, after(oracle(Teacher, data=DATA[:1]), 2))
-    same(np.load(tmp_path / "a.npy"), result)
+
+@pytest.mark.parametrize("travels", [False, True])
+def test_a_party_that_changes_the_base_is_told_the_way_out(keys, tmp_path, travels):
+    def serve():
+        server = federated.Server(site.port, ["a"], keys / "server", host="127.0.0.1", timeout=DEADLINE)
+        federation = federated.Federation(TorchClients(network(), cross_entropy, []), deployment=server)
+        if travels:
+            federation.load_state_dict(oracle().state_dict())
+        federation.run(1)
+
+    with Deployment(keys, tmp_path) as site:
+        site.fork("server", serve)
+        party = federated.Party(site.address, keys / "a", timeout=DEADLINE)
+        with pytest.raises(pycoll.InvalidArgument, match="frozen='average'"):
+            federated.Federation(Teacher(network(), cross_entropy, DATA[:1]), deployment=party).run(1)
 
 
 def test_parties_may_freeze_what_their_server_does_not(keys, tmp_path):

@@ -219,7 +219,7 @@ def test_lora_on_a_16_bit_llama(tmp_path):
     assert_same(peft.PeftModel.from_pretrained(base, tmp_path), model)
 
 
-# ---- Other models, and what version 0.1.0 has left
+# ---- Other models, and stored states
 
 
 @pytest.fixture(scope="module")
@@ -288,9 +288,13 @@ def test_ranks_get_the_servers_unseeded_base():
     assert_same(on_two_ranks([with_base(0), with_base(1)], lambda *_: None)[0], with_base(0)[0])
 
 
-def test_a_base_may_be_unfrozen_between_runs():
-    model = on_two_ranks([with_base(), with_base()], lambda federation, own: (federation.run(1), own.requires_grad_()))
-    assert not torch.equal(model[0].weight, with_base()[0].weight)
+@pytest.mark.parametrize("frozen", ["shared", "local"])
+def test_unfreezing_between_runs_is_refused(frozen):
+    federation = federated.Federation(clients_of(model := with_base())(), comm=Alone(), frozen=frozen)
+    federation.run(1)
+    model.requires_grad_()
+    with pytest.raises(pycoll.InvalidArgument, match=r"'0\.bias' was unfrozen.*frozen='average'"):
+        federation.run(1)
 
 
 class OwnLoop(TorchClients):
@@ -312,10 +316,10 @@ def test_flat_arrays_have_the_base_although_it_does_not_travel(kind, method):
     assert not torch.equal(other[1].bias, with_base()[1].bias) and federation.state_dict()["model"]["constant"]
 
 
-def test_on_round_may_unfreeze_the_base():
+def test_on_round_may_unfreeze_an_averaged_base():
     def result(model):
         clients = TorchClients(model, cross_entropy, DATA)
-        federation = federated.Federation(clients, Method(optimizer=federated.FedAdam()), Alone())
+        federation = federated.Federation(clients, Method(optimizer=federated.FedAdam()), Alone(), frozen="average")
         model[0].requires_grad_(False)
         federation.run(3, lambda _: model.requires_grad_())
         return federation.parameters
@@ -329,31 +333,12 @@ class Unfreezing(TorchClients):
         return super().train(client, parameters, round)
 
 
-def test_with_local_frozen_weights_what_a_host_unfreezes_trains_from_the_next_run(caplog):
-    def body(comm):
-        federation = federated.Federation(Unfreezing(models[comm.rank], cross_entropy, DATA), comm=comm, frozen="local")
-        base = federation.parameters[:25]
-        for is_trained in (False, True):
-            federation.run(2)
-            assert (federation.parameters[:25] != base).any() == is_trained
-
-    models = [with_base(), with_base()]
-    loopback.run(2, body, timeout=60)
+def test_what_a_client_unfreezes_of_a_local_base_is_dropped_aloud(caplog):
+    federation = federated.Federation(Unfreezing(with_base(), cross_entropy, DATA), comm=Alone(), frozen="local")
+    base = federation.parameters[:25]
+    federation.run(2), federation.run(1)
+    np.testing.assert_array_equal(federation.parameters[:25], base)
     assert caplog.text.count("updates are dropped") == 1
-
-
-@pytest.mark.parametrize("at_server", [False, True])
-def test_a_party_trains_the_base_only_if_its_server_unfreezes_it_too(keys, tmp_path, at_server):
-    with Deployment(keys, tmp_path, None, 2, partial(Unfreezing, with_base(), cross_entropy, DATA[:1])) as deployment:
-        deployment.join("a")
-        server = federated.Server(deployment.port, ["a"], keys / "server", host="127.0.0.1", timeout=60)
-        federation = federated.Federation(clients_of(model := with_base())(), deployment=server)
-        base = federation.parameters[:25]
-        model[0].requires_grad_(at_server)
-        assert federation.run(2)[-1].reported == [0]
-        deployment.end("a")
-    np.testing.assert_array_equal(np.load(tmp_path / "a.npy"), federation.parameters)
-    assert (federation.parameters[:25] != base).any() == at_server
 
 
 @pytest.mark.parametrize("student", [with_base(1), with_base().requires_grad_()])

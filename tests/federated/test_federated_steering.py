@@ -11,6 +11,7 @@ from released import HERE
 from support.federations import NAMES, Deployment, Waves, identities
 from support.launch import run_group
 from support.secure_jobs import well
+from support.waiting import DEADLINE
 from workers.federated_ranks import Alone
 
 import pycoll
@@ -239,11 +240,14 @@ def test_the_stored_state_of_a_stopped_run(keys, tmp_path):
         assert outcomes(site, tmp_path / "state")[0] == [[3, 111]] * 6
 
 
-def test_a_party_of_an_earlier_release_takes_part_and_is_named(keys, tmp_path, monkeypatch):
-    monkeypatch.setattr(party_module, "EXTENSIONS", "nothing")
-    with Deployment(keys, tmp_path, Method(downlink="int8", evaluate_every=1)) as site:
-        results, ends = outcomes(site)
-    assert results == [[3, 3]] * 6 and "party 'a' trains without the config" in ends[0].stderr
+@pytest.mark.parametrize("other", [-1, 1])
+def test_a_party_of_another_release_is_refused_at_once(keys, tmp_path, monkeypatch, other):
+    with Deployment(keys, tmp_path) as site:
+        site.serve()
+        monkeypatch.setattr(party_module, "VERSION", party_module.VERSION + other)
+        party = federated.Party(site.address, keys / "a", timeout=DEADLINE)
+        with pytest.raises(pycoll.MismatchError, match="wanted the same release of pycoll on both"):
+            Federation(site.clients(), deployment=party).run(1)
 
 
 # ---- What is reported

@@ -16,22 +16,21 @@ from ..._core import Compressor
 from ...runtime.control.secure_connection import SecureConnection
 from ...runtime.environment.settings import lossless_mode
 
-SERVICE, VERSION = "federation", 2
+SERVICE, VERSION = "federation", 3
 #: In place of a Kind: the server tells a party why its update has not counted.
 NOTICE = 255
 #: In place of a Kind: the server's frozen weights, for a party that has others.
 FROZEN_WEIGHTS = 254
 #: In place of a Kind: the config of the request that follows.
 CONFIG = 253
-#: The key in a hello by which a party says that it takes CONFIG and the flags of Form. Those up to 0.5.0 do not.
-EXTENSIONS = "extensions"
-#: The key in a hello for Schema.summaries. Parties up to 0.6.0 lack it.
+#: The key in a hello for Schema.summaries.
 SUMMARIES = "summaries"
+SAME_RELEASE = "wanted the same release of pycoll on both"
 MOST_TEXT = 1000  # bytes of a notice
 PIECE = 1 << 20  # bytes of an array in one message
 
 _HEADER = struct.Struct("<BB6xqqqQQ")
-_FLAGS = 2  # the offset in a header of what a request says about frozen weights and its form
+_FLAGS = 2  # the offset in a header of a request's Form
 _BEATS = 5  # heartbeats in the time of a silence
 _SPARE_BEATS, _FASTEST = 20, 4  # that may come beyond, and times as many as are due
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import random
+import re
 import threading
 import time
 from contextlib import suppress
@@ -22,17 +23,17 @@ from ...runtime.control.requests import most_bytes
 from ...runtime.control.secure_connection import SecureConnection
 from ...runtime.environment.settings import has_proxy_fallback
 from ..host import Host
-from ..protocol import DECLINED, DROPPED, Kind, Reply, Request, Topic, split_flags
+from ..protocol import DECLINED, DROPPED, Form, Kind, Reply, Request, Topic
 from ..schema import Schema
 from ..shared_model import WITH_FROZEN
 from ..steering import MOST_BYTES
 from .budget import Budget
 from .channel import (
     CONFIG,
-    EXTENSIONS,
     FROZEN_WEIGHTS,
     MOST_TEXT,
     NOTICE,
+    SAME_RELEASE,
     SERVICE,
     SUMMARIES,
     VERSION,
@@ -64,7 +65,6 @@ class Client:
         self._budget = Budget(settings, schema.method, self.ledger)
         self._client = self._clients = 0  # its number and that of all, as the server says
         self._last: tuple[int, ...] = ()  # the kind, topic and round of the request that it has answered last
-        self._has_followed = False  # whether frozen weights travel only because a request had them
         self._common = np.empty(0, np.uint8)  # The next parameters take the memory of the last ones.
 
     def take_part(self, round: int) -> tuple[int, np.ndarray]:
@@ -110,7 +110,7 @@ class Client:
         assert isinstance(connection, SecureConnection)
         try:
             connection.most_bytes = most_bytes(SERVICE)
-            hello = {"protocol": VERSION, EXTENSIONS: 1, SUMMARIES: self._schema.summaries}
+            hello = {"protocol": VERSION, SUMMARIES: self._schema.summaries}
             hello |= {**self._schema.facts(), **self._schema.model.outline}
             connection.request("hello", json.dumps(hello).encode(), seconds)
             return Channel(connection, self._welcome(parse_json(connection.receive(seconds).decode())))
@@ -123,24 +123,24 @@ class Client:
         said = answer if isinstance(answer, dict) else {}
         if reason := said.get("reason"):
             why = printable(said.get("why"))
+            if reason in ("mismatch", WITH_FROZEN) and said.get("protocol") != VERSION:
+                reason, why = "mismatch", f"it has protocol {VERSION} and the server another, {SAME_RELEASE}"
             if reason in ("occupied", "rate", "ending"):
                 raise ConnectionError(why)
             if reason == WITH_FROZEN and self._schema.model.include_frozen("the server sends them"):
-                raise ConnectionError(why)
-            if reason == "mismatch" and self._has_followed:  # The server may have restarted from before that request.
-                self._has_followed = False
-                self._schema.model.exclude_frozen()
                 raise ConnectionError(why)
             kind = MismatchError if reason in ("mismatch", WITH_FROZEN) else TransportError
             raise kind(f"Federation.run: the server at {self._settings.address} refused this client: {why}")
         client, clients, silence = said.get("client", -1), said.get("clients", 0), said.get("silence", 0)
         are_numbers = type(client) is int and type(clients) is int and isinstance(silence, (int, float))
+        are_numbers &= bool(re.fullmatch("[0-9a-f]+", updated := str(said.get("updated", 0))))
         if not (are_numbers and 0 <= client < clients <= _MOST_CLIENTS and 0 < silence < math.inf):
             raise TransportError(f"{self._who} got {printable(answer)} from the server, wanted a handshake reply")
         if self._entries not in (1, clients):
             raise InvalidArgument(
                 f"{self._who} has data of {self._entries} clients, wanted its own alone or that of all {clients}"
             )
+        self._schema.model.follow(updated)
         self._client, self._clients = client, clients
         log.info("federation: connected to %s as client %d of %d", self._settings.address, client, clients)
         return silence
@@ -178,9 +178,7 @@ class Client:
             if header.own > MOST_BYTES or header.common:
                 raise ValueError(f"it announces {header.own} bytes of config, wanted at most {MOST_BYTES}")
             config, header = channel.fill(np.empty(header.own, np.uint8)).tobytes(), self._next_header(channel)
-        frozen, form = split_flags(channel.flags)
-        self._has_followed |= model.follow(frozen)
-        kind, topic = Kind(header.kind), Topic(header.topic)
+        kind, topic, form = Kind(header.kind), Topic(header.topic), Form(channel.flags)
         if not self._schema.allows(kind, topic) or header.client != self._client or header.round < 0:
             raise ValueError(
                 f"it asks client {header.client} for {kind.name} {topic.name} in round {header.round}, which the "
@@ -196,9 +194,7 @@ class Client:
         blob = channel.fill(np.empty(header.own, np.uint8))
         if self._common.size != header.common:
             self._common = np.empty(header.common, np.uint8)
-        request = Request(
-            kind, header.round, {self._client: blob}, channel.fill(self._common), topic, frozen, form, config
-        )
+        request = Request(kind, header.round, {self._client: blob}, channel.fill(self._common), topic, form, config)
         return request, header.number
 
     def _next_header(self, channel: Channel) -> Header:

@@ -25,7 +25,7 @@ from ..links import Record
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
 from ..schema import Schema
 from ..shared_model import OUTLINE, WITH_FROZEN
-from .channel import EXTENSIONS, SERVICE, SUMMARIES, VERSION, Channel, printable
+from .channel import SAME_RELEASE, SERVICE, SUMMARIES, VERSION, Channel, printable
 from .deployment import Server, key_of
 from .reply_store import ReplyStore
 from .session import Session
@@ -60,7 +60,6 @@ class Gateway:
         self._posted, self._has_missed, self._is_open = 0.0, False, False
         self._warn_at = 0.0  # when the log next names those who have not answered
         self._sent = self._received = 0  # bytes of sessions that have ended
-        self.knows_forms = True  # until a party of an earlier release has come
         self.has_summaries = True
 
     def __enter__(self) -> Gateway:
@@ -136,7 +135,7 @@ class Gateway:
             self._replies = deque(map(_late, self._replies))
             for client in request.clients:
                 session = self._sessions.get(client)
-                if session and not session.request and (session.has_extensions or not request.form):
+                if session and not session.request:
                     session.assign(request)
                 else:
                     self._has_missed = True
@@ -162,8 +161,7 @@ class Gateway:
 
     def stop(self, round: int, parameters: np.ndarray) -> None:
         """Parties that are expected or still train get `wait` to come for the parameters."""
-        frozen = self.schema.model.flags(self.schema.method, is_deployed=True)
-        final = Request(Kind.STOP, round, {}, parameters.view(np.uint8), frozen=frozen)
+        final = Request(Kind.STOP, round, {}, parameters.view(np.uint8))
         with self._changed:
             self._request = final
             for client in self._free():
@@ -250,24 +248,14 @@ class Gateway:
             if reason:
                 if reason not in ("ending", WITH_FROZEN):
                     connection.record_refusal(reason, why)
-                reply(connection, json.dumps({"reason": reason, "why": why}).encode())
+                reply(connection, json.dumps({"reason": reason, "why": why, "protocol": VERSION}).encode())
                 self._listener.hang_up(connection)
                 return
             client, silence = self._numbers[party], self.settings.silence
-            session = Session(self, Channel(connection, silence), client, has_extensions=EXTENSIONS in theirs)
-            self.knows_forms &= session.has_extensions
+            session = Session(self, Channel(connection, silence), client)
             self.has_summaries &= theirs.get(SUMMARIES) == self.schema.summaries
-            if (
-                not session.has_extensions
-                and model.statistics
-                and (self.schema.method.codec or self.schema.method.downlink)
-            ):
-                model.warn_once(
-                    f"party {party!r} runs an earlier pycoll, so codecs round running statistics with the weights, "
-                    "which can ruin the model; upgrade it"
-                )
             self._listener.release(connection)
-            welcome = {"client": client, "clients": len(self._numbers), "silence": silence}
+            welcome = {"client": client, "clients": len(self._numbers), "silence": silence, "updated": model.updated()}
             frozen = kept.read() if (kept := model.kept) and not model.agrees_with(theirs, "frozen") else None
             try:
                 start_thread(f"pycoll party {party}", partial(session.serve, welcome, frozen))
@@ -291,6 +279,10 @@ class Gateway:
         if self._allowance[client] > now + _BURST / _CALLS:
             return "rate", f"party {party!r} calls too often, wanted {_CALLS:g} call a second"
         self._allowance[client] = max(self._allowance[client], now) + 1 / _CALLS
+        if (protocol := theirs.get("protocol")) != VERSION:
+            why = f"has protocol {printable(protocol)} and the server {VERSION}, {SAME_RELEASE}"
+            self._absence[client] = why
+            return "mismatch", f"party {party!r} {why}"
         if client in self._finished or not self._is_open:
             return "ending", "the server is ending a run"
         if client in self._sessions:
@@ -298,9 +290,9 @@ class Gateway:
         model = self.schema.model
         has_outline, can_supply = model.has_outline_of(theirs), model.can_supply(theirs)
         has_all = model.has_frozen or (has_outline and not model.base)
-        if has_all and theirs and WITH_FROZEN not in theirs and not model.agrees_with(theirs, "exchanged"):
+        if has_all and WITH_FROZEN not in theirs and not model.agrees_with(theirs, "exchanged"):
             return WITH_FROZEN, f"the server exchanges frozen weights too, and party {party!r} does not"
-        for name, fact in {"protocol": VERSION, **self.schema.facts()}.items():
+        for name, fact in self.schema.facts().items():
             if (other := theirs.get(name)) == fact or name == WITH_FROZEN or (can_supply and name.startswith("frozen")):
                 continue
             self._absence[client] = f"has another {name} than the server"

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from ...runtime.control.connection import Denied
-from ..protocol import CHANGES_FROZEN, NOTHING, Kind, Reply, Request
+from ..protocol import NOTHING, TOO_HEAVY, Kind, Reply, Request
 from .channel import CONFIG, FROZEN_WEIGHTS, MOST_TEXT, NOTICE, Channel, Header, printable
 from .reply_store import pieces
 
@@ -24,8 +24,8 @@ _LOOK = 1.0  # most seconds between two looks at whether an idle party may still
 class Session:
     """gateway: the Gateway, whose lock guards `request`: the one that the party has yet to answer."""
 
-    def __init__(self, gateway: Any, channel: Channel, client: int, *, has_extensions: bool) -> None:
-        self.channel, self.client, self.has_extensions = channel, client, has_extensions
+    def __init__(self, gateway: Any, channel: Channel, client: int) -> None:
+        self.channel, self.client = channel, client
         self.request: Request | None = None
         self.notices: deque[str] = deque(maxlen=1)
         self._gateway, self._wakeup = gateway, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -97,15 +97,10 @@ class Session:
     def _send(self, request: Request) -> None:
         if self.notices:
             self._send_notice(self.notices.pop())
-        if request.config and self.has_extensions:
+        if request.config:
             self.channel.send(Header(CONFIG, 0, 0, self.client, 0), np.frombuffer(request.config, np.uint8))
-        elif request.config:
-            party = self._gateway.settings.parties[self.client]
-            self._gateway.schema.model.warn_once(
-                f"party {party!r} trains without the config, since its pycoll is too old"
-            )
         header = Header(request.kind, request.topic, request.round, self.client, self._gateway.counted[self.client])
-        self.channel.send(header, request.clients.get(self.client, NOTHING), request.common, flags=request.flags)
+        self.channel.send(header, request.clients.get(self.client, NOTHING), request.common, flags=request.form)
 
     def _receive(self, request: Request) -> Reply:
         """Nothing is allocated before the header has passed."""
@@ -119,7 +114,7 @@ class Session:
                 f"it answers step {header.kind}.{header.topic} of round {header.round}, wanted step "
                 f"{request.kind:d}.{request.topic:d} of round {request.round}"
             )
-        if not CHANGES_FROZEN <= header.number <= _MOST_SAMPLES:
+        if not TOO_HEAVY <= header.number <= _MOST_SAMPLES:
             raise ValueError(f"it has {header.number} samples, wanted 0 to {_MOST_SAMPLES}")
         schema = gateway.schema.with_form(request.form)
         most = schema.reply_bytes(request.kind, request.topic, request.round, len(parties))

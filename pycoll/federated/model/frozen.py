@@ -48,6 +48,7 @@ class FrozenWeights:
 
     def copy_again(self) -> None:
         self._copy = self._in_model()
+        self._layout.forget_digests()
 
     def differ_from(self, long: np.ndarray) -> bool:
         own = self.read()

@@ -19,8 +19,8 @@ _MOST_FACTS = 16  # for each list of tensors, because a handshake has at most 16
 class Layout:
     """The array has the trainable parameters and then the averaged buffers, each in row-major order.
 
-    Version 0.1.0 also exchanged frozen parameters of the trained type. Programs still see that layout,
-    `with_frozen`, and include_frozen() makes it travel for those that depend on that. Raises InvalidArgument.
+    Programs see `with_frozen`, which also has the frozen parameters of the trained type, as parameters_to_vector does.
+    After include_frozen(), that is what travels. Raises InvalidArgument.
     """
 
     def __init__(self, model: torch.nn.Module, buffers: Buffers) -> None:
@@ -103,6 +103,11 @@ class Layout:
         """The parameters that require a gradient now, but did not at the start."""
         return {name for name, each in self.model.named_parameters() if each.requires_grad}.difference(self._trained)
 
+    def freeze_again(self) -> None:
+        """Freezes the parameters of the array that take no updates."""
+        for tensor in self.tensors([name for name in self.frozen if name not in self.learning]).values():
+            tensor.requires_grad_(False)
+
     @property
     def statistics(self) -> int:
         """The elements of the averaged buffers, with which the array ends."""
@@ -156,9 +161,6 @@ class Layout:
     def include_frozen(self) -> None:
         self.names, self.count, self.has_frozen = self.with_frozen, max(self.lengths), True
 
-    def exclude_frozen(self) -> None:
-        self.names, self.count, self.has_frozen = self.at_start, min(self.lengths), False
-
     def learn(self, unfrozen: set[str]) -> None:
         """From now on, these parameters are updated beside those that were from the start."""
         self.learning = {*self.at_start, *(self.frozen if self.learns_all else unfrozen)}
@@ -172,7 +174,7 @@ class Layout:
         spans, rounding, names = self.spans(self.with_frozen), 4 * torch.finfo(self._dtype).eps, []
         for name in self.frozen:
             new, old = array[spans[name]], before[spans[name]]
-            if (self.has_frozen and name in self.learning) or np.array_equal(new, old):
+            if name in self.learning or np.array_equal(new, old):
                 continue
             with np.errstate(over="ignore", invalid="ignore"):
                 if (np.abs(new - old) > rounding * np.abs(old)).any():

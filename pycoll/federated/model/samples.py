@@ -50,7 +50,7 @@ class Samples:
 
     @property
     def is_pair(self) -> bool:
-        """Whether the data is (inputs, targets) with plain inputs, the only form that version 0.1.0 took."""
+        """Whether the data is (inputs, targets) with plain inputs, which reach the model as they are."""
         return self.is_plain and isinstance(self._data, (tuple, list)) and len(self._data) == 2
 
     def on_device(self, batch: Batch, device: torch.device) -> Batch:
