@@ -5,6 +5,13 @@ from __future__ import annotations
 import sys
 
 _OUTERMOST = ("<module>", "_run_module_as_main")  # The code of a script, and of `python -m`.
+_reported: BaseException | None = None
+
+
+def end_with(error: BaseException) -> None:
+    """Has exit handlers treat an error as uncaught, which the program has reported by itself."""
+    global _reported
+    _reported = error
 
 
 def uncaught_exception() -> BaseException | None:
@@ -13,6 +20,8 @@ def uncaught_exception() -> BaseException | None:
     pytest, notebooks and interactive prompts set sys.last_value too, for exceptions that they have handled. Such a
     traceback begins at the frame that handled it, and not at the bottom of the stack.
     """
+    if _reported is not None:
+        return _reported
     traceback = getattr(sys, "last_traceback", None)
     if traceback is None or traceback.tb_frame.f_back or traceback.tb_frame.f_code.co_name not in _OUTERMOST:
         return None

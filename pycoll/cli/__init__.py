@@ -11,11 +11,13 @@ import io
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import redirect_stderr
+from contextlib import redirect_stderr, suppress
 from pathlib import Path
 from types import ModuleType
 
 from .._build_info import VERSION
+from ..base.uncaught import end_with
+from ..errors import Error
 from .error import CommandError
 
 COMMANDS = (
@@ -67,9 +69,19 @@ def main(argv: Sequence[str] | None = None) -> int:
         return args.main(args)
     except BrokenPipeError:  # the reader of our output left, as `head` does
         return 0
-    except CommandError as error:
-        print(f"pycoll {args.command}: {error}", file=sys.stderr)
+    except (CommandError, Error) as error:
+        sys.stderr.write(f"pycoll {args.command}: {error}\n")  # One write, so that the lines of ranks stay whole.
+        if isinstance(error, Error) and _is_rank():
+            end_with(error)  # Its peers learn of it at once, and it does not wait for them at exit.
         return 2
+
+
+def _is_rank() -> bool:
+    from ..runtime.environment.launcher import is_launched  # Most commands start faster without it.
+
+    with suppress(Error):  # With a launcher's variables that are wrong, it has joined no job.
+        return is_launched()
+    return False
 
 
 def _own_words(parser: argparse.ArgumentParser, words: list[str]) -> int:
