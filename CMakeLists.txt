@@ -78,7 +78,6 @@ endif()
 
 include(PycollCore)
 include(PycollRecords)
-include(PycollMpi)
 include(PycollCuda)
 if(PYCOLL_PYTHON)
   include(PycollPython)

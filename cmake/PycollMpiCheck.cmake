@@ -1,5 +1,4 @@
-# Compiles the name of every MPI function and type that the transport uses against each header of PycollMpi.cmake.
-# An MPI that fails is taken out of PYCOLL_MPIS, so that the rest of pycoll is still built.
+# Tries a header by compiling the name of every MPI function and type that the transport uses.
 # Sets mpi_sources and mpi_definitions, of which a module is made.
 get_filename_component(csrc "${CMAKE_CURRENT_LIST_DIR}/../csrc" ABSOLUTE)
 file(GLOB mpi_sources CONFIGURE_DEPENDS "${csrc}/transport/mpi/*.cc")
@@ -23,17 +22,14 @@ function(pycoll_write_mpi_check check)
   file(WRITE "${check}" "#include <mpi.h>\nnamespace needed {\n${uses}}\nint main() {}\n")
 endfunction()
 
-set(mpi_check "${CMAKE_CURRENT_BINARY_DIR}/mpi_check")
-pycoll_write_mpi_check("${mpi_check}.cc")
-foreach(abi IN LISTS PYCOLL_MPIS)
-  try_compile(mpi_compiles "${mpi_check}" "${mpi_check}.cc" COMPILE_DEFINITIONS ${mpi_definitions}
-              CMAKE_FLAGS "-DINCLUDE_DIRECTORIES=${PYCOLL_MPI_HEADER_${abi}}" OUTPUT_VARIABLE mpi_output)
-  if(mpi_compiles)
-    message(STATUS "pycoll: MPI transport for ${abi} ${PYCOLL_MPI_VERSION_${abi}}, from ${PYCOLL_MPI_HEADER_${abi}}")
-  else()
-    string(REGEX MATCH "error:[^\n]*" mpi_error "${mpi_output}")
-    message(WARNING "pycoll: ${PYCOLL_MPI_HEADER_${abi}}/mpi.h lacks what the MPI transport needs (${mpi_error}); it is left out")
-    list(REMOVE_ITEM PYCOLL_MPIS ${abi})
-    unset(PYCOLL_MPI_VERSION_${abi})
+function(pycoll_check_mpi_header folder result)
+  set(check "${CMAKE_CURRENT_BINARY_DIR}/mpi_check")
+  pycoll_write_mpi_check("${check}.cc")
+  try_compile(mpi_check_passed "${check}" "${check}.cc" COMPILE_DEFINITIONS ${mpi_definitions}
+              CMAKE_FLAGS "-DINCLUDE_DIRECTORIES=${folder}" OUTPUT_VARIABLE output)
+  if(NOT mpi_check_passed)
+    string(REGEX MATCH "error:[^\n]*" error "${output}")
+    message(WARNING "pycoll: ${folder}/mpi.h lacks what the MPI transport needs (${error}); it is left out")
   endif()
-endforeach()
+  set(${result} ${mpi_check_passed} PARENT_SCOPE)
+endfunction()

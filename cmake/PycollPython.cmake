@@ -49,7 +49,7 @@ set_target_properties(_jax PROPERTIES INSTALL_RPATH "$ORIGIN")
 install(TARGETS _jax DESTINATION pycoll)
 install(FILES _pycoll_startup/pycoll_jax.pth DESTINATION .)
 
-include(PycollMpiCheck)
+include(PycollMpi)
 foreach(abi IN LISTS PYCOLL_MPIS)
   pybind11_add_module(_mpi_${abi} ${mpi_sources})
   target_include_directories(_mpi_${abi} SYSTEM PRIVATE ${PYCOLL_MPI_HEADER_${abi}})

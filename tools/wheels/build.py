@@ -14,7 +14,6 @@ import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
-import mpi_headers
 import toolchain
 
 HERE = Path(__file__).resolve().parent
@@ -73,8 +72,7 @@ def build_wheel(python: Path, folder: Path, **defines: object) -> Path:
 
 def main() -> None:
     os.environ.update(toolchain.environment(WORK), PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-    headers = mpi_headers.fetch(WORK)
-    run(sys.executable, "-m", "build", "--sdist", "--no-isolation", "--outdir", DIST, ROOT)
+    run(sys.executable, "-m", "build", "--sdist", "--no-isolation", "--skip-dependency-check", "--outdir", DIST, ROOT)
     begin = time.monotonic()
     core = build_core()
     print(f"libpycoll and the CUDA kernels: {time.monotonic() - begin:.0f} s", flush=True)
@@ -83,7 +81,7 @@ def main() -> None:
             python = Path(name, "venv", "bin", "python")
             run(interpreter, "-m", "venv", python.parents[1])
             begin = time.monotonic()
-            wheel = build_wheel(python, Path(name), PYCOLL_CUDA="ON", PYCOLL_MPI_HEADERS=headers, **core)
+            wheel = build_wheel(python, Path(name), PYCOLL_CUDA="ON", **core)
             print(f"{wheel.name}: {wheel.stat().st_size / 1e6:.1f} MB, {time.monotonic() - begin:.0f} s", flush=True)
             run(python, "-m", "pip", "install", "--no-compile", wheel)
             print(run(python, HERE / "try_installed.py"), flush=True)

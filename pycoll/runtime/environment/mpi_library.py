@@ -89,10 +89,7 @@ def load(started: str | None) -> tuple[ModuleType, Library]:
     wanted = [started] if started in PACKAGES else list(built)
     if not built or wanted[0] not in built:
         name = started if started in PACKAGES else "MPI"
-        raise TransportError(
-            f"init: pycoll was built without {name}; install one of pycoll's wheels, or build it again with "
-            f"{name}'s mpicc in PATH"
-        )
+        raise TransportError(f"init: pycoll was built without {name}; build it again with {name}'s mpicc in PATH")
     missing = _load_crays_gpu_layer()
     library = _find(wanted)
     if missing and library.name == "Cray MPICH":

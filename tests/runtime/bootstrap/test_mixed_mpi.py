@@ -77,7 +77,7 @@ def test_hosts_meet_at_master_addr(launcher, library, tmp_path):
 
 @pytest.mark.sweep
 @MIXED
-@pytest.mark.parametrize(("transport", "remedy"), [("auto", "set MASTER_ADDR"), ("mpi", "install one of pycoll's")])
+@pytest.mark.parametrize(("transport", "remedy"), [("auto", "set MASTER_ADDR"), ("mpi", "build it again")])
 def test_the_remedy_is_named(launcher, library, tmp_path, transport, remedy):
     done = run(launcher, library, tmp_path, AS_ON_TWO_HOSTS, PYCOLL_TRANSPORT=transport)
     assert done.returncode and f"pycoll was built without {launcher}; {remedy}" in done.stderr, done
