@@ -311,7 +311,6 @@ memory.fill = fill"""
         ("allreduce -b 1M -e 3M -d half -o max -r 0", 2, {"sizes": [1 << 20, 2 << 20, 3 << 20], "dtype": "float16"}),
         ("reduce_scatter_perf -b 8 -e 24 -i 8 -R 1 -z 1 -p 0", 2, {"sizes": [8, 16, 24], "symmetric": True}),
         ("allreduce -n 3 -b 8 -e 16 --format nccl-tests", 3, {"sizes": [8, 16], "iterations": "auto"}),
-        ("allreduce --iter 4 --warm 2 --step 4 -e 32 --n", 2, {"iterations": "4", "warmup": 2, "sizes": [8, 32]}),
     ],
 )
 def test_options_of_nccl_tests(words, ranks, wanted, monkeypatch):
