@@ -29,7 +29,7 @@ def proxy_context(folder):
 
 
 @contextmanager
-def serving(attend):
+def serving(attend, host="127.0.0.1"):
     """A port whose callers each get a thread, and are closed after attend(caller)."""
 
     def one(caller):
@@ -42,7 +42,7 @@ def serving(attend):
             while True:
                 threading.Thread(target=one, args=[listener.accept()[0]], daemon=True).start()
 
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as listener:
         (thread := threading.Thread(target=accept, daemon=True)).start()
         try:
             yield listener.getsockname()[1]
@@ -51,7 +51,7 @@ def serving(attend):
             thread.join(DEADLINE)
 
 
-def any_proxy(context, note, allowed_port=None):
+def any_proxy(context, note, allowed_port=None, host="127.0.0.1"):
     """note: takes (protocol, login, "host:port"). It leads only to that port of 127.0.0.1, and refuses all else."""
 
     def attend(caller):
@@ -71,7 +71,7 @@ def any_proxy(context, note, allowed_port=None):
                         return
                     (server if ready[0] is caller else caller).sendall(data)
 
-    return serving(attend)
+    return serving(attend, host)
 
 
 def _http(stream, _):

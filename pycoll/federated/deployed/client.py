@@ -21,7 +21,7 @@ from ...runtime.control.connection import Denied
 from ...runtime.control.proxy import Dialer
 from ...runtime.control.requests import most_bytes
 from ...runtime.control.secure_connection import SecureConnection
-from ...runtime.environment.settings import has_proxy_fallback
+from ...runtime.environment.settings import warn_of_unknown
 from ..host import Host
 from ..protocol import DECLINED, DROPPED, Form, Kind, Reply, Request, Topic
 from ..schema import Schema
@@ -58,7 +58,8 @@ class Client:
             raise InvalidArgument("Party: the clients are empty, wanted this party's data as their one entry")
         self._settings, self._schema, self._host, self._entries = settings, schema, host, entries
         self._guard = guard_of(settings)
-        self._dialer = Dialer(settings.address, key_of(self._guard), falls_back=has_proxy_fallback())
+        warn_of_unknown("Party")
+        self._dialer = Dialer(settings.address, key_of(self._guard))
         self._who = f"Federation.run: party {self._guard.identity.party!r}"
         self._state = PartyState(settings, schema, self._guard.identity.party)
         self.ledger = self._state.ledger

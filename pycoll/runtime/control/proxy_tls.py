@@ -8,21 +8,20 @@ import ssl
 from contextlib import ExitStack, suppress
 
 from ...base.threads import start_thread
-from .tunnel import set_deadline
 
 _PIECE = 1 << 16  # bytes
 _STALL = 600.0  # seconds for which the proxy may take nothing of what waits for it
 _NOT_NOW = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-def through_tls(connected: socket.socket, host: str, until: float) -> socket.socket:
+def through_tls(connected: socket.socket, host: str, seconds: float) -> socket.socket:
     """A socket whose bytes reach the proxy encrypted. The caller closes both. Raises OSError and TransportError.
 
-    The proxy's certificate must be for `host`, and from a CA of the system. until: of time.monotonic().
+    The proxy's certificate must be for `host`, and from a CA of the system. seconds: for the whole handshake.
     """
     with ExitStack() as failure:
         context, copy = ssl.create_default_context(), failure.enter_context(connected.dup())
-        set_deadline(copy, until)
+        copy.settimeout(seconds)
         outer = failure.enter_context(context.wrap_socket(copy, server_hostname=host))
         near, far = map(failure.enter_context, socket.socketpair())
         start_thread("pycoll proxy", lambda: _relay(outer, far))

@@ -1,47 +1,48 @@
-"""Reads the URL of a proxy as curl does."""
+"""Reads the URL of a proxy."""
 
 from __future__ import annotations
 
 import os
 import re
 from dataclasses import dataclass, field
-from urllib.parse import unquote, unquote_to_bytes
+from urllib.parse import unquote_to_bytes, urlsplit
 
-_URL = (
-    r"(?:(?P<scheme>https?|socks(?:4a?|5h?)?):/{1,3}|(?!\w+://))(?:(?P<login>LOGIN)@)?"
-    r"(?P<host>[\w.%-]+|\[[\da-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d*))?(?P<path>[/?#].*)?"
-)
-# Unlike curl, the first form takes a password whose /, ? or # is not percent-encoded.
-_FORMS = [re.compile(_URL.replace("LOGIN", login), re.IGNORECASE) for login in (".*", "[^/?#]*")]
-# curl's comes first. Version 0.2.0 took port 80, and proxies that were named for it must still be found.
-_DEFAULT_PORTS = {"http": (1080, 80), "https": (443,)}
-_SOCKS_PORT = 1080
+DEFAULT_PORTS = {"http": 1080, "https": 443, "socks4": 1080, "socks4a": 1080, "socks5": 1080, "socks5h": 1080}  # curl's
+HOST = re.compile(r"[\w.:%-]{1,253}")
+_MOST_BYTES = 255  # of a user name or a password in SOCKS 5
 
 
 @dataclass(frozen=True)
 class ProxyUrl:
-    """scheme: http, https, socks4, socks4a, socks5 or socks5h. ports: to try. login: b"user:password", or b""."""
+    """scheme: a key of DEFAULT_PORTS. user, password: without percent-encoding; empty if there is none."""
 
     scheme: str
     host: str
-    ports: tuple[int, ...]
-    login: bytes = field(repr=False)
+    port: int
+    user: bytes = field(repr=False)
+    password: bytes = field(repr=False)
 
-    def address(self, port: int) -> str:
-        return f"[{self.host}]:{port}" if ":" in self.host else f"{self.host}:{port}"
+    @property
+    def address(self) -> str:
+        return address_of(self.host, self.port)
+
+
+def address_of(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def parse_proxy(url: str) -> ProxyUrl | None:
-    """None if it is malformed or not supported."""
-    readings = [found for form in _FORMS if (found := form.fullmatch(url.strip()))]
-    if not (found := max(readings, key=lambda each: bool(each["port"]), default=None)):
+    """None if it is malformed or not supported. The parser's errors are dropped, since they may quote the password."""
+    try:
+        parts = urlsplit(url if re.match(r"\w+:/", url) else f"http://{url}")
+        port = DEFAULT_PORTS[parts.scheme] if parts.port is None else parts.port
+    except (KeyError, ValueError):
         return None
-    scheme, host = (found["scheme"] or "http").lower(), found["host"].lower()
-    host = host[1:-1].replace("%25", "%") if host.startswith("[") else unquote(host)
-    ports = (int(found["port"]),) if found["port"] else _DEFAULT_PORTS.get(scheme, (_SOCKS_PORT,))
-    is_unix_socket = scheme.startswith("socks") and host == "localhost" and re.match(r"/[^?#]", found["path"] or "")
-    if is_unix_socket or not 0 < ports[0] < 1 << 16 or not re.fullmatch(r"[\w.:%-]+", host):
+    scheme, host = parts.scheme, (parts.hostname or "").replace("%25", "%")
+    user, password = (unquote_to_bytes(os.fsencode(each or "")) for each in (parts.username, parts.password))
+    is_cut = url.count("@") > parts.netloc.count("@")  # A /, ? or # in the password would make its start the host.
+    is_unix_socket = scheme.startswith("socks") and host == "localhost" and len(parts.path) > 1
+    is_too_long = scheme.startswith("socks5") and max(len(user), len(password)) > _MOST_BYTES
+    if scheme not in DEFAULT_PORTS or not port or not HOST.fullmatch(host) or is_cut or is_unix_socket or is_too_long:
         return None
-    login = unquote_to_bytes(os.fsencode(found["login"] or ""))
-    login += b":" * (bool(login) and b":" not in login)
-    return ProxyUrl("socks4" if scheme == "socks" else scheme, host, ports, login)
+    return ProxyUrl(scheme, host, port, user, password)

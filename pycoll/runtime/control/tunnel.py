@@ -1,73 +1,112 @@
-"""The client's side of HTTP's CONNECT, after which a proxy relays bytes unchanged."""
+"""Asks a proxy for a tunnel, with python-socks or http.client."""
 
 from __future__ import annotations
 
 import base64
-import re
+import http.client
+import os
 import socket
 import time
+from contextlib import ExitStack
+from types import SimpleNamespace
+from typing import Any
 
-from .connection import Refused
+from python_socks import ProxyError, ProxyType
+from python_socks.sync import Proxy
 
-_MOST_BYTES = 1 << 16  # of a response's header
-_ADVICE = {
-    401: "it does not accept the user name and password",
-    403: "it does not allow CONNECT to this host and port; many allow only port 443",
-    407: "it wants a valid user name and password, as in SCHEME://USER:PASSWORD@HOST:PORT",
-}
+from .dial import resolve
+from .proxy_tls import through_tls
+from .proxy_url import ProxyUrl, address_of
+
+_LOGIN = "it wants a valid user name and password, as in SCHEME://USER:PASSWORD@HOST:PORT"
+_REFUSALS = {401: _LOGIN, 403: "it does not allow CONNECT to this host and port; many allow only port 443", 407: _LOGIN}
+_NOT_ALLOWED = 2  # a reply of SOCKS 5
 
 
-class TunnelRefused(Refused):
-    """The proxy's own text is left out, because it may quote the credentials.
+class TunnelRefused(ConnectionError):
+    """The proxy refuses the login or the server's address, and another attempt would end alike."""
 
-    said: what a SOCKS proxy has answered; `status` is then the one of HTTP that means the same.
+
+def open_tunnel(proxy: ProxyUrl, host: str, port: int, until: float, connected: socket.socket) -> socket.socket:
+    """A socket that leads to the host, from one that is connected to the proxy. Raises OSError and ValueError.
+
+    until: of time.monotonic().
     """
-
-    def __init__(self, status: int, said: str = "") -> None:
-        advice = _ADVICE.get(status, "it cannot reach the server" if status >= 500 else "it refuses CONNECT")
-        super().__init__(f"{said or f'HTTP {status}'}: {advice}")
-        self.status, self.said = status, said
-
-
-def http_connect(connected: socket.socket, address: str, credentials: bytes, until: float) -> None:
-    """Returns once the tunnel is open. until: of time.monotonic(). Raises OSError and ValueError."""
-    set_deadline(connected, until)
-    connected.sendall(connect_request(address, credentials))
-    response = bytearray()
-    while not read_response(connected, response):
-        set_deadline(connected, until)
+    with ExitStack() as failure:
+        if proxy.scheme == "https":
+            connected = failure.enter_context(through_tls(connected, proxy.host, _seconds_until(until)))
+        if proxy.scheme in ("socks4", "socks5"):  # The library's own lookup has no deadline.
+            host = min(resolve(address_of(host, port), until), key=lambda each: ":" in each)
+        with _DeadlineSocket(connected, until) as stream:
+            (_ask_socks if proxy.scheme.startswith("socks") else _ask_http)(stream, proxy, host, port)
+        connected.setblocking(False)
+        failure.pop_all()
+    return connected
 
 
-def set_deadline(connected: socket.socket, until: float) -> None:
-    """For the socket's next call. Raises TimeoutError if it has passed."""
+def _ask_http(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
+    """Not with python-socks, which takes the first packet for the whole response.
+
+    Errors leave out the proxy's own text, because it may quote the credentials.
+    """
+    headers = {"Host": (target := address_of(host, port))}
+    if proxy.user or proxy.password:
+        headers["Proxy-Authorization"] = "Basic " + base64.b64encode(proxy.user + b":" + proxy.password).decode()
+    client = http.client.HTTPConnection(proxy.host, proxy.port)
+    client.sock = stream
+    try:
+        client.request("CONNECT", target, headers=headers)
+        with client.getresponse() as response:
+            status = response.status
+    except http.client.HTTPException:
+        raise ConnectionError("it did not answer CONNECT in HTTP") from None
+    if status in _REFUSALS:
+        raise TunnelRefused(f"HTTP {status}: {_REFUSALS[status]}")
+    if status // 100 != 2:
+        raise ConnectionError(f"HTTP {status}: it {'cannot reach the server' if status >= 500 else 'refuses CONNECT'}")
+
+
+def _ask_socks(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
+    kind = ProxyType.SOCKS4 if proxy.scheme.startswith("socks4") else ProxyType.SOCKS5
+    login = (_Verbatim(proxy.user), _Verbatim(proxy.password)) if proxy.user or proxy.password else ()
+    connected = SimpleNamespace(connect=lambda **_: stream)  # in place of the previous proxy of a chain
+    try:
+        Proxy(kind, proxy.host, proxy.port, *login, rdns=True, forward=connected).connect(host, port)
+    except ProxyError as error:
+        is_final = error.error_code == _NOT_ALLOWED or "authentication" in str(error)  # A failed login has no code.
+        raise (TunnelRefused if is_final else ConnectionError)(f"SOCKS: {error}") from None
+    except TimeoutError:  # The library's message names a timeout that does not apply.
+        raise TimeoutError("timed out") from None
+
+
+class _Verbatim(bytes):
+    """A user name or password that python-socks sends as it is. A str would have to be ASCII, and not empty."""
+
+    def encode(self, _: str) -> bytes:
+        return self
+
+    def __bool__(self) -> bool:
+        return True
+
+
+class _DeadlineSocket(socket.socket):
+    """A duplicate of a socket whose reads all end at one time. With a timeout, each byte would begin it anew."""
+
+    def __init__(self, connected: socket.socket, until: float) -> None:
+        seconds, self._until = _seconds_until(until), until
+        super().__init__(fileno=os.dup(connected.fileno()))
+        self.settimeout(seconds)
+
+    def recv(self, *arguments: Any) -> bytes:
+        self.settimeout(_seconds_until(self._until))
+        return super().recv(*arguments)
+
+    def recv_into(self, *arguments: Any, **options: Any) -> int:
+        self.settimeout(_seconds_until(self._until))
+        return super().recv_into(*arguments, **options)
+
+
+def _seconds_until(until: float) -> float:
     if (seconds := until - time.monotonic()) <= 0:
         raise TimeoutError("timed out")
-    connected.settimeout(seconds)
-
-
-def connect_request(address: str, credentials: bytes) -> bytes:
-    """address: "host:port", which the proxy resolves. credentials: b"user:password", or b"". Raises ValueError."""
-    host, _, port = address.rpartition(":")
-    name = f"[{host.strip('[]')}]".encode() if ":" in host else host.encode("idna")
-    target = b"%s:%d" % (name, int(port))
-    login = b"Proxy-Authorization: Basic %s\r\n" % base64.b64encode(credentials) if credentials else b""
-    return b"CONNECT %s HTTP/1.1\r\nHost: %s\r\n%s\r\n" % (target, target, login)
-
-
-def read_response(readable: socket.socket, response: bytearray) -> bool:
-    """Adds to `response`; true once the tunnel is open. Nothing follows the header, since the caller speaks first.
-
-    Raises OSError.
-    """
-    if not (more := readable.recv(_MOST_BYTES)):
-        raise ConnectionError("it closed the connection without answering CONNECT")
-    response += more
-    while header := re.match(rb"HTTP/1\.\d +(\d{3}).*?\n\r?\n", bytes(response), re.DOTALL):
-        if (status := int(header[1])) >= 300:
-            raise TunnelRefused(status)
-        if status >= 200:
-            return True
-        del response[: header.end()]
-    if len(response) > _MOST_BYTES or not b"HTTP/1.".startswith(response[:7]):
-        raise ConnectionError("its response is not HTTP")
-    return False
+    return seconds

@@ -59,7 +59,6 @@ NAMES = (
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
     "PYCOLL_POLICY",
     "PYCOLL_PORT",
-    "PYCOLL_PROXY_FALLBACK",
     "PYCOLL_REPLACE_GLOO",
     "PYCOLL_REPLACE_JAX",
     "PYCOLL_REPLICA_CHECK",
@@ -350,11 +349,6 @@ def lossless_mode() -> str | None:
     return variables.flag_or_auto("PYCOLL_LOSSLESS")
 
 
-def has_proxy_fallback() -> bool:
-    """Whether a party may connect directly where its proxy fails. Raises InvalidArgument."""
-    return variables.flag("PYCOLL_PROXY_FALLBACK") is not False
-
-
 def replaces_gloo() -> bool:
     """Raises InvalidArgument."""
     return bool(variables.flag("PYCOLL_REPLACE_GLOO"))
@@ -381,7 +375,7 @@ def named_mpi_library() -> str:
     return variables.file_name("PYCOLL_LIBMPI")
 
 
-def warn_of_unknown() -> None:
+def warn_of_unknown(operation: str = "init") -> None:
     """One warning for all PYCOLL_* in the environment that nothing reads; PYCOLL_TEST_* are the tests' own."""
     known = {*NAMES, *FROM_COMMAND}
     unknown = sorted(
@@ -391,4 +385,4 @@ def warn_of_unknown() -> None:
     )
     if unknown:
         nearest = [f"{name} (the nearest is {difflib.get_close_matches(name, NAMES, 1, 0)[0]})" for name in unknown]
-        log.warning("init: the environment has settings that pycoll does not know: %s", ", ".join(nearest))
+        log.warning("%s: the environment has settings that pycoll does not know: %s", operation, ", ".join(nearest))
