@@ -29,20 +29,6 @@ HEAD = 4096  # bytes that tell what a file is
 
 _BLOCK = 1 << 20
 _LOCK_SECONDS = 10.0
-# The mark of UTF-32-LE begins with that of UTF-16-LE.
-_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-    codecs.BOM_UTF8: "utf-8",
-}
-_WITHOUT_MARK = {
-    rb"([^\0]\0\0\0)+": "utf-32-le",
-    rb"(\0\0\0[^\0])+": "utf-32-be",
-    rb"([^\0]\0){2,}": "utf-16-le",
-    rb"(\0[^\0]){2,}": "utf-16-be",
-}
 _SIGNATURES = {
     rb".{257}ustar(\x0000|  \0)": "a tar archive",
     rb"PK(\x03\x04|\x05\x06)": "a zip archive (or a spreadsheet, which is one)",
@@ -67,12 +53,23 @@ _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 _STEPS = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
 
 
-def detect_encoding(head: bytes) -> tuple[str | None, int]:
-    """The encoding that the first bytes of a file show, if any, and the length of its byte order mark."""
-    for mark, encoding in _MARKS.items():
-        if head.startswith(mark):
-            return encoding, len(mark)
-    return next((name for pattern, name in _WITHOUT_MARK.items() if re.fullmatch(pattern, head[:16])), None), 0
+def encoding_of(head: bytes | bytearray) -> str:
+    """UTF-8, UTF-16 or UTF-32, by the first bytes of a file. The codec removes a byte order mark."""
+    found = json.detect_encoding(head)
+    # Without a mark, the byte order rests on one NUL byte, with which a log or a binary file may begin too.
+    if found.endswith(("-le", "-be")) and not re.fullmatch("[\x01-\xff]+", head[:16].decode(found, "replace")):
+        return "utf-8"
+    return found
+
+
+def decode(data: bytes | bytearray) -> str:
+    """The text of a whole file. Raises UnicodeDecodeError for damaged UTF-16 or UTF-32."""
+    try:
+        return data.decode(encoding_of(data))
+    except UnicodeDecodeError as error:
+        if error.encoding != "utf-8":
+            raise
+        return data.removeprefix(codecs.BOM_UTF8).decode("cp1252", "replace")  # what Windows saves as "ANSI"
 
 
 def binary_format(head: bytes) -> str | None:
@@ -184,6 +181,8 @@ def _refusal(operation: str, path: str | os.PathLike[str], error: Exception, ran
     cause = str(error)
     if isinstance(error, OSError):
         cause = f"cannot be read: {error.strerror or error}"
+    elif isinstance(error, UnicodeDecodeError):
+        cause = f"begins as {error.encoding.upper()} but is invalid at byte {error.start}"
     elif isinstance(error, MemoryError):
         cause = "is too large for the memory of this process"
     return InvalidArgument(f"{operation}: {'' if rank is None else f'on rank {rank} '}{os.fspath(path)} {cause}")
@@ -193,20 +192,13 @@ def _text(path: str | os.PathLike[str], limit: int) -> str:
     blocks = _blocks(path, limit)
     data = bytearray(next(blocks, b""))
     head = bytes(data[:HEAD])
-    encoding, mark = detect_encoding(head)
     if kind := binary_format(head):
         raise ValueError(f"is {kind}, wanted text")
-    if encoding is None and b"\0" in head:
+    if b"\0" in head and encoding_of(head) == "utf-8":
         raise ValueError("has NUL bytes, wanted text")
     for block in blocks:
         data += block
-    del data[:mark]
-    try:
-        return data.decode(encoding or "utf-8")
-    except UnicodeDecodeError as error:
-        if encoding not in (None, "utf-8"):
-            raise ValueError(f"begins as {encoding.upper()} but is invalid at byte {mark + error.start}") from None
-        return data.decode("cp1252", "replace")
+    return decode(data)
 
 
 def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:

@@ -48,6 +48,21 @@ def test_text_files(tmp_path):
         assert files.read_text("run", tmp_path / "a") == "Büro\na\nb\n"
     with pytest.raises(pycoll.InvalidArgument, match="a has more than the limit of 5 bytes"):
         files.read_text("run", tmp_path / "a", limit=5)
+    for data, cause in (
+        (b"\xff\xfea\0b", "begins as UTF-16-LE but is invalid at byte 4"),
+        (bytes(64), "has NUL bytes"),
+        (b"host\0", "has NUL bytes"),
+    ):
+        (tmp_path / "a").write_bytes(data)
+        with pytest.raises(pycoll.InvalidArgument, match=f"a {cause}"):
+            files.read_text("run", tmp_path / "a")
+
+
+@pytest.mark.parametrize("text", ["Zoë\n", "# Åse\na:2\nb:2\n", "a"])
+def test_short_texts_that_statistical_detection_misreads(text):
+    texts = [mark + text for mark in ("", "\ufeff")]
+    forms = [each.encode(name) for each in texts for name in ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le")]
+    assert {files.decode(data) for data in (*forms, text.encode("cp1252"))} == {text}
 
 
 def test_flight_records_of_all_versions(records, command):

@@ -62,12 +62,14 @@ def test_encodings_and_line_ends(saved):
     assert read(mapreduce.text(saved("a b\nc".encode("utf-16-be")))) == ["a b", "c"]
     assert read(mapreduce.text(saved("Ċ\nc".encode("utf-16-le")), "utf-16")) == ["Ċ", "c"]
     assert read(mapreduce.text(saved("\ufeffé\n"), "cp1252")) == ["é"]
+    assert read(mapreduce.text(saved("\0\0\0\0a log\n"))) == ["\0\0\0\0a log"]
+    assert read(mapreduce.text(saved(".\0./a\0"))) == [".\0./a\0"]
     assert read(mapreduce.text(saved("10%\r20%\ndone\n"))) == ["10%\r20%", "done"]
     assert read(mapreduce.text(saved("x" * 70_000 + "\ry"))) == ["x" * 70_000, "y"]
     refused("is not utf-16-le at byte 6", mapreduce.text(saved("ab".encode("utf-16") + b"c")))
     refused("unknown encoding: utf-17", mapreduce.text(saved("a"), "utf-17"))
     wide = mapreduce.text(saved("a".encode("utf-16")))
-    with pytest.raises(pycoll.InvalidArgument, match=r"Positions\(\) takes text in UTF-8, and .* is utf-16-le"):
+    with pytest.raises(pycoll.InvalidArgument, match=r"Positions\(\) takes text in UTF-8, and .* is utf-16"):
         list(wide.blocks(wide.splits()[0], 99, 99))
 
 
@@ -144,6 +146,7 @@ def test_csv_that_python_writes_comes_back(saved):
 
 def test_csv_that_is_ambiguous(saved):
     assert read(mapreduce.csv(saved("a|b\n1\n"))) == [{"a|b": "1"}]
+    assert read(mapreduce.csv(saved("id,min;max\nA/1,1;2\n"))) == [{"id": "A/1", "min;max": "1;2"}]
     assert read(mapreduce.csv(saved("a;b\n1;2\n"), delimiter=",")) == [{"a;b": "1;2"}]
     refused("could be split at ',' and at ';': name its delimiter=", mapreduce.csv(saved("a;b;c, EUR\nx;y;1,5\n")))
     refused("line 2: column 2 has a value, but no name", mapreduce.csv(saved("a,,\n1,2,\n")))

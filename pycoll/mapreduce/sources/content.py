@@ -46,10 +46,10 @@ def check_encoding(kind: str, encoding: str) -> None:
 def lines_of(kind: str, url: str, file: io.BufferedReader, encoding: str, *, seekable: bool) -> Content:
     """For a reader of lines. A byte order mark of UTF-8 stays, so that positions are those of the file."""
     head = file.read(_HEAD)
-    stored, mark = _encoding_of(kind, url, head, encoding)
+    stored = _encoding_of(kind, url, head, encoding)
     pieces, wide = _pieces(head, file), "\n".encode(stored).removeprefix(codecs.BOM_UTF8) != b"\n"
     if wide:
-        pieces = _recoded(kind, url, _pieces(head[mark:], file), stored, mark)
+        pieces = _recoded(kind, url, pieces, stored)
         head = next(pieces, b"")
         pieces = itertools.chain([head], pieces)
     # Beside line feeds, a carriage return is part of its line, as in a log with progress bars.
@@ -65,24 +65,28 @@ def lines_of(kind: str, url: str, file: io.BufferedReader, encoding: str, *, see
 def text_of(kind: str, url: str, file: io.BufferedReader, encoding: str) -> io.TextIOWrapper:
     """Without a byte order mark, and with the line ends that it has."""
     head = file.read(_HEAD)
-    stored, mark = _encoding_of(kind, url, head, encoding)
-    return io.TextIOWrapper(_reader(_pieces(head[mark:], file)), stored, newline="")
+    stored = _encoding_of(kind, url, head, encoding)
+    return io.TextIOWrapper(_reader(_pieces(head.removeprefix(codecs.BOM_UTF8), file)), stored, newline="")
 
 
-def _encoding_of(kind: str, url: str, head: bytes, named: str) -> tuple[str, int]:
-    """The encoding and the length of its mark. A mark overrules `named`. Raises InvalidArgument unless it is text."""
-    found, mark = files.detect_encoding(head)
-    if not mark and (what := files.binary_format(head)):
+def _encoding_of(kind: str, url: str, head: bytes, named: str) -> str:
+    """A byte order mark overrules `named`. Raises InvalidArgument unless the file is text."""
+    found = files.encoding_of(head)
+    if found == "utf-8-sig":
+        return named if is_utf8(named) else "utf-8"
+    if found in ("utf-16", "utf-32"):
+        return found
+    if what := files.binary_format(head):
         raise InvalidArgument(f"{kind}: {url} is {what}, wanted text{_advice(url, what)}")
-    if mark:
-        return (named if found == "utf-8" and is_utf8(named) else str(found)), mark
     if codecs.lookup(named).name in ("utf-16", "utf-32"):  # which leave the byte order to a mark
-        return found or f"{codecs.lookup(named).name}-le", 0
+        return f"{codecs.lookup(named).name}-le" if found == "utf-8" else found
     if not is_utf8(named):
-        return named, 0
-    if not found and b"\0" in head[: files.HEAD] and "\ufffd" in head[: files.HEAD].decode("utf-8", "replace")[:-1]:
+        return named
+    if found != "utf-8":
+        return found
+    if b"\0" in head[: files.HEAD] and "\ufffd" in head[: files.HEAD].decode("utf-8", "replace")[:-1]:
         raise InvalidArgument(f"{kind}: {url} is a binary file, wanted text; if it is text, name its encoding=")
-    return found or named, 0
+    return named
 
 
 def _advice(url: str, what: str) -> str:
@@ -97,9 +101,9 @@ def _pieces(head: bytes, file: io.BufferedReader) -> Iterator[bytes]:
     return itertools.chain([head], iter(functools.partial(file.read, _HEAD), b""))
 
 
-def _recoded(kind: str, url: str, pieces: Iterator[bytes], encoding: str, at: int) -> Iterator[bytes]:
-    """In UTF-8. at: the position of the first piece in the file."""
-    decoder = codecs.getincrementaldecoder(encoding)()
+def _recoded(kind: str, url: str, pieces: Iterator[bytes], encoding: str) -> Iterator[bytes]:
+    """In UTF-8."""
+    decoder, at = codecs.getincrementaldecoder(encoding)(), 0
     try:
         for piece in pieces:
             at += len(piece)
@@ -107,7 +111,7 @@ def _recoded(kind: str, url: str, pieces: Iterator[bytes], encoding: str, at: in
         yield decoder.decode(b"", final=True).encode()
     except UnicodeDecodeError as error:
         where = at - len(error.object) + error.start
-        raise InvalidArgument(f"{kind}: {url} is not {encoding} at byte {where}: {error.reason}") from None
+        raise InvalidArgument(f"{kind}: {url} is not {error.encoding} at byte {where}: {error.reason}") from None
 
 
 def _returns_as_feeds(pieces: Iterator[bytes]) -> Iterator[bytes]:

@@ -6,10 +6,11 @@ import os
 import re
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ...base.files import detect_encoding
+from ...base.files import decode
 from ...base.formats import damaged
 from ...errors import InvalidArgument
 
@@ -150,9 +151,9 @@ def _key_of(operation: str, source: object) -> Cipher | None:
             raise InvalidArgument(f"{operation}: encrypt is a string that names no file, wanted {wanted}") from None
         cause = getattr(error, "strerror", error)
         raise InvalidArgument(f"{operation}: the key file {path} cannot be read: {cause}") from None
-    encoding, mark = detect_encoding(content)
-    if digits := re.fullmatch(r"\s*([0-9a-fA-F]{64})\s*", content[mark:].decode(encoding or "utf-8", "replace")):
-        return Cipher(bytes.fromhex(digits[1]))
+    with suppress(UnicodeDecodeError):  # random bytes may begin like UTF-16
+        if digits := re.fullmatch(r"\s*([0-9a-fA-F]{64})\s*", decode(content)):
+            return Cipher(bytes.fromhex(digits[1]))
     if len(content) == KEY_BYTES and not content.isascii():
         return Cipher(content)
     raise InvalidArgument(

@@ -101,3 +101,5 @@ def test_a_key_file_as_windows_saves_it(tmp_path):
     for encoding in ("utf-8-sig", "utf-16", "utf-16-be"):
         (tmp_path / "key").write_text("AB" * 32 + " \r\n", encoding)
         assert Keys("test", tmp_path / "key").writer.id == Keys("test", b"\xab" * 32).writer.id
+    (tmp_path / "key").write_bytes(raw := b"\xff\xfe" + b"\xd8" * 30)  # It only begins like UTF-16.
+    assert Keys("test", tmp_path / "key").writer.id == Keys("test", raw).writer.id
