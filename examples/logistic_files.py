@@ -14,6 +14,7 @@ import numpy as np
 from scipy import sparse
 
 from pycoll import mapreduce
+from pycoll.mapreduce.sources.csv_rows import find_delimiters
 
 VERSION = 3  # Version 1 has no first line, and its coefficients are those of standardized features.
 MOST_FEATURES = 2**31 - 1
@@ -104,8 +105,8 @@ class Table:
         plain = [line for line in lines if not line.lstrip().startswith("#")]
         if any(map(LIBSVM_LINE.match, plain)) or not plain:
             return None
-        # A comma comes last, since it may be a decimal one.
-        delimiter = next((each for each in "\t;|," if len(fields_of(plain[-1], each)) > 1), None)
+        last = plain[-1].rstrip().rstrip(" ,;|")  # The first lines may be a title.
+        delimiter = next(iter(find_delimiters([last], {"skipinitialspace": True})), None)
         if not delimiter:
             return None
         rows = [fields_of(line, delimiter) for line in lines]
@@ -206,14 +207,12 @@ class Model:
 
 
 def save(path, model):
-    """A model that version 2 can describe keeps that version, so earlier releases read it."""
     is_dense = (model.width + 1) * model.w.shape[1] <= MOST_DENSE
     about = model.about | ({} if is_dense else {"width": model.width})
-    version = VERSION if about or model.classes.dtype.kind == "U" else 2
     zeros = " ".join("0" * model.w.shape[1]) + "\n"
     path.parent.mkdir(parents=True, exist_ok=True)
     with _opened(path, "wt") as file:
-        file.write(f"# {json.dumps({'version': version, 'labels': model.classes.tolist(), **about})}\n")
+        file.write(f"# {json.dumps({'version': VERSION, 'labels': model.classes.tolist(), **about})}\n")
         written = 0
         for column, row in zip([*model.columns.tolist(), model.width], model.w.tolist(), strict=True):
             for begin in range(written, column * is_dense, 1 << 20):

@@ -67,6 +67,7 @@ def test_the_saved_model_is_scikit_learn_s_and_predicts_from_raw_features(tmp_pa
     data, model, predicted = (tmp_path / name for name in ("data", "model", "predicted"))
     dump(data, labels)
     main("--file", data, "--l2", 3, "--save", model, *["--no-standardize"] * (not standardize))
+    assert model.read_text().startswith('# {"version": 3,')
     w = np.loadtxt(model)
     assert LOGISTIC["verify"](data, 3, w, standardize) < 1e-4 < LOGISTIC["verify"](data, 2, w, standardize)
     x, y = dump(data, labels, seed=1)
@@ -195,6 +196,12 @@ def test_a_bad_row_of_a_csv_file_is_named(tmp_path, main, line, words, number):
     (tmp_path / "table").write_text("\n".join(lines))
     with pytest.raises(SystemExit, match=f"line {number} has {words}"):
         main("--file", tmp_path / "table")
+
+
+def test_a_row_may_be_longer_than_the_limit_of_a_field(tmp_path):
+    (tmp_path / "table").write_text("".join(f"{'0.12345,' * 20_000}{label}\n" for label in (0, 1)))
+    samples = LOGISTIC["read"](tmp_path / "table", 0, 1)
+    assert samples.labels.tolist() == ["0", "1"] and np.array_equal(samples.x.toarray(), np.full((2, 20_000), 0.12345))
 
 
 def test_a_model_takes_only_the_columns_that_it_was_trained_on(tmp_path, main):

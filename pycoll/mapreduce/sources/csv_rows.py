@@ -13,7 +13,7 @@ from typing import Any
 from ...base.logger import counted, log
 from ...errors import InvalidArgument
 
-_DELIMITERS = ",;\t|"
+_DELIMITERS = "\t;|,"  # the comma is last, since it may be a decimal one
 _SAMPLE_LINES, _SAMPLE_CHARACTERS = 20, 1 << 20  # by which the delimiter is found
 _SEP_LINE = re.compile(r'("?)sep=(.)\1[,;\t ]*[\r\n]*', re.IGNORECASE)  # by which Excel is told the delimiter
 _TITLE = "; the first row is taken for the header, so remove any title above it"
@@ -80,12 +80,12 @@ class Rows:
         return itertools.chain(sample, lines)
 
     def _delimiter(self, sample: list[str]) -> str:
-        columns = {delimiter: _columns(sample, self._options | {"delimiter": delimiter}) for delimiter in _DELIMITERS}
-        fitting = [delimiter for delimiter, count in columns.items() if count > 1 and count >= columns[","]]
+        columns = find_delimiters(sample, self._options)
+        fitting = sorted(delimiter for delimiter, count in columns.items() if count >= columns.get(",", 0))
         if len(fitting) < 2:
             return fitting[0] if fitting else ","
         doubt = f"csv: {self._url} could be split at {' and at '.join(map(repr, fitting))}: name its delimiter="
-        if columns[","] < max(columns.values()):
+        if columns.get(",", 0) < max(columns.values()):
             raise InvalidArgument(doubt)
         log.warning("%s; it is read with commas", doubt)
         return ","
@@ -166,12 +166,20 @@ def _without_trailing_separator(row: list[str], names: list[str]) -> list[str]:
     return [*row, ""] if names[len(row) :] == [""] and len(names) > 2 else row
 
 
-def _columns(sample: list[str], options: dict[str, Any]) -> int:
-    """Of the header, if it is alone or some row has as many; else 0."""
-    counts, filled = [], []
-    with contextlib.suppress(csv.Error, ValueError):  # the sample may end within a row
-        for row in csv.reader(sample, **options | {"strict": False}):
-            if any(map(str.strip, map(str, row))):
-                counts.append(len(row))
-                filled.append(len(row) - (not row[-1]))  # without a trailing separator
-    return counts[0] if any(each and each[0] in (each[1:] or each) for each in (counts, filled)) else 0
+def find_delimiters(sample: list[str], options: dict[str, Any]) -> dict[str, int]:
+    """The delimiters that fit a sample of lines, each with its number of columns. options: of Python's csv.reader.
+
+    One fits if it splits the first row and, unless that is alone, some other row alike. The comma comes last.
+    csv.Sniffer misses a delimiter that also ends the rows, and it and CleverCSV guess where several fit.
+    """
+    found = {}
+    for delimiter in _DELIMITERS:
+        counts, filled = [], []
+        with contextlib.suppress(csv.Error, ValueError):  # the sample may end within a row
+            for row in csv.reader(sample, **options | {"delimiter": delimiter, "strict": False}):
+                if any(map(str.strip, map(str, row))):
+                    counts.append(len(row))
+                    filled.append(len(row) - (not row[-1]))  # without a trailing separator
+        if counts and counts[0] > 1 and any(each[0] in (each[1:] or each) for each in (counts, filled)):
+            found[delimiter] = counts[0]
+    return found
