@@ -277,7 +277,6 @@ def main():
     add("--save", type=Path, metavar="FILE", help="write the raw features' coefficients, the intercept last")
     add("--model", type=Path, metavar="FILE", help="apply this saved model to --file, instead of training")
     add("--predictions", type=Path, metavar="FILE", help="write the predicted label of each sample")
-    add("--p", "--pr", dest="predictions", type=Path, help=argparse.SUPPRESS)  # These abbreviate it.
     add("--probabilities", type=Path, metavar="FILE", help="write each sample's probabilities, a column for each label")
     add("--verify", action="store_true", help="compare with scikit-learn; fails beyond 1e-4")
     arguments = parser.parse_args()

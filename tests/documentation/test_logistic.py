@@ -208,7 +208,7 @@ def test_a_model_takes_only_the_columns_that_it_was_trained_on(tmp_path, main):
     (tmp_path / "table").write_text("a,b,label\n1,0,no\n0,1,yes\n")
     (tmp_path / "other").write_text("b,a,label\n1,0,no\n0,1,yes\n")
     fitted(main, tmp_path / "table")
-    main("--file", tmp_path / "table", "--model", tmp_path / "model", "--pr", tmp_path / "labels")
+    main("--file", tmp_path / "table", "--model", tmp_path / "model", "--predictions", tmp_path / "labels")
     assert (tmp_path / "labels").read_text() == "no\nyes\n"
     with pytest.raises(SystemExit, match="the column 'b' where the model has 'a'"):
         main("--file", tmp_path / "other", "--model", tmp_path / "model")
