@@ -51,7 +51,7 @@ class KerasClients:
     metrics: Sequence[str] | None = None
 
     _round_settings: ClassVar = ("lr", "epochs", "batch")
-    _optional_metrics = frozenset[str]()  # Only built metrics have these names, so a server without data may lack them.
+    _optional_metrics = frozenset[str]()  # Names of built metrics, which a server without data may not know.
 
     def __post_init__(self) -> None:
         model = self.model

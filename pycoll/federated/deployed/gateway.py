@@ -282,6 +282,7 @@ class Gateway:
         if (protocol := theirs.get("protocol")) != VERSION:
             why = f"has protocol {printable(protocol)} and the server {VERSION}, {SAME_RELEASE}"
             self._absence[client] = why
+            log.warning("federation: party %r is refused, since it %s", party, why)
             return "mismatch", f"party {party!r} {why}"
         if client in self._finished or not self._is_open:
             return "ending", "the server is ending a run"
