@@ -1,7 +1,7 @@
 """What any release stored opens whole.
 
 A checkpoint is whole if it loads without a warning, its arrays come back to the bit, and further steps end where those
-of the run that saved it did.
+of the run that saved it did, or near there if it had an older training rule.
 """
 
 import json
@@ -31,6 +31,7 @@ from released import (
 from released.workloads import AFTER, BEFORE, Training
 from support.federations import Alone, simulated
 from support.launch import run_group
+from torch.utils._pytree import tree_map_only
 
 import pycoll
 from pycoll import cli, loopback, mapreduce
@@ -69,14 +70,13 @@ def arrays_in(state):
     return Counter([np.asarray(state).tobytes()] if isinstance(state, (torch.Tensor, np.ndarray)) else [])
 
 
-def assert_whole(name, training, own):
+def assert_whole(release, name, training, own):
     lost = arrays_in(own["state"]) - arrays_in(training.keeper.state_dict())
-    # Newton-Schulz iterations amplify the rounding of matrix products, which differs between CPU vendors.
-    assert_close(training.finish(), own["later"], atol=1e-4 if name.startswith("sparseloco") else 1e-6)
+    workloads.assert_goes_on(release, name, own["parameters"][::4], training.finish(), own["later"])
     assert not lost
 
 
-def resume(comm, name, saved):
+def resume(comm, release, name, saved):
     """From each form of the state: the rank's own, the list of all ranks', and the full one."""
     own = saved["ranks"][comm.rank]
     states = [own["state"]]
@@ -86,16 +86,19 @@ def resume(comm, name, saved):
         states.append(saved["full"])
     for state in states:
         training = Training(name, comm, own["parameters"])
-        training.keeper.load_state_dict(deepcopy(state))
-        assert_whole(name, training, own)
+        given = deepcopy(state)
+        before = pickle.dumps(tree_map_only(torch.Tensor, id, given))
+        training.keeper.load_state_dict(given)
+        assert pickle.dumps(tree_map_only(torch.Tensor, id, given)) == before, "loading has changed the caller's state"
+        assert_whole(release, name, training, own)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", workloads.OPTIMIZERS)
 def test_an_optimizer_goes_on(name):
-    samples = [load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")]
+    samples = {folder: load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")}
     assert samples, f"there is no sample of {name}"
-    loopback.run(2, lambda comm: [resume(comm, name, saved) for saved in samples])
+    loopback.run(2, lambda comm: [resume(comm, folder, name, saved) for folder, saved in samples.items()])
 
 
 def go_on_with_torch(comm, names, scratch):
@@ -107,11 +110,12 @@ def go_on_with_torch(comm, names, scratch):
             print(release.name, name)
             saved = load(release / f"{name}.pt")
             if name not in workloads.OPTIMIZERS:
-                resume(comm, name, saved)
+                resume(comm, release, name, saved)
+            own = saved["ranks"][comm.rank]
             if (release / "torch-checkpoints" / name).exists():
-                assert_whole(name, checkpoints.from_torch(name, comm, release), saved["ranks"][comm.rank])
+                assert_whole(release, name, checkpoints.from_torch(name, comm, release), own)
             if name in checkpoints.SNAPSHOTS and (release / checkpoints.SNAPSHOTS[name]).exists():
-                assert_whole(name, checkpoints.from_snapshot(name, comm, release, scratch), saved["ranks"][comm.rank])
+                assert_whole(release, name, checkpoints.from_snapshot(name, comm, release, scratch), own)
 
 
 @pytest.mark.extended
@@ -137,11 +141,22 @@ def test_a_release_lacks_no_sample_of_the_one_before():
 
 
 def test_a_checkpoint_that_is_not_whole_is_found():
-    saved = load(folders_with("distributed-topk.pt")[0] / "distributed-topk.pt")
+    release = folders_with("distributed-topk.pt")[0]
+    saved = load(release / "distributed-topk.pt")
     for rank in saved["ranks"]:
         rank["state"]["state"][0]["momentum_buffer"] *= 1.01
     with pytest.raises(AssertionError, match="Not equal to tolerance"):
-        loopback.run(2, lambda comm: resume(comm, "distributed-topk", saved))
+        loopback.run(2, lambda comm: resume(comm, release, "distributed-topk", saved))
+
+
+@pytest.mark.parametrize(("release", "name"), [("3037211", "distributed-elias"), ("3fc34d1", "sparseloco-not-sgd")])
+def test_lost_residuals_are_found_under_an_older_rule(release, name):
+    saved = load(HERE / release / f"{name}.pt")
+    for own in (rank["state"]["pycoll"] for rank in saved["ranks"]):
+        for residual in own["residuals"].values() if "residuals" in own else [own["fragments"][0]["residual"]]:
+            residual.zero_()
+    with pytest.raises(AssertionError, match="of the saving run's way"):
+        loopback.run(2, lambda comm: resume(comm, HERE / release, name, saved))
 
 
 @each_release("encrypted")

@@ -10,7 +10,7 @@ import warnings
 from pathlib import Path
 
 import pytest
-from released import folders_with
+from released import folders_with, workloads
 from support.launch import run_group, run_ranks
 
 torch = pytest.importorskip("torch")
@@ -321,6 +321,7 @@ def test_the_checkpoints_of_a_release_go_on(release, tmp_path):
     def body(comm):
         for sample in sorted((release / "trainer").iterdir()):
             later = trainer.run(sample.name, tmp_path / sample.name, sample)
-            torch.testing.assert_close(later, torch.load(sample / "later.pt"), rtol=1e-5, atol=1e-6)
+            start, wanted = trainer.saved_parameters(sample), torch.load(sample / "later.pt")
+            workloads.assert_goes_on(release, f"trainer-{sample.name}", start, later, wanted)
 
     on_ranks(2, body, tmp_path)

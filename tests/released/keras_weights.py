@@ -1,7 +1,7 @@
 """The samples that need Keras 3, on any backend: `pycoll run -n 2 keras_weights.py write|read RELEASE...`.
 
 Each rank saves its weights in the middle of an epoch. They are whole if they load without a warning, and further steps
-end where those of the saving run did.
+end where those of the saving run did, or near there if it had an older training rule.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ LACKS = {
     "e1402a0": {"auto-elias", "elias", "federation"},
     "3037211": {"elias", "federation"},
     "f6b2a94": {"federation"},
+    "feedback-3": {*TRAININGS, "federation"} - {"elias"},
 }
+OLDER_RULE = {("3037211", "auto-elias"): 0.57}  # As in workloads.py: 0.547, 0.598.
 
 
 def numbers(seed: int) -> np.ndarray:
@@ -83,8 +85,12 @@ def write(folder: Path, name: str, rank: int) -> None:
 def read(folder: Path, name: str, rank: int) -> None:
     model = build(name)
     model.load_weights(folder / f"{name}-{rank}.weights.h5")
+    start, wanted = model.get_weights()[0].ravel()[::4], np.load(folder / f"{name}.npy")
     later = fit(model, rank, after(name))
-    np.testing.assert_allclose(later, np.load(folder / f"{name}.npy"), 1e-5, 1e-6, err_msg=name)
+    if share := OLDER_RULE.get((folder.parent.name, name)):
+        assert np.linalg.norm(later - wanted) <= share * np.linalg.norm(start - wanted), name
+    else:
+        np.testing.assert_allclose(later, wanted, 1e-5, 1e-6, err_msg=name)
 
 
 def federate(folder: Path, action: str, comm: pycoll.Communicator) -> None:

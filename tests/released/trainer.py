@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
 from transformers import PrinterCallback, Trainer, TrainingArguments
 
 import pycoll.transformers
@@ -26,6 +27,12 @@ RUNS: dict[str, dict[str, Any]] = {
 class _Model(Model):
     def forward(self, seed: Any) -> Any:
         return {"loss": super().forward(int(seed))}
+
+
+def saved_parameters(checkpoint: Path) -> torch.Tensor:
+    """Every fourth one."""
+    saved = load_file(checkpoint / "model.safetensors")
+    return torch.cat([saved["weight"].flatten(), saved["bias"]])[::4]
 
 
 def run(name: str, output: Path, checkpoint: Path | None = None) -> torch.Tensor:

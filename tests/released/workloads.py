@@ -158,6 +158,34 @@ FSDP |= {"fsdp-elias": {"codec": "elias:2"}}
 TRAININGS = (*OPTIMIZERS, *HOOKS, *FSDP)
 SITES = ("sparseloco-sites", "hsdp-sites", "hsdp-auto-sites")  # These run on 2 sites of 2 ranks.
 
+#: By folder and name, the samples that were saved under an older training rule, and go on by today's. They must end
+#: within this share of the way that the saving run went. A comment has the measured share, and that without residuals.
+OLDER_RULE = {
+    ("3037211", "distributed-elias"): 0.204,  # 0.189, 0.218
+    ("3037211", "hook-elias"): 0.255,  # 0.239, 0.269
+    ("3037211", "distributed-auto-elias"): 0.51,  # 0.475, 0.550
+    ("3037211", "hook-auto-elias"): 0.51,  # 0.475, 0.550
+    ("b149c74", "distributed-lowrank"): 0.58,  # 0.446, 0.734
+    ("b149c74", "hook-lowrank"): 0.58,  # 0.446, 0.734
+    ("b149c74", "trainer-lowrank"): 0.33,  # 0.199, 0.474
+    ("3fc34d1", "sparseloco-not-sgd"): 0.85,  # 0.780, 0.918
+    ("3fc34d1", "sparseloco-sites"): 0.53,  # 0.389, 0.685
+    # These steps end before the residuals arrive, so only the comparison of arrays would miss them.
+    **{(folder, "sparseloco"): 0.5 for folder in ("3fc34d1", "state-4")},  # 0.492
+    **{(folder, "sparseloco"): 0.92 for folder in ("479b7b6", "sparseloco")},  # 0.907
+}
+
+
+def assert_goes_on(folder: Path, name: str, start: torch.Tensor, got: torch.Tensor, wanted: torch.Tensor) -> None:
+    """The parameters when the sample was saved, after the steps AFTER, and those of the saving run after them."""
+    if share := OLDER_RULE.get((folder.name, name)):
+        off = float((got - wanted).norm() / (start - wanted).norm())
+        assert off <= share, f"{name} of {folder.name} ends {off:.1%} of the saving run's way from that run"
+        return
+    # Newton-Schulz iterations amplify the rounding of matrix products, which differs between CPU vendors.
+    atol = 1e-4 if name.startswith("sparseloco") else 1e-6
+    np.testing.assert_allclose(got, wanted, rtol=1e-5, atol=atol, err_msg=f"{name} of {folder.name}")
+
 
 class Training:
     """One of TRAININGS or SITES. `keeper` has the state. All but OPTIMIZERS need `start_torch_group` first."""
