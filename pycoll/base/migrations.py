@@ -2,15 +2,121 @@
 
 docs/stability.md lists the formats, and tests/released/ has samples of each release. `import pycoll` loads this module,
 so it imports nothing heavy.
+
+A function changes none of its arguments. It passes on what is newer or damaged, for the loader's checks to refuse.
 """
 
 from __future__ import annotations
 
 import importlib
+import math
 import sys
+from collections.abc import Collection, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+
+State = Mapping[str, Any]
+
+
+def _is_before(state: Any, version: int, key: str = "version") -> bool:
+    """Whether it is a dict of an earlier version. The first ones have no number."""
+    return isinstance(state, Mapping) and type(got := state.get(key, 1)) is int and 1 <= got < version
+
+
+def _without(state: State, *keys: str) -> dict[str, Any]:
+    return {key: value for key, value in state.items() if key not in keys}
+
+
+# ---- Error feedback
+
+
+def lift_feedback(state: Any) -> Any:
+    """Returns a rank's residuals with version 3 of the entry "feedback".
+
+    Up to 0.4.0 there is no such entry. Versions 1 and 2 name Elias's share of the residual, and 2 names lowrank's rule.
+    Residuals and factors mean the same under today's.
+    """
+    if not isinstance(state, Mapping) or not _is_before(entry := state.get("feedback", {}), 3):
+        return state
+    return {**state, "feedback": {**_without(entry, "feed", "low_rank"), "version": 3}}
+
+
+def lift_hook(state: State) -> dict[str, Any]:
+    """Returns a rank's state of the DDP hook. The first ones have no buckets, and do not count passes apart."""
+    return {"buckets": [], "passes": state.get("step"), **state}
+
+
+def lift_fsdp(state: State) -> dict[str, Any]:
+    """Returns a rank's state of compress_fsdp. In version 3, and after resuming from it, replicas have no residuals."""
+    empty: State = {"shards": {}, "shard_scales": {}, "shard_residuals": {}} if _is_before(state, 4) else {}
+    return {**empty, **_without(state, "dense_replicas")}
+
+
+def lift_workers(states: Sequence[State], present: Collection[int], *, are_all: bool, averages: bool) -> list[State]:
+    """Returns the states of a parameter server's workers. Versions 1 and 2 name neither the workers nor the mode.
+
+    present, averages: of the loading run. are_all: every worker's state is there; else it counts as one of `present`.
+    """
+    workers = sorted({state["rank"] for state in states}.union(() if are_all else present))
+    return [{"workers": workers, "averages": averages, **state} for state in states]
+
+
+# ---- Local steps and gossip
+
+
+def lift_local_steps(state: State, ranks: int, watches: Sequence[State]) -> State:
+    """Returns the entry "pycoll" of LocalSGD, DiLoCo or SparseLoCo, with the entries of version 4 and update rule 3.
+
+    ranks: those of the loading optimizer's update rule. watches: the state of each of its fragments' EditWatch.
+    """
+    saved: Any = state.get("fragments")
+    fits = isinstance(saved, (list, tuple)) and len(saved) == len(watches)
+    if not (fits and all(isinstance(each, Mapping) for each in saved)):
+        return state
+    fragments = []
+    for fragment, watch in zip(map(dict, saved), watches, strict=True):
+        if _is_before(state, 4):
+            if "outer" in fragment:  # Version 1 has this name.
+                fragment["outer_optimizer"] = fragment.pop("outer")
+            fragment = {"resets": _no_resets(watch), "update_rule": {"rule": 1, "ranks": ranks}, **fragment}
+        # A mean in flight is stored before the rule scales it, so any rule can go on from it.
+        if _is_before(rule := fragment.get("update_rule", {}), 3, "rule") and "rule" in rule:
+            fragment["update_rule"] = {**rule, "rule": 3}
+        if fragment.get("mean") is not None:  # Up to 0.3.0, no parameter counts as masked.
+            fragment.setdefault("unmasked", {"version": 1, "parameters": list(range(len(watch["freezes"])))})
+        fragments.append(fragment)
+    return {**state, "fragments": fragments}
+
+
+def _no_resets(watch: State) -> State:
+    """A fragment's entry "resets" that has nothing replaced or frozen, and that fits any model."""
+    norms = watch["norms"].clone()
+    norms[1] = math.inf  # The last step went so far that no difference from the sample is an edit.
+    sets: State = {key: [] for key in ("replaced", "changed", "deferred", "frozen", "pinned", "stale")}
+    return {**sets, "is_due": False, **watch, "norms": norms, "has_stepped": True}
+
+
+def lift_gossip_optimizer(state: dict[str, Any], parameters: int) -> dict[str, Any]:
+    """Returns a rank's state of a GossipOptimizer with so many parameters. Before version 4 it has no "resets"."""
+    if not _is_before(own := state.get("pycoll", ()), 4) or "gossip" not in own:
+        return state
+    resets = {"frozen": list(range(parameters)), "replaced": [], "watch": None}  # As right after an exchange.
+    return {**state, "pycoll": {"resets": resets, **own}}
+
+
+# ---- Trainer and Batches
+
+
+def lift_trainer(state: Any) -> Any:
+    """Returns a rank's file of a Trainer's checkpoint. Version 3 does not name the last evaluation."""
+    return {"evaluation": [], **state} if _is_before(state, 4) else state
+
+
+def lift_batches(state: Any) -> Any:
+    """Returns the state of Batches. Before version 3 it has no samples of lost ranks."""
+    return {"again": [], **state} if _is_before(state, 3) else state
+
 
 # ---- Pickles
 

@@ -63,10 +63,6 @@ class PowerSGD(Codec):
         size = f"rank={self.rank!r}" if self.bits is None else f"bits={self.bits!r}"
         return f"{type(self).__qualname__}({size}, seed={self.seed!r})"
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Without a budget, the pickle is one that earlier releases read too."""
-        return {name: value for name, value in super().__getstate__().items() if (name, value) != ("bits", None)}
-
     @property
     def bounds_residual(self) -> bool:  # type: ignore[override]
         """True with `bits`."""

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from ..base.arguments import check_name, check_whole
+from ..base.migrations import lift_batches
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..runtime.messages.agreement import agreement
@@ -138,14 +139,14 @@ class Batches:
 
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of other samples.
         """
-        saved = Entries("Batches", state, self._rank).versioned()
+        saved = Entries("Batches", lift_batches(state), self._rank).versioned()
         for what, mine in (("count", self._epochs.count), ("seed", self._epochs.seed)):
             if not np.array_equal(saved.get(what), mine):
                 raise InvalidArgument(
                     f"Batches: the checkpoint's {what} is {state[what]!r}, but this sampler's is {mine}"
                 )
         epoch, done = saved.whole("epoch"), saved.whole("done")
-        places = saved.wholes("again", self._epochs.count) if "again" in state else []
+        places = saved.wholes("again", self._epochs.count)
         if done > self._epochs.count + len(places):
             raise saved.wrong("done", f"at most the epoch's {self._epochs.count + len(places)} samples")
         again = self._epochs.order(epoch)[places].tolist() if places else []

@@ -47,13 +47,10 @@ class Held:
         if saved.get("watch") is not None and self._watch:
             self._watch.check(saved.part("watch"))
 
-    def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """state: None for layouts before 4."""
-        self.restart()
-        if state:
-            self.frozen, self.replaced = set(state["frozen"]), set(state["replaced"])
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.frozen, self.replaced = set(state["frozen"]), set(state["replaced"])
         if self._watch:
-            self._watch.load_state_dict(state and state["watch"])
+            self._watch.load_state_dict(state["watch"])
 
 
 def _is_frozen(parameter: torch.Tensor) -> bool:

@@ -10,6 +10,7 @@ import torch
 
 from ..base.arguments import check_flag, check_name, check_whole
 from ..base.logger import log
+from ..base.migrations import lift_gossip_optimizer
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator, init
@@ -212,19 +213,18 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._restore(state_dict, self._load)
 
     def _load(self, state_dict: dict[str, Any]) -> None:
-        state_dict = state_of(state_dict, self._comm.rank)
+        state_dict = lift_gossip_optimizer(state_of(state_dict, self._comm.rank), len(self._flat.parameters))
         saved = Entries("GossipOptimizer", state_dict, self._comm.rank)
         if "pycoll" in state_dict:
             saved.part("pycoll").versioned()
         loaded = self.gossip._checked(self._own(state_dict, "gossip")["gossip"])
         steps = saved.part("pycoll").whole("steps")
-        if state_dict["pycoll"].get("version", 1) >= 4:
-            self._held.check(saved.part("pycoll").part("resets"))
+        self._held.check(saved.part("pycoll").part("resets"))
         saved.part("state")
         saved.get("param_groups")
         self.optimizer.load_state_dict(state_dict)
         self.gossip._take(loaded)
-        self._held.load_state_dict(state_dict["pycoll"].get("resets"))
+        self._held.load_state_dict(state_dict["pycoll"]["resets"])
         self._steps, self._resume = steps, 0
 
     def _from_snapshot(self, state: dict[str, Any], readers: object) -> dict[str, Any]:

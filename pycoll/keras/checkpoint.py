@@ -11,6 +11,7 @@ import numpy as np
 
 from ..base.formats import check_version
 from ..base.logger import level_of_program
+from ..base.migrations import lift_feedback
 from ..comm import Communicator
 from ..training.gradients.auto.candidates import CHOICES
 from ..training.gradients.compressor import read_entry
@@ -61,7 +62,7 @@ def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int])
     """True if it is this rank's own state, with which training continues exactly. sizes: empty if not yet known."""
     check_version(WHO, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
     entry = {key.removeprefix(_FEEDBACK): np.asarray(x).item() for key, x in state.items() if key.startswith(_FEEDBACK)}
-    feedback = read_entry(Entries(WHO, {"feedback": entry} if entry else {}, comm.rank))
+    feedback = read_entry(Entries(WHO, lift_feedback({"feedback": entry}), comm.rank))
     fits = not sizes or list(state["sizes"]) == sizes
     is_own = fits and (state["rank"], state["ranks"]) == (comm.rank, comm.size)
     is_usable = is_own or (fits and bool(state["is_common"]))

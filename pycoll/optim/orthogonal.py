@@ -3,31 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import torch
 
 # The Newton-Schulz iteration of Muon, as torch.optim.Muon has it. It takes singular values to about 0.7 to 1.2.
 _A, _B, _C, _ITERATIONS = 3.4445, -4.7750, 2.0315, 5
-_VOCABULARY, _ASPECT = 8192, 6  # The least rows of a table of tokens, and the least rows for each of its columns.
 _BLOCK_ROWS, _BLOCK_COLUMNS = 128, 8192  # The rows decide the cost per element, and the columns bound the memory.
 
 
 def is_matrix(tensor: torch.Tensor) -> bool:
     """Whether it has several rows and several columns, with all dimensions but the first as columns."""
     return tensor.dim() > 1 and 1 < len(tensor) < tensor.numel()
-
-
-def orthogonalize_(flat: torch.Tensor, shapes: Sequence[torch.Size], gain: float) -> None:
-    """In place, each matrix by itself. flat: tensors of these shapes, side by side.
-
-    A matrix gets `gain` times its Frobenius norm. Vectors stay as they are, and so do tables of tokens, which would
-    cost more than all the rest.
-    """
-    with torch.autocast(flat.device.type, enabled=False):
-        for part, shape in zip(flat.split([shape.numel() for shape in shapes]), shapes, strict=True):
-            if is_matrix(part.view(shape)) and shape[0] < max(_VOCABULARY, _ASPECT * shape[1:].numel()):
-                _orthogonalize_(_wide(part.view(shape)), gain)
 
 
 def add_orthogonalized_(matrix: torch.Tensor, gain: float, orthogonal_gain: float, batch_elements: int) -> None:
@@ -47,17 +34,6 @@ def add_orthogonalized_(matrix: torch.Tensor, gain: float, orthogonal_gain: floa
                 factor, gram = step @ factor, step @ gram @ step
             factor *= orthogonal_gain * _trace(gram).clamp_(min=tiny).rsqrt_()
             blocks.copy_(factor.add_(identity, alpha=gain) @ blocks)
-
-
-def _orthogonalize_(wide: torch.Tensor, gain: float) -> None:
-    tiny, magnitude = torch.finfo(wide.dtype).tiny, _magnitude(wide)
-    x = wide / magnitude
-    norm = torch.linalg.matrix_norm(x)
-    x /= norm.clamp(min=tiny)
-    for _ in range(_ITERATIONS):
-        gram = _gram(x)
-        x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=_B, alpha=_C), x, beta=_A)
-    wide.copy_(x.mul_(gain * norm / torch.linalg.matrix_norm(x).clamp(min=tiny)).mul_(magnitude))
 
 
 def _wide(tensor: torch.Tensor) -> torch.Tensor:

@@ -12,6 +12,7 @@ from typing import Any, Literal
 import torch
 
 from ..base.logger import log
+from ..base.migrations import lift_workers
 from ..base.uncaught import uncaught_exception
 from ..codec import Codec
 from ..codec.parse import named
@@ -266,7 +267,8 @@ class ParameterServer(Ending):
                     warn_of_loss("ParameterServer", self._rank, "drops the saved residuals, because it has no codec")
                 else:
                     workers, averages = self._workers_left(), self._settings.mode.averages
-                    residuals = worker_residuals(every, self._rank, workers, are_all=are_all, averages=averages)
+                    lifted = lift_workers(every, workers, are_all=are_all, averages=averages)
+                    residuals = worker_residuals(lifted, self._rank, workers, averages=averages)
             own = {**next((each for each in every if each["rank"] == self._rank), every[0]), "residuals": residuals}
         worker.load(optimizer, state, own)
 

@@ -15,6 +15,7 @@ import torch
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
 from ..base.checksums import check_zip
+from ..base.migrations import lift_trainer
 from ..errors import InvalidArgument
 from ..optim.distributed import DistributedOptimizer
 from ..optim.local.optimizer import LocalOptimizer
@@ -68,7 +69,7 @@ def _load_own(folder: Path, replica: Replica, saved: list[Entries]) -> None:
     states: Any = [{**plain, **each.part("optimizer").state} for each in saved]
     if isinstance(optimizer, LocalOptimizer):
         replica.load_parameters(dict(saved[replica.comm.rank % len(saved)].part("parameters").state))
-        replica.evaluations.last = saved[0].wholes("evaluation", 1 << 63) if "evaluation" in saved[0].state else []
+        replica.evaluations.last = saved[0].wholes("evaluation", 1 << 63)
     optimizer.load_state_dict(states if len(states) > 1 else states[0])
 
 
@@ -93,7 +94,7 @@ def _read_ranks(folder: Path, replica: Replica) -> list[Entries]:
     for rank in [comm.rank] if ranks == comm.size else range(ranks):
         # Of other ranks' files only residuals, or parts of shards, are needed.
         state = _read(_path(folder, rank, ranks), replica, mmap=rank != comm.rank % ranks)
-        saved.append(Entries(_RESUME, state, comm.rank).versioned())
+        saved.append(Entries(_RESUME, lift_trainer(state), comm.rank).versioned())
     return saved
 
 

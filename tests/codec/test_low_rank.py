@@ -39,7 +39,6 @@ def bounded(like):
 def test_its_name_and_pickle():
     assert parse("LowRank: 0.5") == HALF == pickle.loads(pickle.dumps(HALF))
     assert repr(HALF) == "PowerSGD(bits=0.5, seed=0)" and repr(pycoll.PowerSGD(2)) == "PowerSGD(rank=2, seed=0)"
-    assert pycoll.PowerSGD(2).__getstate__() == {"__version__": 3, "rank": 2, "seed": 0}
 
 
 @pytest.mark.parametrize("name", ["lowrank", "lowrank:0", "lowrank:2.5", "lowrank:nan", "lowrank:-1", "lowrank:x"])

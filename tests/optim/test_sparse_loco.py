@@ -8,7 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
 from pycoll import loopback  # noqa: E402
-from pycoll.optim.orthogonal import add_orthogonalized_, orthogonalize_  # noqa: E402
+from pycoll.optim.orthogonal import add_orthogonalized_  # noqa: E402
 
 SHAPES = [torch.Size(shape) for shape in ((40, 6), (50,), (4, 2, 3))]
 COUNT, CODEC = sum(shape.numel() for shape in SHAPES), pycoll.TileTopK(0.25, tile=64)
@@ -46,9 +46,12 @@ class Plain(torch.optim.Optimizer):
 
 
 def orthogonalized(matrix):
-    result = matrix.clone(memory_format=torch.contiguous_format)
-    orthogonalize_(result.view(-1), [matrix.shape], 1.0)
-    return result
+    """By Muon's iteration on the singular values, at the matrix's own norm."""
+    u, values, v = torch.linalg.svd(matrix.flatten(1).double(), full_matrices=False)
+    even = values / values.norm()
+    for _ in range(5):
+        even = 3.4445 * even - 4.7750 * even**3 + 2.0315 * even**5
+    return (u * (even * values.norm() / even.norm()) @ v).float().view(matrix.shape)
 
 
 def reference(ranks, steps, decay, gains, delay):
@@ -76,9 +79,9 @@ def reference(ranks, steps, decay, gains, delay):
         (3, 4, {"decay": 0.95, "orthogonal_gain": None}, 0.95, (1, 0, 1)),
         (3, 4, {}, 0.5 ** (4 / 128), (0.5, 1, 1)),
         (3, 4, {"inner": Plain, "orthogonal_gain": 2, "delay": 2}, 0.5 ** (4 / 16), (0.5, 1.35, 1.5)),
-        (2, "rule 2", {"inner": Plain}, 0.5 ** (4 / 16), (1, 3, 1.5)),
+        (2, "rule 2", {"inner": Plain}, 0.5 ** (4 / 16), (1, 2.4, 1.5)),
         (9, 4, {"inner": Plain}, 0.5 ** (4 / 16), (1, 5, 1.5)),
-        (3, 3, {}, 0.5, (0, 4, 1)),
+        (3, 3, {"inner": Plain}, 0.5 ** (4 / 16), (1, 2.7, 1.5)),
     ],
     ids=["as published", "SGD", "delay", "saved by 0.2.0", "nine ranks", "older state saved again"],
 )
@@ -150,7 +153,7 @@ def test_singular_values_are_evened_out_and_their_vectors_stay(shape, scale):
     u, _, v = torch.linalg.svd(matrix, full_matrices=False)
     matrix = u * (scale * torch.logspace(0, -2, 16)) @ v
     result = matrix.clone()
-    orthogonalize_(result.view(-1), [torch.Size(shape)], 3.0)
+    add_orthogonalized_(result.view(shape), 0, 3, 1 << 20)
     values = u.T @ (result / scale) @ v.T
     torch.testing.assert_close(values, values.diag().diag(), atol=1e-3, rtol=0)
     assert values.diag().min() > values.diag().max() / 2
@@ -175,14 +178,6 @@ def test_tables_of_any_size_are_amplified_and_their_unused_rows_stay(rows):
     before = float(table.norm())
     add_orthogonalized_(table, 1, 3, 1)
     assert float(table.norm()) == pytest.approx(4 * before, rel=0.02) and not table[::3].any()
-
-
-def test_vectors_tables_of_tokens_and_zeros_stay_as_they_are():
-    shapes = [torch.Size(shape) for shape in ((5,), (), (1, 9), (0, 3), (9000, 2), (4, 4))]
-    before = torch.cat([torch.randn(15 + 18000), torch.zeros(16)])
-    after = before.clone()
-    orthogonalize_(after, shapes, 3.0)
-    assert torch.equal(after, before)
 
 
 @pytest.mark.parametrize(

@@ -164,11 +164,13 @@ def test_a_codec_between_replicas(tmp_path: Any) -> None:
         with pytest.warns(RuntimeWarning, match="drops the saved residuals of HSDP's all-reduce"):
             between(None).state.load_state_dict(run.state.state_dict())
 
-        old, dense = Run(shape=(2, 2)), Run(None, shape=(2, 2))
-        state = compress_fsdp(dense.model, replica_codec=None).state_dict()
-        old.state.load_state_dict({key: state[key] for key in VERSION_3} | {"version": 3})
-        old.state.load_state_dict(old.state.state_dict())
-        assert old.train(range(1)).equal(dense.train(range(1)))
+        # Neither has residuals for replicas, and both go on with the codec between them.
+        wanted = Run(shape=(2, 2)).train(range(1))
+        state = Run(shape=(2, 2)).state.state_dict()
+        for saved in {key: state[key] for key in VERSION_3} | {"version": 3}, state | {"dense_replicas": True}:
+            old = Run(shape=(2, 2))
+            old.state.load_state_dict(saved)
+            assert old.train(range(1)).equal(wanted) and old.state.state_dict()["shard_residuals"]
 
         closed = between("int4", (4, 1))
         closed.state.close()

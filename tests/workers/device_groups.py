@@ -17,7 +17,7 @@ from pycoll.codec.powersgd import PowerSGD
 from pycoll.torch.group import make_group
 from pycoll.torch.payloads.group_mean import GroupMean
 from pycoll.training.gradients.compressor import Compressor
-from pycoll.training.gradients.feedback_rule import FEED, rule_for
+from pycoll.training.gradients.feedback_rule import rule_for
 from pycoll.training.gradients.layout import FlatLayout
 
 CASES = Cases()
@@ -104,7 +104,7 @@ def means_by_any_group():
     x = torch.randn(count, generator=torch.Generator().manual_seed(RANK)).cuda()
     for codec in (Int8(), Int8(rounding="stochastic")):
         feedback = pycoll.Feedback(count)
-        feedback._set_rule(*rule_for(codec, FEED))
+        feedback._set_rule(*rule_for(codec))
         ours = group_mean(codec, x)
         for step in range(3):
             wanted, got = x.clone(), x.clone()

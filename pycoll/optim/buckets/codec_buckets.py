@@ -199,10 +199,7 @@ class CodecBuckets:
 
     def broadcast(self, comm: Communicator, root: int, choose_buckets: Callable[[], None]) -> None:
         """Takes from rank `root` what all ranks must have in common. Collective."""
-        compressor = self.compressor
-        own = compressor.feed, compressor.low_rank_rule, self._sizes.state_dict()
-        compressor.feed, compressor.low_rank_rule, sizes = comm.broadcast_object(own, root)
-        self._sizes.load(sizes)
+        self._sizes.use(comm.broadcast_object(self._sizes.least, root))
         choose_buckets()
         broadcast_tensors(comm, self.store.dense_velocities.values(), root)
         for view in self.store.views:

@@ -11,7 +11,7 @@ from ...codec import Codec
 from ...comm import Communicator
 from ...comm.internal import link_speed
 from ...training.gradients.auto.auto_codec import AutoCodec, is_networked
-from ...training.gradients.bucket_size import bucket_bytes, former_auto_bytes, is_default, least_bytes
+from ...training.gradients.bucket_size import auto_bytes, bucket_bytes, is_default, least_bytes
 from ...training.state.checkpoint import entries_of
 from . import Named
 
@@ -30,24 +30,24 @@ class BucketSizes:
         self._is_open = is_default(given) and (self._is_auto or not codec.is_sparse)
         if link:  # One rank may name the default size, and another leave it out.
             self._is_open = bool(comm.allreduce(np.array([self._is_open], np.uint8), "min")[0])
-        # Without it, the buckets are those of releases up to 0.6.0.
-        self._least = least_bytes(link, overlaps=is_cpu) if link and self._is_open else None
+        #: The smallest size for the link. None gives compressed buckets the size of dense ones.
+        self.least = least_bytes(link, overlaps=is_cpu) if link and self._is_open else None
         self._has_news = False
 
     def of(self, trained: Sequence[Named]) -> int:
         """For the compressed ones among parameters that are added together."""
-        if self._least is None:
+        if self.least is None:
             return self.dense(trained)
-        return min(bucket_bytes(_bytes_of(trained), self._least, is_cpu=self._is_cpu), _bytes_of(trained))
+        return min(bucket_bytes(_bytes_of(trained), self.least, is_cpu=self._is_cpu), _bytes_of(trained))
 
     def dense(self, trained: Sequence[Named]) -> int:
         """For the others. No checkpoint changes it, since ranks make those buckets together."""
-        small = former_auto_bytes(_bytes_of(trained), self._latency) if self._is_auto else None
-        return min(small or self._given, self._given, _bytes_of(trained))
+        total = _bytes_of(trained)
+        return min(auto_bytes(total, self._latency, self._given) if self._is_auto else self._given, total)
 
     def state_dict(self) -> dict[str, Any]:
         """The entry, if one is needed."""
-        return {} if self._least is None else {KEY: {"version": VERSION, "least": self._least}}
+        return {} if self.least is None else {KEY: {"version": VERSION, "least": self.least}}
 
     @staticmethod
     def check(rank: int, state: Mapping[str, Any]) -> None:
@@ -56,13 +56,18 @@ class BucketSizes:
             entries_of({"pycoll": state}, rank).part("pycoll").part(KEY).versioned(VERSION).whole("least", 1)
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """A size that the script gives wins."""
-        least = int(state[KEY]["least"]) if KEY in state and self._is_open else None
-        self._has_news |= least != self._least
-        self._least = least
+        """A state without the entry leaves the size as it is."""
+        if KEY in state:
+            self.use(int(state[KEY]["least"]))
+
+    def use(self, least: int | None) -> None:
+        """Takes that of a checkpoint or of another rank. A size that the script gives wins."""
+        least = least if self._is_open else None
+        self._has_news |= least != self.least
+        self.least = least
 
     def take_news(self) -> bool:
-        """Whether load() has changed something since the last call."""
+        """Whether use() has changed something since the last call."""
         has_news, self._has_news = self._has_news, False
         return has_news
 

@@ -182,7 +182,7 @@ class EditWatch:
         saved.flag("has_stepped")
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """The model may be loaded before or after. None stands for an older state, which any model is taken to fit."""
+        """The model may be loaded before or after. None stands for a run without a watch, which any model fits."""
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
         self._recorded, self._written = [], set(range(len(self._counts)))  # Loading the model is no edit of rows.
         if state is None:
@@ -190,7 +190,8 @@ class EditWatch:
             self._has_stepped, self._saved_edit = True, None
             return
         self._seen, norms = (state[key].to(self._seen, copy=True) for key in ("sample", "norms"))
-        self._saved_edit, self._moved, self._edits = norms[0], norms[1], norms[2:]
+        self._moved, self._edits = norms[1], norms[2:]
+        self._saved_edit = None if self._moved.isinf().all() else norms[0]  # After an endless step, any model fits.
         self._frozen_steps, self._freezes = list(state["frozen_steps"]), list(state["freezes"])
         self._has_stepped = state["has_stepped"]
 

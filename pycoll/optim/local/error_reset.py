@@ -19,7 +19,7 @@ from ...comm import Communicator
 from ...errors import Error
 from ...training.gradients.fragments import FRAGMENTS, HostMean, start_mean
 from ...training.gradients.masked_weights import MaskedWeights
-from ...training.gradients.saved import header, inherited, read_hook_states
+from ...training.gradients.saved import header, inherited, read_residuals
 from ...training.state.state_dicts import Entries
 from ..buckets import Named
 from .forward_watch import ForwardWatch
@@ -221,4 +221,4 @@ def read_states(comm: Communicator, named: Sequence[Named], parts: Sequence[Entr
     states = [dict(part.versioned(VERSION).state) for part in parts]
     if not states:
         return []
-    return read_hook_states(comm.rank, comm.size, dict(named), states, (), "DistributedOptimizer")
+    return read_residuals(comm.rank, comm.size, dict(named), states, (), "DistributedOptimizer")

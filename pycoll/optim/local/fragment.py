@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -170,7 +170,7 @@ class Fragment:
             "update_rule": self._update_rule.state_dict(),
         }
 
-    def check(self, saved: Entries, version: int) -> None:
+    def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
         for key in ("mean", "residual", *({"launched"} & saved.state.keys())):
             if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
@@ -179,10 +179,9 @@ class Fragment:
             saved.part("unmasked").versioned(_UNMASKED_VERSION).wholes("parameters", len(self._flat.parameters))
         saved.whole("rounds")
         saved.flag("differs")
-        if version >= 4:
-            self.resets.check(saved.part("resets"))
-            self._update_rule.check(saved.part("update_rule"))
-        got = check_torch_state(saved.part(_outer_optimizer_key(saved.state)))
+        self.resets.check(saved.part("resets"))
+        self._update_rule.check(saved.part("update_rule"))
+        got = check_torch_state(saved.part("outer_optimizer"))
         if got != (wanted := [len(group["params"]) for group in self._outer_optimizer.param_groups]):
             raise saved.damaged(f"its outer optimizer has groups of {got} parameters, wanted {wanted}")
 
@@ -191,17 +190,16 @@ class Fragment:
         """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
         self.wait()
         self.forget_masks()
-        every = range(len(self._flat.parameters))  # Earlier releases knew no masks.
-        self._unmasked = list(state["unmasked"]["parameters"] if "unmasked" in state else every)
+        self._unmasked = [] if state["mean"] is None else list(state["unmasked"]["parameters"])
         self.shared.copy_(state["shared"])
         self._mean, self._launched = (
             None if saved is None else saved.to(self.shared.device, copy=True)
             for saved in (state["mean"], state.get("launched"))
         )
-        self._outer_optimizer.load_state_dict(state[_outer_optimizer_key(state)])
+        self._outer_optimizer.load_state_dict(state["outer_optimizer"])
         self._rounds, self.differs = state["rounds"], state["differs"]
-        self.resets.load_state_dict(state.get("resets"), in_flight=self.under_way)
-        self._update_rule.load_state_dict(state.get("update_rule"))
+        self.resets.load_state_dict(state["resets"], in_flight=self.under_way)
+        self._update_rule.load_state_dict(state["update_rule"])
         if self.residual is not None:
             self.residual.zero_() if residual is None else self.residual.copy_(residual)
 
@@ -222,11 +220,6 @@ class Fragment:
             self._mean.masked_fill_(mask, 0)
             if self.residual is not None:
                 self.residual.masked_fill_(mask, 0)
-
-
-def _outer_optimizer_key(state: Mapping[str, Any]) -> str:
-    """Layout 1 calls the outer optimizer's state "outer"."""
-    return "outer" if "outer" in state else "outer_optimizer"
 
 
 def deal(parameters: Sequence[torch.Tensor], parts: int) -> list[list[torch.Tensor]]:

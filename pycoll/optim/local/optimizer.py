@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 
 from ...base.arguments import check_name
+from ...base.migrations import lift_local_steps
 from ...codec.parse import named
 from ...comm import Communicator, ContinuingCommunicator, init
 from ...comm.continuing import recovery_of
@@ -84,7 +85,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 parts = deal(self._trained, rounds.fragments)
                 groups = [(i, group) for i, part in enumerate(parts) for group in by_replication(part)]
                 self._first_launches = [rounds.sync_every * (i + 1) // len(parts) for i, _ in groups]
-                rule = UpdateRule(rounds, optimizer, ranks_at_start)
+                self._rule = rule = UpdateRule(rounds, optimizer, ranks_at_start)
                 self._fragments = [Fragment(self._comm, group, outer_optimizer, rounds, rule) for _, group in groups]
                 facts.update(fact for fragment in self._fragments for fact in fragment.facts())
         except Exception:
@@ -257,7 +258,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
         """A copy of our part of one rank's state. Raises InvalidArgument unless all of the state can be loaded."""
         whole = entries_of(state, self._comm.rank)
         check_torch_state(whole)
-        own = whole.part("pycoll")
+        watches = [resets.watch.state_dict() for resets in self._resets]
+        own = whole.within("pycoll", lift_local_steps(state["pycoll"], self._rule.ranks, watches))
         check_rank(own)
         own.whole("steps")
         fragments = dicts_in(own, "fragments", 0)
@@ -271,7 +273,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 f"{type(self).__name__}: the state has fragments of {counts} elements, wanted {wanted}"
             )
         for fragment, saved in zip(self._fragments, fragments, strict=True):
-            fragment.check(saved, own.state.get("version", 1))
+            fragment.check(saved)
         return dict(own.state)
 
     def stats(self) -> dict[str, Any]:

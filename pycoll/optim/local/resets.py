@@ -155,11 +155,10 @@ class Resets:
         saved.flag("is_due")
         self.watch.check(saved)
 
-    def load_state_dict(self, state: dict[str, Any] | None, *, in_flight: bool) -> None:
-        """state: None for layouts before 4."""
+    def load_state_dict(self, state: dict[str, Any], *, in_flight: bool) -> None:
         for key in _SETS:
-            setattr(self, key, set(state[key] if state else ()))
-        self.is_due, self._in_flight = bool(state and state["is_due"]), in_flight
+            setattr(self, key, set(state[key]))
+        self.is_due, self._in_flight = bool(state["is_due"]), in_flight
         self.watch.load_state_dict(state)
 
 

@@ -9,19 +9,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
 
 from ...training.state.state_dicts import Entries
-from ..orthogonal import add_orthogonalized_, is_matrix, orthogonalize_
+from ..orthogonal import add_orthogonalized_, is_matrix
 from .flat import Flat
 from .rounds import Rounds
 
-# Saved runs continue by their own rule. Rule 1, of states before layout 4, orthogonalizes whole matrices and decays
-# once a round. Rule 2 has the gain of four ranks on fewer too, and amplifies weight decay.
-_RULE = 3
+_RULE = 3  # It is the version of the entry "update_rule" in a state dict.
 _FEW_RANKS, _MANY_RANKS = 4, 16  # Between these the gain grows with the root, which is the range that was measured.
 _LEAST_LENGTH, _LEAST_ENTRIES = 32, 3  # In a shorter or emptier row, all signs may agree by chance.
 
@@ -44,7 +42,7 @@ class UpdateRule:
 
     def __init__(self, rounds: Rounds, inner: torch.optim.Optimizer, ranks: int) -> None:
         self._how, self._is_sgd = rounds, isinstance(inner, torch.optim.SGD)
-        self._rule, self._ranks = _RULE, ranks
+        self.ranks = ranks
 
     @property
     def fills_zeros(self) -> bool:
@@ -54,7 +52,7 @@ class UpdateRule:
     @property
     def decay(self) -> float:
         """The fraction of the residual that is left in the next round."""
-        if self._rule == 1 or self._how.orthogonal_gain is None:
+        if self._how.orthogonal_gain is None:
             return self._how.decay
         return self._how.decay ** min(1, self._how.sync_every / self._gains().decay_steps)
 
@@ -66,16 +64,9 @@ class UpdateRule:
         gain, gains = self._how.orthogonal_gain, self._gains()
         if gain is None:
             return
-        pairs = list(enumerate(zip(flat.split(mean), flat.split(shared), strict=True)))
-        if self._rule == 1:
-            with ExitStack() as stack:
-                for i, pair in pairs:
-                    stack.enter_context(nullcontext() if i in unmasked else _keeping_zeros(*pair))
-                orthogonalize_(mean, flat.shapes, gain)
-            return
         batch_elements = max(1 << 20, flat.count // 32)
-        for i, (part, weights) in pairs:
-            with _without_decay(part, weights) if self._rule > 2 and part.numel() else nullcontext():
+        for i, (part, weights) in enumerate(zip(flat.split(mean), flat.split(shared), strict=True)):
+            with _without_decay(part, weights) if part.numel() else nullcontext():
                 if is_matrix(part):
                     with nullcontext() if i in unmasked else _keeping_zeros(part, weights):
                         add_orthogonalized_(part, gain * gains.mean, gain * gains.orthogonal, batch_elements)
@@ -87,24 +78,23 @@ class UpdateRule:
         if self._is_sgd:
             return _Gains(mean=0.125, orthogonal=0.25, vectors=1.0, decay_steps=128)
         # Adam and its kin divide by a rank's own noise, so their mean shrinks with the root of the number of ranks.
-        total = math.sqrt(min(max(self._ranks, _FEW_RANKS), _MANY_RANKS) / _FEW_RANKS)
+        total = math.sqrt(min(max(self.ranks, _FEW_RANKS), _MANY_RANKS) / _FEW_RANKS)
         # On two ranks the whole gain overshoots at a tuned learning rate, while half of it is too short to fine-tune.
-        share = 1 - 0.1 * max(_FEW_RANKS - self._ranks, 0) if self._rule > 2 else 1.0
+        share = 1 - 0.1 * max(_FEW_RANKS - self.ranks, 0)
         return _Gains(mean=0.25, orthogonal=share * (total - 0.25), vectors=1.5, decay_steps=16)
 
     def state_dict(self) -> dict[str, int]:
-        """What lets a resumed run continue by the same rule."""
-        return {"rule": self._rule, "ranks": self._ranks}
+        """What lets a resumed run continue with the same gains."""
+        return {"rule": _RULE, "ranks": self.ranks}
 
     def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
         saved.whole("ranks")
-        if not 1 <= saved.whole("rule") <= _RULE:
+        if saved.whole("rule") != _RULE:
             raise saved.wrong("rule", f"1 to {_RULE}")
 
-    def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """state: None for layouts before 4."""
-        self._rule, self._ranks = (state["rule"], state["ranks"]) if state else (1, self._ranks)
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.ranks = state["ranks"]
 
 
 @contextmanager

@@ -14,8 +14,8 @@ import torch
 from ...comm import Communicator
 from ...training.gradients.auto.auto_codec import read_choice
 from ...training.gradients.auto.candidates import Choice
-from ...training.gradients.compressor import Compressor, read_entry
-from ...training.gradients.saved import by_key, by_name, header, inherited, read_hook_states
+from ...training.gradients.compressor import Compressor
+from ...training.gradients.saved import by_key, by_name, header, inherited, read_residuals
 from ...training.gradients.store import FeedbackStore
 from ...training.state.checkpoint import entries_of, warn_of_loss
 from ...training.state.state_dicts import Entries
@@ -92,8 +92,8 @@ def read_carried(
     if kept and not parts:
         warn_of_loss(_WHO, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
     if not buckets or not parts:
-        return Carried(0, {}, {}, read_entry(None))
-    saved = read_hook_states(comm.rank, comm.size, kept, [part.state for part in parts], kept, _WHO)
+        return Carried(0, {}, {}, {})
+    saved = read_residuals(comm.rank, comm.size, kept, [part.state for part in parts], kept, _WHO)
     residuals = inherited(comm.rank, comm.size, saved, "residuals")
     return Carried(max(state["step"] for state in saved), residuals, lags, saved[0]["feedback"], read_choice(parts[0]))
 

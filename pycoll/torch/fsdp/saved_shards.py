@@ -25,7 +25,7 @@ def with_own_shards(
 
     named: the model's FSDPParams. whole, sharded: the names that have a residual of each kind.
     """
-    entries = entries_of({"shard_residuals": {}, **state}, rank)
+    entries = entries_of(state, rank)
     saved = entries.part("shard_residuals")
     names = match_names(map(str, saved.state), named)
     residuals, own, lost = dict(state["residuals"]), {}, []

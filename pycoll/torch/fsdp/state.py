@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from ...base.arguments import check_number
+from ...base.migrations import lift_fsdp
 from ...codec import Codec
 from ...errors import Error, InvalidArgument, MismatchError
 from ...runtime.messages.agreement import agreement
@@ -30,9 +31,9 @@ from ...training.gradients.argument import (
 from ...training.gradients.attached import ModelFeedback
 from ...training.gradients.auto.auto_codec import read_choice
 from ...training.gradients.compression import Compression
-from ...training.gradients.saved import header, inherited, read_hook_states
+from ...training.gradients.saved import header, inherited, read_residuals
 from ...training.gradients.warnings import warn_if_sparse
-from ...training.state.checkpoint import check_residuals, entries_of, full_state
+from ...training.state.checkpoint import check_residuals, entries_of, full_state, states_of
 from ...training.state.state_dicts import Entries
 from .buffers import copied_parameters
 from .collectives import AllGather, Passes, ReduceScatter
@@ -75,12 +76,10 @@ class FSDPState(ModelFeedback):
         self._rank, self._ranks = dist.get_rank(), dist.get_world_size()
         self._connections = connections = self._connect(check_number(_WHO, "timeout", timeout, above=0))
         self._who = who
-        self._follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
+        follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
         links = [[connections.link(each) for each in process_groups_of(group)] for _, group in found]
         try:
-            compression, weights, between = self._agree(
-                codec, weight_codec, codec if self._follows_codec else replica_codec
-            )
+            compression, weights, between = self._agree(codec, weight_codec, codec if follows_codec else replica_codec)
         except Error:
             self.close()
             raise
@@ -110,7 +109,8 @@ class FSDPState(ModelFeedback):
             group._pycoll_state, group._pycoll_copied = self, copied  # The caller need not keep the state.
         if self._groups and (compression or between):
             self._attach(module for module, _ in found)
-        self._set_all_reduces(dense=False)
+        for ours in self._groups:
+            set_all_reduce(ours.fsdp, ours.all_reduce)
         for each in [compression] if between == compression else [compression, between]:
             warn_if_sparse(_WHO, self._rank, each, model.parameters())
         journal().systems.add(self)
@@ -129,7 +129,6 @@ class FSDPState(ModelFeedback):
         """Returns this rank's residuals by parameter name. They differ between ranks, so each rank saves its own."""
         state = header(self._rank, self._ranks, max((group.passes.count for group in self._groups), default=0))
         state |= {key: {} for key in ("steps", "scales", "residuals", "shards", "shard_scales", "shard_residuals")}
-        state["dense_replicas"] = self._dense_replicas
         for group in self._groups:
             names = group.names.values()
             state["feedback"] = group.residuals.compressor.state_dict(has_scale=False)
@@ -159,10 +158,10 @@ class FSDPState(ModelFeedback):
         whole = {name for group in self._groups for name in group.residuals.names_with_feedback()}
         sharded = {name for group in self._groups for name in group.shard_residuals.names_with_feedback()}
         kept = {name: torch.empty(named[name]._orig_size, device="meta") for name in whole}
-        saved = read_hook_states(rank, ranks, kept, states, named, _WHO)
+        saved = read_residuals(rank, ranks, kept, [lift_fsdp(state) for state in states_of(states)], named, _WHO)
         if not any(state["residuals"] for state in saved):  # Otherwise missing ranks have been reported.
             check_residuals(_WHO, rank, ranks, [each | {"residuals": each.get("shard_residuals")} for each in saved])
-        first = entries_of({"shard_scales": {}, **saved[0]}, rank)
+        first = entries_of(saved[0], rank)
         progress = [_progress(first, next(iter(group.names.values()))) for group in self._groups]
         mine = [with_own_shards(each, rank, named, whole, sharded) for each in saved if each["rank"] % ranks == rank]
         residuals, shards = (inherited(rank, ranks, mine, key) for key in ("residuals", "shard_residuals"))
@@ -172,8 +171,6 @@ class FSDPState(ModelFeedback):
             group.passes.count = count
             group.residuals.load(residuals, scale if saved[0]["residuals"] else shard_scale, saved[0]["feedback"])
             group.shard_residuals.load(shards, shard_scale, saved[0]["feedback"])
-        # Version 3 had no codec between replicas, and a run continues as it was saved.
-        self._set_all_reduces(dense=self._follows_codec and bool(saved[0].get("dense_replicas", True)))
 
     def close(self) -> None:
         """Closes the communicators, after which the model cannot gather its parameters for a pass."""
@@ -189,11 +186,6 @@ class FSDPState(ModelFeedback):
         else:
             module.set_custom_all_gather(gather)
             module.set_custom_reduce_scatter(scatter)
-
-    def _set_all_reduces(self, *, dense: bool) -> None:
-        self._dense_replicas = dense and any(group.all_reduce for group in self._groups)
-        for group in self._groups:
-            set_all_reduce(group.fsdp, None if dense else group.all_reduce)
 
     def _agree(self, codec: Any, weight_codec: Any, replica_codec: Any) -> list[Compression | None]:
         """What the arguments mean, if they are the same on all ranks of the mesh. Collective."""

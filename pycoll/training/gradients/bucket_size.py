@@ -40,7 +40,7 @@ def bucket_bytes(model_bytes: int, least: int = MIB, *, is_cpu: bool = True) -> 
     return max(min(model_bytes // _BUCKETS, _MOST_ON_CPU if is_cpu else DEFAULT_BYTES), least)
 
 
-def former_auto_bytes(model_bytes: int, latency_seconds: float) -> int | None:
-    """The rule of "auto" up to 0.6.0, for its checkpoints and for scripts that give a size. None keeps that size."""
+def auto_bytes(model_bytes: int, latency_seconds: float, most: int) -> int:
+    """For the buckets of "auto" that bucket_bytes() does not size: an eighth of the model on a near link, or `most`."""
     small = max(model_bytes // 8, MIB)
-    return small if latency_seconds < min(0.002 * small / MIB, 0.008) else None
+    return min(small, most) if latency_seconds < min(0.002 * small / MIB, 0.008) else most

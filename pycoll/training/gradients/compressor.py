@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...codec.factored_bucket import FIRST_RULE, LATEST_RULE
+from ...codec.factored_bucket import LATEST_RULE
 from ...codec.feedback import Feedback
 from ...codec.parse import named
 from ...comm import Communicator
@@ -16,13 +16,13 @@ from .auto.auto_codec import AutoCodec
 from .auto.candidates import AVERAGING, LOW_RANK, Choice, is_muon
 from .auto.link_probe import Workload
 from .compression import Compression
-from .feedback_rule import FEED, FeedbackRule, holds_back, rule_for
+from .feedback_rule import FeedbackRule, holds_back, rule_for
 from .store import FeedbackStore, Tensors, View
 
 if TYPE_CHECKING:
     import torch
 
-VERSION = 2  # It is that of the entry "feedback" in a state dict.
+VERSION = 3  # It is that of the entry "feedback" in a state dict.
 
 
 class Compressor:
@@ -38,8 +38,7 @@ class Compressor:
     """
 
     def __init__(self, compression: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
-        self.compression, self.store, self.feed = compression, FeedbackStore(compression, is_numpy=is_numpy), FEED
-        self.low_rank_rule = LATEST_RULE
+        self.compression, self.store = compression, FeedbackStore(compression, is_numpy=is_numpy)
         self.auto = compression.codec if compression and isinstance(compression.codec, AutoCodec) else None
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
         self.holds_gradients = compression is not None and (bool(compression.momentum) or holds_back(compression.codec))
@@ -125,7 +124,7 @@ class Compressor:
     def rule_at(self, step: int) -> FeedbackRule:
         """For a front end that encodes by itself."""
         codec = self.compression.codec.at(step) if self.compression else None
-        return rule_for(codec, self.feed) if codec else FeedbackRule()
+        return rule_for(codec) if codec else FeedbackRule()
 
     def options(self, feedback: Feedback | None, step: int) -> dict[str, Any]:
         """The arguments that make a collective compress. No other may be using `feedback`."""
@@ -133,8 +132,8 @@ class Compressor:
         if not (self.compression and codec):
             return {}
         if feedback is not None:
-            feedback._set_rule(*rule_for(codec, self.feed))
-            feedback._low_rank_rule = self.low_rank_rule
+            feedback._set_rule(*rule_for(codec))
+            feedback._low_rank_rule = LATEST_RULE
         return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.compression.intra_node}
 
     @property
@@ -257,18 +256,15 @@ class Compressor:
         has_scale: False for a front end that saves its residuals with their scale.
         """
         scale = self.store.scale if has_scale and not self._rolls_back else None
-        rules = {"feed": self.feed, "low_rank": self.low_rank_rule}
-        return {"version": VERSION, **rules, **({"scale": scale} if scale else {})}
+        return {"version": VERSION, **({"scale": scale} if scale else {})}
 
     def auto_entry(self) -> dict[str, Any]:
         """A state dict's entry "auto", or nothing."""
         return {"auto": self.auto.state_dict()} if self.auto else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes what read_entry() returned, after residuals without a loss scale have been loaded."""
-        self.feed, self._undo = state["feed"], None
-        has_factors = self.compression is not None and self.compression.codec.has_encoded_factors
-        self.low_rank_rule = state["low_rank"] if has_factors else LATEST_RULE
+        """Takes what read_entry() returned, or {} for a new run, after unscaled residuals have been loaded."""
+        self._undo = None
         if not self._rolls_back:
             self.store.rescale(state.get("scale"))
 
@@ -280,14 +276,7 @@ def _combined(parts: list[Workload]) -> Workload:
     return largest._replace(sizes=sizes, factorable=factorable, products=products)
 
 
-def read_entry(saved: Entries | None) -> dict[str, Any]:
-    """The checked entry "feedback" of a rank's state. None stands for a new run. Raises InvalidArgument."""
-    if saved is None or "feedback" not in saved.state:
-        # Releases without the entry added all of the residual, and had no low-rank codec.
-        return {"feed": 1.0 if saved else FEED, "low_rank": LATEST_RULE}
+def read_entry(saved: Entries) -> dict[str, Any]:
+    """The checked entry "feedback" of a rank's state. Raises InvalidArgument."""
     entry = saved.part("feedback").versioned(VERSION)
-    if entry.state.get("version", 1) == 1:  # A run without factors has used another codec, and so has no rule to keep.
-        rule = FIRST_RULE if saved.state.get("factors") else LATEST_RULE
-    elif (rule := entry.whole("low_rank")) not in (FIRST_RULE, LATEST_RULE):
-        raise entry.wrong("low_rank", f"{FIRST_RULE} or {LATEST_RULE}")
-    return {key: entry.positive(key) for key in ("feed", *({"scale"} & entry.state.keys()))} | {"low_rank": rule}
+    return {"scale": entry.positive("scale")} if "scale" in entry.state else {}

@@ -15,9 +15,9 @@ _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
 _SIGN_BOUND = 256.0  # Signs carry a large element only once the residual has raised the scale of its whole block.
 _SAMPLE = 4096  # So many elements show a codec's bits.
 
-#: From two bits on, Elias adds this share of the residual, and keeps the rest for later. That spreads each error over
-#: several steps, so that it inflates Adam's second moment less.
-FEED = 0.25
+# From two bits on, Elias adds this share of the residual, and keeps the rest for later. That spreads each error over
+# several steps, so that it inflates Adam's second moment less.
+_FEED = 0.25
 
 
 class FeedbackRule(NamedTuple):
@@ -32,15 +32,15 @@ def holds_back(codec: Codec) -> bool:
     return codec.is_sparse or (codec.needs_matrices and not codec.bounds_residual) or codec.is_sign_only
 
 
-def rule_for(codec: Codec, feed: float) -> FeedbackRule:
-    """feed: this run's, for Elias."""
+def rule_for(codec: Codec) -> FeedbackRule:
+    """The rule by which training feeds this codec's residual back."""
     if codec.bounds_residual:  # The share is that of its narrow matrices.
-        return FeedbackRule(_BOUND, feed)
+        return FeedbackRule(_BOUND, _FEED)
     if codec.is_lossless or codec.is_sparse or codec.needs_matrices:
         return FeedbackRule()
     if codec.is_sign_only:
         return FeedbackRule(_SIGN_BOUND)
     if isinstance(codec, Elias) and not codec.wants_rotation:
-        return FeedbackRule(_BOUND, feed)
+        return FeedbackRule(_BOUND, _FEED)
     is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE) >= _SAMPLE
     return FeedbackRule(_FINE_BOUND if is_fine else _BOUND)

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 import torch
 
+from ...base.migrations import lift_feedback, lift_hook
 from ...errors import InvalidArgument
 from ..state.checkpoint import (
     check_rank,
@@ -80,7 +81,8 @@ def read_feedback(
     """
     who = "DistributedOptimizer"
     wholes = [entries_of(state, comm.rank) for state in states]
-    parts = [whole.part("pycoll").versioned() for whole in wholes if "pycoll" in whole.state]
+    ours = [whole for whole in wholes if "pycoll" in whole.state]
+    parts = [whole.within("pycoll", lift_feedback(whole.get("pycoll"))).versioned() for whole in ours]
     check_torch_state(wholes[0])
     compressed = {names[parameter]: parameter for view in store.views for parameter in view.layout.keys}
     kept = {"residuals": {}, "velocities": by_name(store.dense_velocities, names), "seen": compressed}
@@ -96,18 +98,28 @@ def read_feedback(
     return saved
 
 
-def read_hook_states(
-    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any, own: Collection[str], who: str = "state"
+def read_residuals(
+    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Sequence[Any], own: Collection[str], who: str
 ) -> list[dict[str, Any]]:
-    """As read_feedback(), of what the hook's load_state_dict() got. kept: the parameters that have residuals; own:
-    the names of all. who: opens warnings."""
-    parts = [entries_of(each, rank).versioned() for each in states_of(states)]
+    """As read_feedback(), of ranks' states that have no optimizer's state around them.
+
+    kept: the parameters that have residuals. own: the names of all. who: opens warnings.
+    """
+    parts = [entries_of(lift_feedback(state), rank).versioned() for state in states]
     saved = _read(who, rank, parts, {"residuals": kept})
     for state, part in zip(saved, parts, strict=True):
-        state.update(factors=_factors(part, own), buckets=_buckets(part, own))
-        state["passes"] = part.whole("passes") if "passes" in part.state else part.whole("step")
+        state["factors"] = _factors(part, own)
     check_residuals(who, rank, ranks, saved)
     return saved
+
+
+def read_hook_states(
+    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any, own: Collection[str]
+) -> list[dict[str, Any]]:
+    """As read_residuals(), of what the hook's load_state_dict() got."""
+    saved = read_residuals(rank, ranks, kept, [lift_hook(state) for state in states_of(states)], own, "state")
+    parts = [entries_of(state, rank) for state in saved]
+    return [{**part.state, "buckets": _buckets(part, own), "passes": part.whole("passes")} for part in parts]
 
 
 def _read(
@@ -154,8 +166,8 @@ def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
 
 
 def _buckets(part: Entries, own: Collection[str]) -> list[list[str]]:
-    """This model's names in each of the hook's buckets, which are optional."""
-    saved = part.state.get("buckets", [])
+    """This model's names in each of the hook's buckets."""
+    saved = part.get("buckets")
     if not isinstance(saved, list) or not all(
         isinstance(names, list) and all(isinstance(name, str) for name in names) for names in saved
     ):
@@ -188,19 +200,17 @@ def inherited(rank: int, ranks: int, states: Sequence[dict[str, Any]], key: str)
 
 
 def worker_residuals(
-    saved: Sequence[Mapping[str, Any]], rank: int, workers: Sequence[int], *, are_all: bool, averages: bool
+    saved: Sequence[Mapping[str, Any]], rank: int, workers: Sequence[int], *, averages: bool
 ) -> dict[str, torch.Tensor]:
     """What a parameter server's worker takes over, by parameter name. Warns of what is lost.
 
     averages: the servers apply the mean over workers rather than their sum, so it is the mean that has to be preserved.
-    are_all: `saved` has every worker's checkpoint. Layouts 1 and 2 do not name the workers, so a single one of these
-    counts as a checkpoint of the present ones.
     """
     by_rank = {each["rank"]: each["residuals"] for each in saved}
-    before = saved[0].get("workers") or (set(by_rank) if are_all else {*by_rank, *workers})
+    before = saved[0]["workers"]
     mine = sorted(old for old in before if heir_of(old, workers) == rank)
     warn_of_residuals("ParameterServer", rank, [old for old in mine if old not in by_rank])
-    weight = (len(workers) if averages else 1) / (len(before) if saved[0].get("averages", averages) else 1)
+    weight = (len(workers) if averages else 1) / (len(before) if saved[0]["averages"] else 1)
     return _weighted_sum((by_rank.get(old, {}), weight) for old in mine)
 
 
@@ -231,4 +241,4 @@ def load_feedback(comm: Position, compressor: Compressor, names: Names, states: 
     store.load_factors(by_key(states[0]["factors"], names) if states else {})
     for view in store.views:
         view.step = max((state["step"] for state in states), default=0)
-    compressor.load_state_dict(states[0]["feedback"] if states else read_entry(None))
+    compressor.load_state_dict(states[0]["feedback"] if states else {})

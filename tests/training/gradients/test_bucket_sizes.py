@@ -111,29 +111,37 @@ def test_ddps_buckets_for_a_named_codec(codec, wanted_mib):
     run_group(2, body, backend="gloo")
 
 
-def without_entry(state):
-    """As 0.6.0 wrote it."""
-    state["pycoll"].pop("bucket_size", None)
-    return state
-
-
 @pytest.mark.parametrize("codec", ["sign", "elias:2", "lowrank:0.5"])
-@pytest.mark.parametrize("case", ["an earlier release", "a faster link", "a slower link"])
+@pytest.mark.parametrize("case", ["a faster link", "a slower link"])
 def test_a_run_resumes_with_the_buckets_of_its_checkpoint(link, case, codec):
     def body(comm):
         link(FAST_AND_FAR if case == "a slower link" else SLOW)
-        first = Training(comm, codec, **({"bucket_bytes": 25 * MIB} if case == "an earlier release" else {}))
+        first = Training(comm, codec)
         first.step(0)
         state = copy.deepcopy(first.optimizer.state_dict())
         link(FAST_AND_FAR if case == "a faster link" else SLOW)
         second, third = Training(comm, codec), Training(comm, codec)
-        second.optimizer.load_state_dict(without_entry(state) if case == "an earlier release" else state)
+        second.optimizer.load_state_dict(state)
         assert second.step(1) == first.step(1) == ([1, 1, 1, 1] if case == "a faster link" else [4])
         third.optimizer.load_state_dict(copy.deepcopy(second.optimizer.state_dict()))  # The next one keeps them too.
         assert third.step(2) == second.step(2) == first.step(2)
         assert len({each.gradients() for each in (first, second, third)}) == 1
 
     run_group(3, body, transport="tcp")
+
+
+def test_a_state_without_a_size_takes_that_of_the_link_and_keeps_its_residuals():
+    def body(comm):
+        first, second = Training(comm, bucket_bytes=25 * MIB), Training(comm)
+        assert first.step(0) == [4]
+        state = first.optimizer.state_dict()
+        assert "bucket_size" not in state["pycoll"]  # As in every state of 0.6.0.
+        second.optimizer.load_state_dict(state)
+        loaded = second.optimizer.state_dict()["pycoll"]["residuals"]
+        torch.testing.assert_close(loaded, state["pycoll"]["residuals"], rtol=0, atol=0)
+        assert second.step(1) == [1, 1, 1, 1]
+
+    run_group(2, body, transport="tcp")
 
 
 def test_all_ranks_take_the_buckets_of_a_root_that_alone_has_loaded(link):

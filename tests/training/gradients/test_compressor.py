@@ -1,7 +1,5 @@
 """What the compressor keeps under a GradScaler, and the share of the residual with which Elias resumes."""
 
-import copy
-
 import pytest
 from released import HERE
 
@@ -34,17 +32,6 @@ def train(comm, weights, optimizer, steps, scaler=None):
         scaler.update()
 
 
-def write_sample():
-    """That of version 1 of the entry "feedback". test_low_rank_training.py writes that of version 2."""
-
-    def body(comm):
-        weights, optimizer = make(comm)
-        train(comm, weights, optimizer, range(2), torch.amp.GradScaler("cpu"))
-        return optimizer.full_state_dict()
-
-    torch.save(loopback.run(2, body)[0], SAMPLE)
-
-
 def without_entry(state):
     """As 0.4.0 wrote it."""
     for own in state, *state["pycoll_ranks"]:
@@ -52,45 +39,46 @@ def without_entry(state):
     return state
 
 
-@pytest.mark.parametrize(("change", "feed"), [(lambda state: state, 0.25), (without_entry, 1)])
-def test_a_checkpoint_resumes_with_the_share_that_wrote_it(change, feed):
+def with_whole_share(state):
+    """As 0.7.0 wrote it after resuming from that."""
+    for own in state, *state["pycoll_ranks"]:
+        own["pycoll"]["feedback"] = {"version": 2, "feed": 1.0, "low_rank": 2}
+    return state
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("change", [lambda state: state, without_entry, with_whole_share])
+def test_every_checkpoint_resumes_with_a_quarter_of_its_residual(change, kind):
     state = change(torch.load(SAMPLE))
     residuals = [own["pycoll"]["residuals"]["weights"] for own in state["pycoll_ranks"]]
-    sent = [decode(encode(gradient(rank, 2) + feed * residuals[rank], "elias:2")) for rank in range(2)]
+    sent = [decode(encode(gradient(rank, 2) + residuals[rank] / 4, "elias:2")) for rank in range(2)]
 
     def body(comm):
-        (_, first), (weights, optimizer) = make(comm), make(comm)
+        (_, first), (weights, optimizer) = make(comm, kind=kind), make(comm)
         first.load_state_dict(state)
-        optimizer.load_state_dict(first.state_dict())  # The next checkpoint keeps it too.
+        assert first.state_dict()["pycoll"]["feedback"].keys() <= {"version", "scale"}
+        optimizer.load_state_dict(comm.broadcast_object(first.full_state_dict(), 0))
         train(comm, weights, optimizer, [2])
         assert weights.flatten().equal(-torch.as_tensor(sent[0] + sent[1]) / 2)
 
     loopback.run(2, body)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_all_ranks_take_the_share_of_the_one_that_has_loaded(kind):
-    def body(comm):
-        _, optimizer = make(comm, kind=kind)
-        state = copy.deepcopy(optimizer.state_dict())
-        state["pycoll"]["feedback"]["feed"] = 0.75
-        if comm.rank == 0:
-            optimizer.load_state_dict(state)
-        optimizer.broadcast_state()
-        assert optimizer.state_dict()["pycoll"]["feedback"]["feed"] == 0.75
-
-    loopback.run(2, body)
-
-
 @pytest.mark.parametrize(
-    ("key", "value", "words"),
-    [("version", 3, "upgrade pycoll"), ("feed", "x", "feedback.feed"), ("low_rank", 3, "feedback.low_rank")],
+    ("entry", "words"),
+    [
+        ({"version": 4}, "upgrade pycoll"),
+        ({"version": True}, "its version is True"),
+        ({"version": 3, "scale": "x"}, "feedback.scale"),
+        ({"version": 1, "feed": 0.25, "scale": 0}, "feedback.scale"),
+        (None, "'pycoll.feedback' is None"),
+    ],
 )
-def test_a_newer_or_damaged_entry_is_refused(key, value, words):
+def test_a_newer_or_damaged_entry_is_refused(entry, words):
     def body(comm):
         _, optimizer = make(comm)
         state = optimizer.state_dict()
-        state["pycoll"]["feedback"][key] = value
+        state["pycoll"]["feedback"] = entry
         with pytest.raises(pycoll.InvalidArgument, match=words):
             optimizer.load_state_dict(state)
 

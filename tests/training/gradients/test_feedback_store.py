@@ -200,8 +200,9 @@ def test_missing_and_misshapen_residuals_are_reported():
 
 @pytest.mark.parametrize(("averages", "wanted"), [(True, [2, 3]), (False, [4, 6])])
 def test_remaining_workers_take_over_the_mean_or_the_sum(averages, wanted):
-    states = [{"rank": rank, "residuals": {"a": torch.tensor(float(rank))}} for rank in (1, 2, 3, 4)]
-    got = [saved.worker_residuals(states, rank, [4, 2], are_all=True, averages=averages)["a"] for rank in (4, 2)]
+    run = {"workers": [1, 2, 3, 4], "averages": averages}
+    states = [{**run, "rank": rank, "residuals": {"a": torch.tensor(float(rank))}} for rank in run["workers"]]
+    got = [saved.worker_residuals(states, rank, [4, 2], averages=averages)["a"] for rank in (4, 2)]
     assert got == wanted
 
 

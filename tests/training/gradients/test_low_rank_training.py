@@ -237,34 +237,13 @@ def steps_from(state, steps):
     return loopback.run(2, run)[0]
 
 
-def write_sample():
-    state, _ = steps_from(None, range(2))
-    sample = {"state": state, "next": steps_from(state, [2])[1].clone(), "codec": pycoll.PowerSGD(bits=0.5)}
-    torch.save(sample, SAMPLES[max(SAMPLES)])
-
-
-@pytest.mark.parametrize("rule", SAMPLES)
-def test_a_stored_sample_goes_on_from_its_residual_and_factors_by_its_own_rule(rule):
+@pytest.mark.parametrize(("rule", "share"), [(1, 0.6), (2, 0.1)])  # Measured: 0.46 and 0, and 1.1 without the state.
+def test_a_stored_sample_goes_on_from_its_residual_and_factors_by_todays_rule(rule, share):
     saved = torch.load(SAMPLES[rule], weights_only=False)
-    (state, resumed), (_, fresh) = (steps_from(state, [2]) for state in (saved["state"], None))
-    assert (resumed - saved["next"]).norm() < 0.1 * saved["next"].norm() < 0.2 * (fresh - saved["next"]).norm()
-    assert saved["codec"] == pycoll.codec.parse(CODEC) and state["pycoll"]["feedback"]["low_rank"] == rule
-
-
-@pytest.mark.filterwarnings("ignore:.*residuals")
-@pytest.mark.parametrize(("sample", "loaders", "rule"), [("lowrank-1", 1, 1), ("feedback-1", 2, 2)])
-def test_the_rule_is_the_root_s_and_a_run_that_comes_from_another_codec_takes_the_latest(sample, loaders, rule):
-    saved = torch.load(SAMPLES[1].parents[1] / sample / "optimizer.pt", weights_only=False)
-
-    def run(comm):
-        name, shape = ("0", (64, 96)) if "state" in saved and "codec" in saved else ("weights", (64, 64))
-        weight = nn.Parameter(torch.zeros(shape))
-        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD([weight], 0.1), [(name, weight)], comm, codec=CODEC)
-        if comm.rank < loaders:
-            optimizer.load_state_dict(saved["state"] if name == "0" else saved)
-        optimizer.broadcast_state()
-        weight.grad = torch.ones(shape)
-        optimizer.step()
-        assert optimizer.state_dict()["pycoll"]["feedback"]["low_rank"] == rule
-
-    loopback.run(2, run)
+    (_, resumed), (_, fresh) = (steps_from(state, [2]) for state in (saved["state"], None))
+    assert (resumed - saved["next"]).norm() < share * saved["next"].norm() < (fresh - saved["next"]).norm()
+    assert saved["codec"] == pycoll.codec.parse(CODEC)
+    for entry in {"version": 2, "feed": 1.0, "low_rank": 1}, {"version": 3}:
+        for own in saved["state"]["pycoll_ranks"]:
+            own["pycoll"]["feedback"] = entry
+        assert steps_from(saved["state"], [2])[1].equal(resumed)
