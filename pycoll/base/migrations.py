@@ -149,3 +149,55 @@ def serve_pickled_modules() -> None:
 def lift_fields(fields: dict[str, Any]) -> dict[str, Any]:
     """Returns the fields of a pickled Compression under their present names."""
     return {"intra_node" if name == "everywhere" else name: value for name, value in fields.items()}
+
+
+def lift_added_fields(fields: dict[str, Any], blank: object) -> dict[str, Any]:
+    """Returns the fields of a pickled Method or Report, with the values of `blank` for those that it lacks."""
+    return vars(blank) | fields
+
+
+# ---- Federations
+
+
+def lift_federation(state: State) -> dict[str, Any]:
+    """Returns the state of a federation, a deployed server or a party in today's layout. What is damaged stays so."""
+    lifted = {"host": [], "wide": False, **state}
+    for key in ("model", "of"):  # In version 1, all tensors of the arrays have travelled.
+        if _is_before(state.get(key), 2):
+            lifted[key] = {**state[key], "version": 2, "constant": [], "averaged": False}
+    if isinstance(server := state.get("server"), Mapping):
+        lifted["server"] = {"training": {"version": 1, "metrics": {}}, "stops": {"version": 1, "runs": []}, **server}
+    if _is_before(state.get("party"), 2) and "version" in state["party"]:
+        # Version 1 was written only for a codec, which excludes privacy. Its residuals are by round.
+        rounds = {"run": "assumed", "kind": "none", "noise": 0.0, "rate": 1.0, "clients": [], "updates": []}
+        ledger = {"version": 1, "entries": [rounds | {"rounds": 1 + max([0, *state["residuals"]])}]}
+        lifted["party"] = {**state["party"], "version": 2, "ledger": ledger}
+    return lifted
+
+
+def lift_keras_federation(state: dict[str, Any], model: Any, weights: list[Any], parameters: Any) -> dict[str, Any]:
+    """Returns the state with the statistics that 0.6.0 left out, of layers that have the name of a frozen one.
+
+    weights: the model's variables that are exchanged. parameters: their values as a flat array, which fill the gaps.
+    """
+    import numpy as np
+
+    paths = [each.path.rpartition("/") for each in model.non_trainable_weights]
+    frozen, trained = {layer for layer, _, name in paths if name in ("gamma", "beta")}, len(model.trainable_weights)
+    are_stored = [i < trained or each.path.rpartition("/")[0] not in frozen for i, each in enumerate(weights)]
+    places = np.repeat(are_stored, [int(np.prod(each.shape)) for each in weights])
+
+    def filled(array: Any, fill: Any) -> Any:
+        if places.all() or getattr(array, "shape", None) != (places.sum(),):
+            return array
+        whole = fill.astype(np.asarray(array).dtype)
+        whole[places] = np.asarray(array)
+        return whole
+
+    lifted = dict(state)
+    if "parameters" in state:
+        lifted["parameters"] = filled(state["parameters"], parameters)
+    for table in ("optimizer", "residuals"):
+        if isinstance(state.get(table), Mapping):
+            lifted[table] = {key: filled(array, np.zeros(places.size)) for key, array in state[table].items()}
+    return lifted

@@ -15,6 +15,7 @@ import numpy as np
 
 from ..base.arguments import check_whole
 from ..base.logger import log
+from ..base.migrations import lift_federation
 from ..comm import Communicator, init
 from ..comm.internal import disable_default_compression
 from ..errors import InvalidArgument
@@ -272,18 +273,19 @@ class Federation:
 
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another model.
         """
-        saved = Entries("Federation", state, self._rank).versioned()
+        state = self._model.lifted(lift_federation(Entries("Federation", state, self._rank).versioned().state))
+        saved = Entries("Federation", state, self._rank)
         entry, parameters, moments = self._global.read(saved)
         round, asked, count = saved.whole("round"), saved.part("asked"), parameters.size
         rounds = Counter({client: asked.whole(client) for client in asked.state})
         residuals = {}
-        if own := "host" in state and saved.wholes("host", 1 << 31) == self._place:
+        if own := saved.wholes("host", 1 << 31) == self._place:
             kept = saved.part("residuals")
             residuals = {client: kept.array(client, count).astype(np.float32) for client in kept.state}
         if round and not own:
             self._warn_of_residuals(round)
         if self.is_server:
-            is_wide = "wide" in state and saved.flag("wide")
+            is_wide = saved.flag("wide")
             restore(self._ledger, saved, self._coordinator.mechanism(self.method))
             self._coordinator.cohort.is_wide = is_wide
         elif "party_ledger" in state:

@@ -121,8 +121,7 @@ class GlobalModel:
         if self._model.kept and parameters.size == count and ModelEntry.is_long(saved):
             parameters = self._model.kept.added_to(parameters)  # A program has put in only the trained weights.
         entry = ModelEntry.read(saved, self._model, parameters.size)
-        fits = parameters.size in {count, *self._model.lengths()}
-        if not (entry.sizes or fits or (not self._model.layout and self._model.completed(parameters).size == count)):
+        if not (entry.sizes or parameters.size in {count, *self._model.lengths()}):
             raise InvalidArgument(f"Federation: the state has parameters [{parameters.size}], the clients [{count}]")
         moments = saved.part("optimizer")
         return entry, parameters, {name: moments.array(name, parameters.size) for name in moments.state}

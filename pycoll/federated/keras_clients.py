@@ -96,7 +96,7 @@ class KerasClients:
 
     def assign(self, parameters: np.ndarray) -> None:
         """Copies a flat array into the model's weights. Raises InvalidArgument if its length does not fit."""
-        for variable, values in zip(self._weights, self._split(self._completed(parameters)), strict=True):
+        for variable, values in zip(self._weights, self._split(parameters), strict=True):
             variable.assign(values.reshape(variable.shape).copy())
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
@@ -194,26 +194,6 @@ class KerasClients:
         """Its arrays, and their length. A party that has only its own learns its number from the server."""
         is_own = len(data) == 1 and self.count is None and not isinstance(data, Mapping)
         return _arrays_of(data[0 if is_own else client], f"client {client}")
-
-    def _completed(self, array: np.ndarray, *, with_zeros: bool = False) -> np.ndarray:
-        """Fills an array of release 0.6.0 up with the model's statistics, if it lacks some.
-
-        That release took a layer for frozen if a frozen one had the same name.
-        """
-        sizes = [math.prod(each.shape) for each in self._weights]
-        if np.shape(array) == (sum(sizes),):
-            return array
-        paths = [each.path.rpartition("/") for each in self.model.non_trainable_weights]
-        frozen, trained = {layer for layer, _, name in paths if name in ("gamma", "beta")}, self.model.trainable_weights
-        is_there = [
-            i < len(trained) or each.path.rpartition("/")[0] not in frozen for i, each in enumerate(self._weights)
-        ]
-        if np.shape(array) != ((places := np.repeat(is_there, sizes)).sum(),):
-            return array
-        whole = np.zeros(places.size) if with_zeros else self.parameters()
-        whole = whole.astype(np.asarray(array).dtype)
-        whole[places] = array
-        return whole
 
     def _split(self, parameters: np.ndarray) -> list[np.ndarray]:
         *ends, count = np.cumsum([math.prod(each.shape) for each in self._weights]).tolist()

@@ -6,6 +6,7 @@ from dataclasses import KW_ONLY, dataclass, field, fields
 from typing import Any
 
 from ..base.arguments import check_number, check_whole
+from ..base.migrations import lift_added_fields
 from ..codec import Codec
 from ..codec.parse import named
 from ..errors import InvalidArgument
@@ -122,7 +123,7 @@ class Method:
             check_whole("Method", "max_samples", self.max_samples, 1)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(vars(Method()) | state)  # A pickle of an earlier release lacks some fields.
+        vars(self).update(lift_added_fields(state, Method()))
 
     def facts(self) -> dict[str, str]:
         """The settings that ranks must agree on, excluding functions and server-only settings that may be secret."""

@@ -11,7 +11,7 @@ from ..errors import InvalidArgument
 from ..training.state.state_dicts import Entries
 from .shared_model import SharedModel, Sizes
 
-VERSION = 2  # Version 1 has no number, and its arrays have only tensors that travelled.
+VERSION = 2
 
 
 def entry_of(model: SharedModel, *, is_long: bool) -> dict[str, Any]:
@@ -19,11 +19,9 @@ def entry_of(model: SharedModel, *, is_long: bool) -> dict[str, Any]:
     if not (layout := model.layout):
         return {}
     sizes = layout.sizes(layout.with_frozen if is_long else layout.names)
-    entry: dict[str, Any] = {"sizes": sizes, "frozen": layout.digest_without(sizes)}
-    if is_long or layout.learns_all:
-        constant = list(layout.sizes(layout.frozen)) if is_long else []
-        entry |= {"version": VERSION, "constant": constant, "averaged": layout.learns_all}
-    return {"model": entry}
+    constant = list(layout.sizes(layout.frozen)) if is_long else []
+    entry = {"version": VERSION, "sizes": sizes, "frozen": layout.digest_without(sizes)}
+    return {"model": entry | {"constant": constant, "averaged": layout.learns_all}}
 
 
 @dataclass
@@ -53,8 +51,6 @@ class ModelEntry:
                 "Federation: the state belongs to a model with other parameters or other frozen weights, wanted the "
                 "same model; if frozen weights are random, seed torch, or save them with Federation(frozen='shared')"
             )
-        if entry.state.get("version", 1) == 1:
-            return ModelEntry(sizes)
         constant = entry.get("constant")
         if not (isinstance(constant, list) and all(isinstance(name, str) and name in sizes for name in constant)):
             raise entry.wrong("constant", "a list of the state's tensors")

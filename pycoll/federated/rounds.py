@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from ..base.logger import log
+from ..base.migrations import lift_added_fields
 from ..errors import TransportError
 from .aggregate import Accumulator, TooFewUpdates, is_finite
 from .bounds import bounded_samples, bounded_update
@@ -49,7 +50,7 @@ class Report:
     train_metrics: dict[str, float] = field(default_factory=dict)  # over the last epoch of the updates that count
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(vars(Report(0, [])) | state)  # A pickle of an earlier release lacks some fields.
+        vars(self).update(lift_added_fields(state, Report(0, [])))
 
 
 @dataclass

@@ -9,6 +9,7 @@ import numpy as np
 
 from ..base.arguments import check_name
 from ..base.logger import log
+from ..base.migrations import lift_keras_federation
 from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..runtime.messages.agreement import agreement
@@ -141,7 +142,7 @@ class SharedModel:
     def padded(self, array: np.ndarray, sizes: Sizes = None) -> np.ndarray:
         """A residual or an optimizer's moment in the present layout. sizes: of its tensors, if a state names them."""
         if not self.layout:
-            return self._clients._completed(array, with_zeros=True) if self._is_keras else array
+            return array
         if sizes:
             return self.layout.converted(array, sizes)
         return self.layout.widened(array) if self.has_frozen else self.layout.exchanged(array)
@@ -149,11 +150,17 @@ class SharedModel:
     def completed(self, parameters: np.ndarray, sizes: Sizes = None) -> np.ndarray:
         """The parameters in the present layout, with this process's values for the tensors that they lack."""
         if not self.layout:
-            return self._clients._completed(parameters) if self._is_keras else parameters
+            return parameters
         if sizes:
             own = self.completed(self.layout.read(self.layout.at_start))
             return self.layout.converted(parameters, sizes, own.astype(parameters.dtype, copy=False))
         return self.base.added_to(parameters) if self.base and self.has_frozen else self.layout.exchanged(parameters)
+
+    def lifted(self, state: dict[str, Any]) -> dict[str, Any]:
+        """The state after the migrations that need the model."""
+        if not self._is_keras:
+            return state
+        return lift_keras_federation(state, self._clients.model, self._clients._weights, self._clients.parameters())
 
     def lengths(self) -> set[int]:
         """Those that a stored array of this model may have."""

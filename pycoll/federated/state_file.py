@@ -13,6 +13,7 @@ import numpy as np
 
 from ..base.checksums import check_zip
 from ..base.formats import check_version, damaged
+from ..base.migrations import lift_federation
 from ..errors import Error, InvalidArgument
 from ..runtime.security.data_keys import Keys
 from ..runtime.security.encrypted_files import reading, writing
@@ -37,7 +38,7 @@ def write_state(
 
 
 def read_state(path: Path, keys: Keys, rank: int | None, operation: str = "Federation.load") -> dict[str, Any]:
-    """The state dict. Raises InvalidArgument."""
+    """The state dict, in today's layout. Raises InvalidArgument."""
     try:
         with reading(operation, path, keys, _KIND) as stream:
             check_zip(stream)
@@ -59,7 +60,7 @@ def _state_in(entries: Any, operation: str, path: Path, rank: int | None) -> dic
         state[table] = {name.removeprefix(prefix): entries[name] for name in entries if name.startswith(prefix)}
     for table in ("asked", "residuals"):
         state[table] = {int(client): value for client, value in state[table].items()}
-    return {**state, "parameters": entries["parameters"]}
+    return lift_federation({**state, "parameters": entries["parameters"]})
 
 
 def lock_state(path: Path, operation: str) -> IO[bytes]:

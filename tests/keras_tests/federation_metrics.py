@@ -150,5 +150,4 @@ if comm.rank == 0:
     moments = {name: np.asarray(each)[:-16] for name, each in state["optimizer"].items()}
     federation.load_state_dict(state | {"parameters": short, "optimizer": moments})
     assert np.allclose(federation.parameters[:-16], short) and not federation.run(1)[0].void
-    clients.assign(short)
     print("federated")

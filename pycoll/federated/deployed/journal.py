@@ -26,8 +26,8 @@ from .gateway import Gateway, least_of
 from .ledger_file import ledger_path, read_ledger, write_ledger
 
 VERSION = 2  # of the entry "server" in a state file
-STOPS_VERSION = 1  # of its optional entry "stops"
-TRAINING_VERSION = 1  # of its optional entry "training"
+STOPS_VERSION = 1  # of its entry "stops"
+TRAINING_VERSION = 1  # of its entry "training"
 
 
 def was_announced(marker: Path, round: int) -> bool:
@@ -146,11 +146,9 @@ class Journal:
         if self._path:
             own = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
             fields = asdict(report)
-            if metrics := fields.pop("train_metrics"):
-                own["training"] = {"version": TRAINING_VERSION, "metrics": metrics}
+            own["training"] = {"version": TRAINING_VERSION, "metrics": fields.pop("train_metrics")}
             own |= {"present": self._present, "report": fields}
-            if self._stops:
-                own["stops"] = {"version": STOPS_VERSION, "runs": [[*key, end] for key, end in self._stops.items()]}
+            own["stops"] = {"version": STOPS_VERSION, "runs": [[*key, end] for key, end in self._stops.items()]}
             write_state(self._path, state | {"server": own}, self._keys, None, "Server")
 
     def _take(self, own: Any) -> Report:
@@ -167,10 +165,9 @@ class Journal:
             report.client_metrics = {int(client): means for client, means in report.client_metrics.items()}
             counted, present = [int(own["counted"][client]) for client in range(len(parties))], own["present"]
             present = [client for client in range(len(parties)) if client in present]
-            training = own.get("training", {"version": TRAINING_VERSION, "metrics": {}})
+            training, stops = own["training"], own["stops"]
             check_version("Server", self._path, training["version"], TRAINING_VERSION)
             report.train_metrics = {name: float(value) for name, value in training["metrics"].items()}
-            stops = own.get("stops", {"version": STOPS_VERSION, "runs": []})
             check_version("Server", self._path, stops["version"], STOPS_VERSION)
             self._stops = {(int(run), int(goal)): int(end) for run, goal, end in stops["runs"]}
         except InvalidArgument:

@@ -19,7 +19,6 @@ from ...errors import Error, InvalidArgument
 from ...runtime.security.data_keys import Keys
 from ...training.state.state_dicts import Entries
 from ..ledger import Counts, Ledger, counts_in
-from ..privacy import NO_PRIVACY
 from ..schema import Schema
 from ..state_file import lock_state, read_state, write_state
 from .deployment import Party, path_of
@@ -42,8 +41,6 @@ class PartyState:
         counts = self._read(self._path) if self._path and self._path.exists() else Counts()
         own = weakref.proxy(self)  # A cycle would keep the file locked after the federation is gone.
         self.ledger = Ledger(counts, lambda ledger: own._store(ledger))
-        if counts is None:  # Version 1 was written only for a codec, which excludes privacy.
-            self.ledger.assume(NO_PRIVACY, 1 + max([0, *self._by_round]), {})
         if schema.method.privacy:
             self.ledger.warn_of_assumption()
 
@@ -64,18 +61,18 @@ class PartyState:
             self._by_round[round] = residual
         self._write(self.ledger.state_dict())
 
-    def _read(self, path: Path) -> Counts | None:
-        """Takes the residuals, and returns the ledger's counts if the file has a ledger."""
-        state = read_state(path, self._keys, None, "Party")
+    def _read(self, path: Path) -> Counts:
+        """Takes the residuals, and returns the ledger's counts."""
+        state = self._schema.model.lifted(read_state(path, self._keys, None, "Party"))
         own, self._by_round = state.get("party"), state["residuals"]
         if not isinstance(own, dict) or own.get("name") != self._party:
             raise InvalidArgument(f"Party: {path} is not a state of party {self._party!r}, wanted one or a new file")
-        version = check_version("Party", path, own.get("version"), VERSION)
+        check_version("Party", path, own.get("version"), VERSION)
         layouts = {(each.dtype.name, each.shape) for each in self._by_round.values()}
         counts = {self._schema.count, *self._schema.model.lengths()}
         if self.has_feedback and layouts - {("float32", (count,)) for count in counts}:
             raise InvalidArgument(f"Party: {path} belongs to a different model, wanted {self._schema.count} parameters")
-        return counts_in(Entries(f"Party: {path}", own).part("ledger")) if version > 1 else None
+        return counts_in(Entries(f"Party: {path}", own).part("ledger"))
 
     def _write(self, ledger: dict[str, Any]) -> None:
         if self._path:
