@@ -54,7 +54,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     what.add_argument(
         "--from", dest="model", metavar="FILE.py:FUNCTION", help="returns a torch model or (model, optimizer)"
     )
-    add("--codecs", metavar="A,B", help=f"codecs to compare (default {CODECS})")
+    add("--codecs", default=CODECS, metavar="A,B", help=f"codecs to compare (default {CODECS})")
     add("--methods", metavar="A,B", help="local methods to compare, or none; default: all, but none with --codecs")
     add("--optimizer", metavar="NAME", help="adamw, sgd, muon, ...: selects the quality benchmark (default adamw)")
     add("--compute", type=values.duration, default=0.0, metavar="S", help="compute time per step, in seconds")
@@ -77,7 +77,7 @@ def main(args: argparse.Namespace) -> int:
         raise CommandError(HOW)
     check(args)
 
-    codecs, methods = codecs_of(CODECS if args.codecs is None else args.codecs), methods_of(args)
+    codecs, methods = codecs_of(args.codecs), methods_of(args)
     with init() as comm:
         disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         if comm.rank == 0:
@@ -194,7 +194,7 @@ def codecs_of(names: str) -> dict[str, Codec]:
 def methods_of(args: argparse.Namespace) -> list[evidence.Result]:
     known = evidence.local_methods()
     if args.methods is None:
-        return known if args.codecs is None else []
+        return known if args.codecs == CODECS else []
     wanted = {name.lower() for name in values.names(args.methods)}
     names = sorted({method.method.lower() for method in known})
     if not wanted or wanted - {*names, "none"}:
