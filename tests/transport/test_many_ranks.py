@@ -39,7 +39,7 @@ def packets_sent():
 def test_a_rank_of_64_holds_and_sends_by_the_logarithm():
     """Each of 6 distances has two neighbours. A descriptor or a message for each of 63 peers would not fit.
 
-    The exception is a quantizer's default, which sends straight to the owners of chunks so that it encodes only twice.
+    The exception is a quantizer, which sends straight to the owners of chunks so that it encodes only twice.
     """
     inherited = len(descriptors())
 
@@ -56,7 +56,6 @@ def test_a_rank_of_64_holds_and_sends_by_the_logarithm():
 
         assert 6 <= packets_of(2) <= 4 * 6
         assert 6 <= packets_of(1 << 13) <= 7 * 6
-        assert 6 <= packets_of(1 << 14, codec="int8", algo="circulant") <= 7 * 6
         assert (held := len(descriptors())) - inherited < 63
         comm.barrier()
         assert 16 <= packets_of(1 << 14, codec="int8") <= 7 * 6  # It has 16 chunks.
