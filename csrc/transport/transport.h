@@ -73,7 +73,7 @@ class Transport {
   // Whose memory it can send from and receive into.
   virtual bool takes(Device device) const { return device.is_host(); }
   // Seconds that a message takes there and back between the farthest ranks, the same on all; 0: too short to matter.
-  // Released sums depend on it, so it is not rounded, and over MPI it is 0.
+  // The order of some sums depends on it. Over MPI it is 0.
   virtual double round_trip() const { return 0; }
   // What the defaults and the lengths of segments follow.
   virtual LinkSpeed speed() const { return speed_; }

@@ -247,7 +247,7 @@ TEST("short calls send no more messages than with one rank on each host") {
       const jobs::Job job = run_dense(cluster, kind, dtype, ReduceOp::sum, bytes, uneven);
       run_dense(single, kind, dtype, ReduceOp::sum, bytes, uneven);
       int bound = single.load(single.hosts).messages;
-      if (kind == Kind::allreduce && bytes > 4 << 10) {  // Leaders keep their released order, which is pairwise's.
+      if (kind == Kind::allreduce && bytes > 4 << 10) {  // Leaders sum in pairwise's order.
         run_dense(single, kind, dtype, ReduceOp::sum, bytes, uneven, Algo::pairwise);
         bound = std::max(bound, single.load(single.hosts).messages);
       }

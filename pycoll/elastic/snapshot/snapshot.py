@@ -100,8 +100,6 @@ class Snapshot:
         **others: Any,
     ) -> None:
         comm = init() if comm is None else comm
-        if hasattr(encrypt, "state_dict"):  # Before it was an argument, this could name one of the others.
-            others, encrypt = others | {"encrypt": encrypt}, None
         given = {"model": model, "optimizer": optimizer, "data": data, **others}
         self._things = {what: thing for what, thing in given.items() if thing is not None}
         with agreement(comm, "Snapshot") as facts:

@@ -234,8 +234,7 @@ def test_snapshots_are_on_record(tmp_path):
 
     def body(rank):
         model = torch.nn.Linear(2, 2)
-        # A released program may have given this name to an object that is saved.
-        for folder, encrypt in (("plain", torch.nn.Linear(1, 1)), ("encrypted", bytes(32))):
+        for folder, encrypt in (("plain", None), ("encrypted", bytes(32))):
             with closing(kind(model, directory=tmp_path / folder, encrypt=encrypt)) as snapshot:
                 snapshot.save(7)
                 assert snapshot.load() == 7
