@@ -118,8 +118,8 @@ def main() -> None:
             line = rank_command("run.py", "secure", *sys.argv[1:], "--folder", folder)
             sys.exit(os.spawnvpe(os.P_WAIT, line[0], line, env))
     cli.main(["keys", "ca", str(args.folder / "ca")])
-    cli.main(["keys", "issue", str(args.folder / "own"), "--party", "bench", "--ca", str(args.folder / "ca")])
     own = args.folder / "own"
+    cli.main(["keys", "issue", str(own), "--party", "bench", "--role", "member", "--ca", str(args.folder / "ca")])
     results = [result for rate in SIZES for result in run_forks(range(2), partial(run_rank, rate, own), 300, rate)[0]]
     print(f"\n{openssl_version()}, {CIPHER}; microseconds")
     print(tabulate([{"rate": each["rate"], "bytes": each["bytes"], **each["us"]} for each in results], "keys"))

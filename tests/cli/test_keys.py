@@ -92,3 +92,22 @@ def test_a_renewal_keeps_the_role_and_revives_no_revoked_key(tmp_path):
     keys("revoke", "olga", "--ca", tmp_path / "ca")
     assert "is revoked" in refusal("sign", tmp_path / "olga", "--ca", tmp_path / "ca", "--new-key")
     assert "role observer" in keys("issue", tmp_path / "new", "--party", "olga", "--ca", tmp_path / "ca")
+
+
+@pytest.mark.parametrize("has_folder", [True, False], ids=["a CA's folder", "a secret"])
+def test_a_new_party_is_a_client_whatever_comes_with_its_request(tmp_path, monkeypatch, has_folder):
+    def issue(folder, party, *words):
+        return keys("issue", tmp_path / folder, "--party", party, *words, *["--ca", tmp_path / "ca"] * has_folder)
+
+    monkeypatch.setenv("PYCOLL_SECRET", SECRET)
+    keys("ca", tmp_path / "ca")
+    assert "role client" in issue("new", "new")
+    for role in ("member", "admin", "observer"):
+        issue(role, role, "--role", role, "--days", "1e-9")
+        assert f"role {role}" in issue(role, role)
+    parties(tmp_path / "other", fred="admin")
+    assert "role client" in issue("other/fred", "fred")
+    if not has_folder:  # A folder knows the party's key, and refuses another.
+        shutil.copy(tmp_path / "admin/cert.pem", tmp_path / "new")
+        assert "role client" in issue("new", "admin")
+    assert "role client" in issue("admin", "renamed")

@@ -16,7 +16,7 @@ from released import folders_with
 from support.federations import NAMES, Deployment, Waves, identities, simulated
 from support.namespaces import Hosts, missing
 from support.ports import listening
-from support.secure_jobs import command, last_words
+from support.secure_jobs import command, last_words, parties
 from support.waiting import NEVER, Flags, until
 from workers.federated_ranks import Alone
 
@@ -95,9 +95,7 @@ def test_replies_wait_in_files_and_not_in_memory(keys, tmp_path, monkeypatch, en
     for module in (channel, reply_store):
         monkeypatch.setattr(module, "PIECE", 1 << 15)
     trained, names = Flags(), [f"party{number}" for number in range(20)]
-    assert command("keys", "ca", tmp_path / "ca")[0] == 0
-    for name in ("server", *names):
-        assert command("keys", "issue", tmp_path / name, "--party", name, "--ca", tmp_path / "ca")[0] == 0
+    parties(tmp_path, server="member", **dict.fromkeys(names, "client"))
 
     class Many(Waves):
         count = 250_000

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from support.federations import NAMES, Deployment, Waves, identities, simulated
 from support.secure_jobs import keys as keys_command
-from support.secure_jobs import last_words
+from support.secure_jobs import last_words, parties
 from support.waiting import DEADLINE, NEVER, Flags, until
 
-from pycoll import codec, federated
+from pycoll import InvalidArgument, codec, federated
 from pycoll.federated import Method
 from pycoll.federated.deployed import channel, session
 from pycoll.federated.deployed.channel import Channel, Header
@@ -238,6 +238,42 @@ def test_a_party_believes_no_other_party(keys, tmp_path):
         site.fork("b", pose_as_server)
         site.join("a")
         assert "party 'b' with the role client may not be a member" in last_words(site.end("a"))
+
+
+@pytest.mark.parametrize(
+    ("role", "join"),
+    [("member", None), ("admin", None), ("client", ["member", "client"]), ("member", ["party:server", "party:a"])],
+)
+def test_a_party_that_could_pass_as_the_server_must_name_it(tmp_path, role, join):
+    parties(tmp_path, a=role)
+    if join:
+        (tmp_path / "a/policy.json").write_text(json.dumps({"join": join}))
+    with pytest.raises(InvalidArgument, match=r'could pass as the server.*"party:NAME".*a/policy\.json'):
+        federated.Federation(Waves(), deployment=federated.Party("127.0.0.1:1", tmp_path / "a"))
+
+
+def test_members_take_only_the_server_that_their_policy_names(tmp_path):
+    class One(Waves):
+        def __len__(self):
+            return 1
+
+    parties(tmp_path, server="member", a="member", b="member")
+    for name in "server", "a":
+        (tmp_path / name / "policy.json").write_text('{"join": ["party:server"]}')
+    with Deployment(tmp_path, tmp_path, rounds=1, parties=["a"], host="127.0.0.1") as site:
+        other = federated.Server(site.port, ["a"], tmp_path / "b", host="127.0.0.1")
+        site.fork("b", lambda: federated.Federation(Waves(), deployment=other).run(1))
+        site.join("a")
+        assert "party 'b' with the role member may not be a member" in last_words(site.end("a"))
+    with Deployment(tmp_path, tmp_path, rounds=1, parties=["a"], host="127.0.0.1", clients=One) as site:
+        site.serve()
+        site.join("a")
+        assert site.finish("a").reports[0].reported == [0]
+
+
+def test_a_server_with_a_clients_certificate_is_told_the_role(keys):
+    with pytest.raises(InvalidArgument, match=r"Server: party 'a' with the role client .* --role member$"):
+        federated.Federation(Waves(), deployment=federated.Server(1, ["b"], keys / "a"))
 
 
 @pytest.mark.parametrize("downlink", ["bf16", "fp16", "fp8", "int8", "int4"])

@@ -5,9 +5,11 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import NameOID
 
 from ...base.logger import counted
@@ -46,7 +48,7 @@ def add_parsers(actions: argparse._SubParsersAction) -> None:
             "--role",
             type=str.lower,
             choices=ROLES,
-            help="the certificate's role (default: that of the party's last certificate, else member)",
+            help="member for a job's ranks or a federation's server (default: the party's last role, else client)",
         )
         add("--days", type=_days, default=90, help="validity in days (default: 90)")
         add("--new-key", action="store_true", help="sign even if the party has a certificate for another key")
@@ -79,7 +81,7 @@ def sign(args: argparse.Namespace) -> None:
     kept, authority = _authority(args.ca)
     if kept:
         _check_key(kept, party, certificates.fingerprint(asked.public_key()), is_new=args.new_key)
-    role = args.role or _former_role(kept, party, path.parent / CERTIFICATE)
+    role = args.role or _default_role(kept, authority, asked, path.parent / CERTIFICATE)
     certificate = authority.issue(asked.public_key(), party, role, args.days)
     results = {AUTHORITY: authority.chain}
     if kept:
@@ -127,13 +129,22 @@ def _check_key(kept: AuthorityFolder, party: str, key: str, *, is_new: bool) -> 
         raise CommandError(f"party {party!r} has a certificate for another key; if both are its own, add --new-key")
 
 
-def _former_role(kept: AuthorityFolder | None, party: str, present: Path) -> str:
-    """A renewal keeps the role. A certificate that comes with the request can only lower it."""
-    if kept:
-        former = kept.issued_to(party) or kept.issued_to(party, revoked=True)
-        return certificates.identity_of(former[-1]).role if former else "member"
-    role = certificates.identity_of(certificates.read_certificate("keys", present)).role if present.exists() else ""
-    return role if role in ("client", "observer") else "member"
+def _default_role(kept: AuthorityFolder | None, authority: Authority, asked: Any, present: Path) -> str:
+    """A renewal keeps the role, and a new party is a client.
+
+    A secret keeps no records, so the certificate beside the request counts, if this CA has signed it for that key.
+    """
+    party = certificates.attribute(asked, NameOID.COMMON_NAME)
+    if kept and (former := kept.issued_to(party) or kept.issued_to(party, revoked=True)):
+        return certificates.identity_of(former[-1]).role
+    if not present.exists():
+        return "client"
+    who = certificates.identity_of(certificates.read_certificate("keys", present))
+    if not kept and who.party == party and who.certificate.public_key() == asked.public_key():
+        with suppress(InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError):
+            who.certificate.verify_directly_issued_by(authority.certificate)  # It may have expired.
+            return who.role
+    return "observer" if who.role == "observer" else "client"
 
 
 def _write_request(folder: Path, party: str) -> Path:

@@ -84,7 +84,9 @@ class Guard:
         if who.party in self.evicted:
             return Denial("evicted", f"party {who.party!r} was evicted")
         if not any(self.policy.allows(who, action) for action in actions):
-            return Denial("role", f"{who} may not {_VERBS[actions[0]]}")
+            lacks_role = actions[0] == "join" and "member" in self.policy.join and who.role not in self.policy.join
+            remedy = "; wanted a certificate that is signed with --role member" * lacks_role
+            return Denial("role", f"{who} may not {_VERBS[actions[0]]}{remedy}")
         return None
 
     def suspension(self, who: Identity) -> Denial | None:

@@ -55,7 +55,7 @@ def running(tmp_path_factory):
     """It is to go on with the same members whatever a test does."""
     folder = tmp_path_factory.mktemp("job")
     parties(folder, mallory="member")
-    keys("issue", folder / "old", "--party", "old", "--ca", folder / "ca", "--days", "1e-9")
+    keys("issue", folder / "old", "--party", "old", "--role", "member", "--ca", folder / "ca", "--days", "1e-9")
     keys("revoke", "mallory", "--ca", folder / "ca")
     parties(folder / "elsewhere", fred="member")
     shutil.copytree(folder / "elsewhere/fred", folder / "trusting")
@@ -79,7 +79,7 @@ def running(tmp_path_factory):
         ("trusting", "it trusts another authority", "foreign", "fred"),
         ("elsewhere/fred", "its certificate is from another authority", "foreign", None),
         ("olga", "party 'olga' with the role observer may not be a member", "role", "olga"),
-        ("cleo", "party 'cleo' with the role client may not be a member", "role", "cleo"),
+        ("cleo", "client may not be a member; wanted a certificate that is signed with --role member", "role", "cleo"),
         ({"SECURE": 1, "SECRET": "a guess"}, "or it has another PYCOLL_SECRET", "foreign", None),
         ({"SECRET": "a guess"}, "it is secure, and this process is not", "clear", None),
     ],

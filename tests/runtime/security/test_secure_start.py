@@ -107,13 +107,17 @@ def test_a_store_gets_nothing_secret(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("flaw", "sentence"),
     [
-        ("role", "init: rank 1 cannot be a member: party 'bob' with the role observer may not be a member"),
+        (
+            "role",
+            "init: rank 1 cannot be a member: party 'bob' with the role client may not be a member; wanted a "
+            "certificate that is signed with --role member",
+        ),
         ("revoked", "init: rank 1 cannot be a member: the certificate of party 'bob' with the role member is revoked"),
         ("policy", "init: rank 0 refuses rank 1: party 'bob' with the role member may not be a member"),
     ],
 )
 def test_a_first_rank_that_may_not_be_a_member(tmp_path, flaw, sentence):
-    parties(tmp_path, alice="member", bob="observer" if flaw == "role" else "member")
+    parties(tmp_path, alice="member", bob="client" if flaw == "role" else "member")
     if flaw == "revoked":
         keys("revoke", "bob", "--ca", tmp_path / "ca")
         (tmp_path / "ca/crl.pem").replace(tmp_path / "bob/crl.pem")
