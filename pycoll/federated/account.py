@@ -8,7 +8,7 @@ from ..errors import InvalidArgument
 from ..training.state.state_dicts import Entries
 from .ledger import COUNT_LIMIT, Ledger, counts_in
 from .method import Method
-from .privacy import NO_PRIVACY, Central, Mechanism, Privacy
+from .privacy import NO_PRIVACY, Central, Local, Mechanism, Privacy
 from .ranges import check_delta
 from .sampling import Everyone
 
@@ -44,6 +44,19 @@ def spent_epsilon(ledger: Ledger, privacy: Privacy | None, delta: float) -> floa
         if mechanism == Mechanism.of(privacy, privacy, mechanism.rate):  # A subclass may have its own accountant.
             return privacy.epsilon(delta, mechanism.rate, rounds)
     return ledger.accountant.epsilon(spent, delta)
+
+
+def check_local(method: Method, agreed: Privacy | None, *, has_central_test: bool) -> None:
+    """Raises InvalidArgument if a server's method asks for more than updates. agreed: the clients' privacy."""
+    if not isinstance(agreed, Local):
+        return
+    if method.evaluate_every and not has_central_test:
+        raise InvalidArgument(
+            "Federation: Local privacy adds no noise to the clients' metrics; wanted a central test set on the server, "
+            "as test=(x, y), or evaluate_every=0 and an evaluation in on_round"
+        )
+    if method.count_labels:
+        raise InvalidArgument("Federation: Local privacy adds no noise to label counts; wanted count_labels=0")
 
 
 def check_deployed(method: Method, agreed: Privacy | None) -> None:

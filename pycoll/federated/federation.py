@@ -24,7 +24,7 @@ from ..runtime.messages.agreement import agreement
 from ..runtime.messages.requests import announce
 from ..runtime.security.data_keys import Encrypt, Keys
 from ..training.state.state_dicts import VERSION, Entries, stored
-from .account import check_deployed, restore, spent_epsilon
+from .account import check_deployed, check_local, restore, spent_epsilon
 from .clients import Clients
 from .coordinator import Coordinator
 from .deployed.deployment import Party, Server, deployment_of, path_of
@@ -85,16 +85,19 @@ class Federation:
         self.method = method or Method()
         self._deployment = deployment = deployment_of(deployment, 1 if comm is None else comm.size)
         self._comm: Any = comm
+        self._checked: Method | None = None
         self.parties = list(deployment.parties) if isinstance(deployment, Server) else []
         if deployment:
             lossless_mode()  # A wrong value would otherwise end each connection without a message.
-            initial = self._prepare(clients, len(self.parties) or 1, frozen)
             self._rank, self._size, self._server, self.is_server = 0, 1, 0, bool(self.parties)
+            initial = self._prepare(clients, len(self.parties) or 1, frozen)
         else:
             self._comm = comm = init() if comm is None else comm
             disable_default_compression(comm)  # The length of an update would reveal something about its data.
             with agreement(comm, "Federation") as facts:
                 check_whole("Federation", "server", server, 0, comm.size - 1)
+                self._rank, self._size, self._server = comm.rank, comm.size, server
+                self.is_server = self._rank == server
                 count = check_whole("Federation", "the number of clients", len(clients), 1)
                 initial = self._prepare(clients, count, frozen)
                 layout = f"{initial.dtype}[{max({initial.size, *self._model.lengths()})}] of {count} clients"
@@ -102,8 +105,6 @@ class Federation:
                 facts.update(frozen=frozen)
             self._has_summaries = comm.size == 1 or len(set(comm.allgather_object(self._schema.summaries))) == 1
             self._model.compare(comm, server)
-            self._rank, self._size, self._server = comm.rank, comm.size, server
-            self.is_server = self._rank == server
         self.round = 0  # the next one
         self._goal = 0  # the round up to which the program has called run(); a deployed process may be further
         self._ledger = Ledger()
@@ -129,10 +130,7 @@ class Federation:
         self._steering = Steering(clients, self._model, is_remote=self._is_remote)
         self._config: Config | Callable[[int], Config] | None = None  # of the present run
         self._runs, self._is_stopping = 0, False
-        self._has_central_test = getattr(clients, "_has_central_test", False)
         self._rounded_evaluation: Round | None = None  # the last round, if its clients evaluated a rounded model
-        self._checked: Method | None = None
-        self._check_method()
         self._model.note_weights()
 
     @property
@@ -149,9 +147,13 @@ class Federation:
 
     def _check_method(self) -> None:
         """A program may give the server another method between rounds."""
-        if self._deployment and self.method is not self._checked:
+        if self.method is self._checked:
+            return
+        if self.is_server:
+            check_local(self.method, self._schema.method.privacy, has_central_test=self._has_central_test)
+        if self._deployment:
             check_deployed(self.method, self._schema.method.privacy)
-            self._checked = self.method
+        self._checked = self.method
 
     def _prepare(self, clients: Clients, count: int, frozen: str | None) -> np.ndarray:
         """Returns the initial parameters."""
@@ -162,6 +164,8 @@ class Federation:
         self._schema, self._clients = Schema.of(clients, self.method, initial, self._model), count
         if self.method.secure:
             self.method.secure.check(self.method.sample.most(count))
+        self._has_central_test = getattr(clients, "_has_central_test", False)
+        self._check_method()
         return initial
 
     def run(

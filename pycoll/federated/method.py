@@ -64,8 +64,9 @@ class Method:
     next update. downlink: rounds the parameters that clients get, such as "int8"; the server keeps the exact ones.
     secure, privacy: see their classes; with privacy, all clients have equal weight.
 
-    evaluate_every: after so many rounds all clients evaluate the model on their test data; 0 is never. count_labels:
-    the number of classes whose samples are counted in round 0, by a secure sum over all clients; 0 is none.
+    evaluate_every: after so many rounds all clients evaluate the model on their test data; 0 is never. With Local
+    privacy, only the server may evaluate, on a central test set. count_labels: the number of classes whose samples are
+    counted in round 0, by a secure sum over all clients; 0 is none.
 
     max_norm: an update with a larger L2 norm is scaled down to it. max_samples: no client weighs more than so many
     samples. The server enforces both; under `secure` the clients do, and the server can bound only the sums.

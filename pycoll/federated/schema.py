@@ -15,6 +15,7 @@ from .clients import TorchClients
 from .fusion import Fisher
 from .keras_clients import KerasClients
 from .method import Method, Secure
+from .privacy import Local
 from .protocol import Form, Kind, Topic
 from .shared_model import SharedModel
 from .summary import Summary
@@ -89,7 +90,8 @@ class Schema:
                 raise InvalidArgument(
                     f"Federation: {type(clients).__name__} has no {name!r}, wanted it as in TorchClients for {option}"
                 )
-        names = tuple(clients.metrics) if method.evaluate_every else ()
+        # Under Local only the server evaluates, so a party allows no request for metrics.
+        names = tuple(clients.metrics) if method.evaluate_every and not isinstance(method.privacy, Local) else ()
         metrics = tuple(name for name in names if name not in getattr(clients, "_optional_metrics", ()))
         evaluation, training = Summary(names), Summary(("loss",) if isinstance(clients, TorchClients) else ())
         if isinstance(clients, KerasClients):

@@ -30,6 +30,11 @@ def keys(tmp_path_factory):
     return identities(tmp_path_factory.mktemp("keys"))
 
 
+class One(Waves):
+    def __len__(self):
+        return 1
+
+
 SEND = Channel.send
 
 
@@ -228,6 +233,15 @@ def test_a_party_answers_only_what_its_own_method_allows(keys, tmp_path, monkeyp
         assert sentence in last_words(site.end("a"))
 
 
+def test_under_local_privacy_a_party_answers_no_request_for_metrics(keys, tmp_path, monkeypatch):
+    monkeypatch.setattr(federated.federation, "check_local", lambda *_, **__: None)
+    method = Method(privacy=federated.Local(1, 1), evaluate_every=1)
+    with Deployment(keys, tmp_path, method, 1, parties=["a"], state=tmp_path / "state") as site:
+        site.serve()
+        site.join("a", clients=One, keeps=True)
+        assert "for PLAIN METRICS in round 0, which the method of client 0 does not" in last_words(site.end("a"))
+
+
 def test_a_party_believes_no_other_party(keys, tmp_path):
     def pose_as_server():
         guard = guard_of(federated.Party(site.address, keys / "b"))
@@ -253,10 +267,6 @@ def test_a_party_that_could_pass_as_the_server_must_name_it(tmp_path, role, join
 
 
 def test_members_take_only_the_server_that_their_policy_names(tmp_path):
-    class One(Waves):
-        def __len__(self):
-            return 1
-
     parties(tmp_path, server="member", a="member", b="member")
     for name in "server", "a":
         (tmp_path / name / "policy.json").write_text('{"join": ["party:server"]}')

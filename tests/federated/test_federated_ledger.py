@@ -109,10 +109,12 @@ def test_stored_ledgers_open_and_damaged_ones_do_not(keys, tmp_path):
             deployed(server, Local(1, 9))
 
 
-@pytest.mark.parametrize("secure", [None, federated.Secure(1.0)], ids=["plain", "secure"])
-def test_a_party_keeps_its_budget_when_the_server_forgets(keys, tmp_path, secure):
-    method = Method(privacy=Local(1, 4), secure=secure, evaluate_every=1)
-
+@pytest.mark.parametrize(
+    "method",
+    [Method(privacy=Local(1, 4)), Method(privacy=Central(1, 4), secure=federated.Secure(1.0), evaluate_every=1)],
+    ids=["local", "central and secure"],
+)
+def test_a_party_keeps_its_budget_when_the_server_forgets(keys, tmp_path, method):
     def careful():
         party = federated.Party(site.address, keys / "a", tmp_path / "a", budget=method.privacy.epsilon(DELTA, 1, 3))
         federated.Federation(Few(), method, deployment=party).run(2)
@@ -125,7 +127,8 @@ def test_a_party_keeps_its_budget_when_the_server_forgets(keys, tmp_path, secure
             reports = site.finish(*NAMES[1:]).reports
             well([site.end("a")])
     assert [report.reported for report in reports] == [[0, 1, 2, 3, 4]] * 3 + [[1, 2, 3, 4]]
-    assert "privacy budget" in reports[3].missing[0] and all(report.evaluated == [1, 2, 3, 4] for report in reports)
+    assert "privacy budget" in reports[3].missing[0]
+    assert all(report.evaluated == [1, 2, 3, 4] * method.evaluate_every for report in reports)
 
 
 @pytest.mark.parametrize("who", ["server", "a"])

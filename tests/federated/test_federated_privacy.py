@@ -7,10 +7,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from workers.federated_ranks import Sines
+from workers.federated_ranks import Alone, Sines
 
 import pycoll
 from pycoll import federated, loopback
+from pycoll.federated.host import Host
+from pycoll.federated.protocol import Topic
 
 
 def run(method, rounds, clients):
@@ -143,6 +145,53 @@ def test_the_choice_of_clients_is_secret_unless_a_seed_is_given():
     assert asked(**private) != asked(**private)  # of 2^80 possible ones
     assert asked(**private, seed=7) == asked(**private, seed=7)
     assert asked() == asked(seed=0)
+
+
+LOCAL = federated.Local(1.0, 1.0, seed=0)
+
+
+class Evaluating(Zeros):
+    metrics = ("loss",)
+
+    def evaluate(self, client, parameters):
+        return 1, {"loss": client}
+
+
+@pytest.mark.parametrize("secure", [None, federated.Secure()], ids=["plain", "secure"])
+def test_all_ranks_refuse_the_clients_metrics_under_local_privacy(secure):
+    def construct(comm):
+        with pytest.raises(pycoll.InvalidArgument, match="wanted a central test set"):
+            federated.Federation(Evaluating(), federated.Method(privacy=LOCAL, secure=secure, evaluate_every=1), comm)
+
+    loopback.run(2, construct, timeout=30)
+
+
+@pytest.mark.parametrize("more", [{"evaluate_every": 1}, {"count_labels": 3}], ids=["metrics", "labels"])
+def test_a_later_method_gets_no_more_from_clients_under_local_privacy(more):
+    federation = federated.Federation(Evaluating(), federated.Method(privacy=LOCAL), Alone())
+    federation.method = federated.Method(**more)
+    with pytest.raises(pycoll.InvalidArgument, match="Local privacy adds no noise"):
+        federation.run(1)
+
+
+def test_under_local_privacy_replies_are_noisy_updates_and_nothing_else(monkeypatch):
+    torch = pytest.importorskip("torch")
+    replies, answer = [], Host.answer
+
+    def noted(host, request):
+        for reply in answer(host, request):
+            replies.append((reply.topic, reply.samples, reply.body.view(np.float32).copy()))
+            yield reply
+
+    monkeypatch.setattr(Host, "answer", noted)
+    x, y, model = torch.randn(9, 4), torch.arange(9) % 2, torch.nn.Linear(4, 2)
+    data = [(x[:0], y[:0]), (x[:2], y[:2]), (x, y), (x * math.nan, y)]
+    clients = federated.TorchClients(model, torch.nn.functional.cross_entropy, data, test=(x, y), lr=100)
+    (report,) = federated.Federation(clients, federated.Method(privacy=LOCAL, evaluate_every=1), Alone()).run(1)
+    assert list(report.metrics) == ["loss", "accuracy"] and not (report.client_metrics or report.train_metrics)
+    assert [(topic, samples, body.size) for topic, samples, body in replies] == [(Topic.UPDATE, 1, 10)] * len(data)
+    norms = [np.linalg.norm(each[2] - LOCAL.noisy(np.zeros(10), 0, client)) for client, each in enumerate(replies)]
+    assert norms == pytest.approx([0, 1, 1, 0], abs=1e-5)
 
 
 def test_the_server_alone_keeps_the_account():

@@ -134,12 +134,18 @@ if comm.rank == 0:
 
     for given, privacy, words in [
         (Largest(), None, "'largest' in Report.metrics: .* cannot be summed"),
-        (metrics.AUC(name="auc"), federated.Local(1.0, 0.01), "'auc' in Report.metrics: .* privacy keeps"),
+        (metrics.AUC(name="auc"), federated.Central(1.0, 0.01), "'auc' in Report.metrics: .* privacy keeps"),
     ]:
         clients, _ = clients_of(lambda given=given: (binary(metrics=[given, "accuracy"]), (x, y)))
         report = Federation(clients, Method(evaluate_every=1, privacy=privacy), Alone()).run(2)[-1]
         assert report.metrics[given.name] <= 1 and len(warnings) == 1, warnings
         assert re.search(words, warnings.pop())
+
+    local = Method(evaluate_every=1, privacy=federated.Local(1.0, 0.01))
+    with pytest.raises(pycoll.InvalidArgument, match="wanted a central test set"):
+        Federation(clients, local, Alone())
+    report = Federation(clients_of(no_means, test=(x, y, weights))[0], local, Alone()).run(1)[0]
+    assert report.metrics and not (report.client_metrics or report.train_metrics)
 
     # Release 0.6.0 left the head's 16 statistics out of this model's parameters.
     clients, _ = clients_of(transfer)

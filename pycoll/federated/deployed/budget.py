@@ -26,8 +26,8 @@ class Budget:
             return
         if self._mechanism().kind == "central":
             log.warning("federation: this party's limits rely on the server adding the noise; with Local they do not")
-        if method.evaluate_every:
-            log.warning("federation: this party has privacy limits and sends no metrics, because they get no noise")
+            if method.evaluate_every:
+                log.warning("federation: this party has privacy limits and sends no metrics, because they get no noise")
         self.allows(Topic.UPDATE)  # A missing accountant fails now, and not within a round.
 
     def allows(self, topic: Topic) -> bool:
