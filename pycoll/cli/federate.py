@@ -42,7 +42,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         "--state",
         type=Path,
         metavar="FILE",
-        help="checkpoint that is written after each round; a restarted server resumes from it",
+        help="checkpoint that is written after each round; a restarted server resumes from it; privacy requires it",
     )
     add("--encrypt", type=Path, metavar="FILE", help="encrypt --state with this key file from `pycoll keys data`")
     add("--audit", type=Path, metavar="FILE", help="write an audit log to FILE (default: PYCOLL_AUDIT)")
@@ -72,7 +72,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         metavar="FOLDER",
         help="certificate folder with the role client (default: PYCOLL_IDENTITY)",
     )
-    add("--state", type=Path, metavar="FILE", help="file that keeps the privacy ledger and the error feedback")
+    add("--state", type=Path, metavar="FILE", help="keeps the error feedback, and the ledger that privacy requires")
     add("--encrypt", type=Path, metavar="FILE", help="encrypt --state with this key file from `pycoll keys data`")
     add(
         "--timeout",

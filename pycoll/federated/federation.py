@@ -88,6 +88,11 @@ class Federation:
         self._checked: Method | None = None
         self.parties = list(deployment.parties) if isinstance(deployment, Server) else []
         if deployment:
+            if self.method.privacy and not deployment.state:
+                raise InvalidArgument(
+                    f"{type(deployment).__name__}: the method has privacy, and a restart would reset epsilon; wanted "
+                    "--state FILE, or state=, to keep the privacy ledger"
+                )
             lossless_mode()  # A wrong value would otherwise end each connection without a message.
             self._rank, self._size, self._server, self.is_server = 0, 1, 0, bool(self.parties)
             initial = self._prepare(clients, len(self.parties) or 1, frozen)

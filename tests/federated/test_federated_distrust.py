@@ -236,9 +236,9 @@ def test_a_party_answers_only_what_its_own_method_allows(keys, tmp_path, monkeyp
 def test_under_local_privacy_a_party_answers_no_request_for_metrics(keys, tmp_path, monkeypatch):
     monkeypatch.setattr(federated.federation, "check_local", lambda *_, **__: None)
     method = Method(privacy=federated.Local(1, 1), evaluate_every=1)
-    with Deployment(keys, tmp_path, method, 1, parties=["a"], state=tmp_path / "state") as site:
+    with Deployment(keys, tmp_path, method, 1, parties=["a"]) as site:
         site.serve()
-        site.join("a", clients=One, keeps=True)
+        site.join("a", clients=One)
         assert "for PLAIN METRICS in round 0, which the method of client 0 does not" in last_words(site.end("a"))
 
 

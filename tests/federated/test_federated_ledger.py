@@ -1,6 +1,7 @@
 """Epsilon composes the rounds as they ran, on the server and on each party, and never falls."""
 
 import math
+import os
 import shutil
 
 import pytest
@@ -119,8 +120,8 @@ def test_a_party_keeps_its_budget_when_the_server_forgets(keys, tmp_path, method
         party = federated.Party(site.address, keys / "a", tmp_path / "a", budget=method.privacy.epsilon(DELTA, 1, 3))
         federated.Federation(Few(), method, deployment=party).run(2)
 
-    for _ in range(2):
-        with Deployment(keys, tmp_path, method, 2, Few) as site:
+    for state in "first", "second":
+        with Deployment(keys, tmp_path, method, 2, Few, state=tmp_path / state) as site:
             site.serve()
             site.fork("a", careful)
             site.join(*NAMES[1:])
@@ -163,16 +164,57 @@ def test_a_party_refuses_what_cannot_meet_its_limits(keys, tmp_path, limits, pri
         deployed(federated.Party("127.0.0.1:1", keys / "a", **{"state": tmp_path / "a", **limits}), privacy)
 
 
-def test_both_sides_warn_of_seeds_and_of_having_no_state(keys, caplog):
+@pytest.mark.parametrize("privacy", [Local(1, 1), Central(1, 1)], ids=["local", "central"])
+def test_neither_side_starts_without_a_state(keys, privacy):
     for deployment in federated.Server(1, NAMES, keys / "server"), federated.Party("127.0.0.1:1", keys / "a"):
+        with pytest.raises(pycoll.InvalidArgument, match="a restart would reset epsilon; wanted --state"):
+            deployed(deployment, privacy)
+
+
+def test_a_party_takes_no_privacy_from_its_server(keys, tmp_path):
+    with Deployment(keys, tmp_path, Method(privacy=Local(1, 1)), 1, Few) as site:
+        site.serve()
+        site.fork("a", lambda: deployed(federated.Party(site.address, keys / "a"), None).run(1))
+        assert "party 'a' has privacy None, and the server Local" in last_words(site.end("a"))
+
+
+def test_a_party_that_has_lost_its_ledger_needs_a_server_with_a_new_state(keys, tmp_path):
+    def serve(state, former=None):
+        server = deployed(federated.Server(site.port, NAMES, keys / "server", state, host="127.0.0.1", wait=0), privacy)
+        if former:
+            server.load(former)
+        server.run(1)
+        print(server.epsilon(DELTA))
+
+    privacy = Local(1, 4)
+    with Deployment(keys, tmp_path, Method(privacy=privacy), 2, Few, wait=0) as site:
+        site.serve(lambda _: os._exit(0))
+        site.join("a")
+        site.end("server")
+        site.signal("a")
+        (tmp_path / "a").unlink()
+        site.serve()
+        site.join("a")
+        assert "wanted the state file of those rounds" in last_words(site.end("a")) and not (tmp_path / "a").exists()
+        site.signal("server")
+        site.fork("server", lambda: serve(tmp_path / "new", tmp_path / "state"))
+        site.join("a")
+        well([site.end("a"), end := site.end("server")])
+    assert float(end.stdout) == cost(2, 2, 2)  # The server counts the request that the party has refused.
+
+
+def test_both_sides_warn_of_seeds(keys, tmp_path, caplog):
+    server = federated.Server(1, NAMES, keys / "server", tmp_path / "state")
+    for deployment in server, federated.Party("127.0.0.1:1", keys / "a", tmp_path / "a"):
         deployed(deployment, Central(1, 1, seed=0), sample=federated.Poisson(0.5), seed=0)
-    for words in "noise of Central has a seed", "sampling has a seed", "has no --state":
+    for words in "noise of Central has a seed", "sampling has a seed":
         assert caplog.text.count(words) == 2
 
 
 def test_a_deployed_server_keeps_the_noise_that_its_parties_count_on(keys, tmp_path):
     def serve():
-        server = deployed(federated.Server(site.port, NAMES, keys / "server", host="127.0.0.1", wait=0), Central(1, 2))
+        settings = federated.Server(site.port, NAMES, keys / "server", tmp_path / "state", host="127.0.0.1", wait=0)
+        server = deployed(settings, Central(1, 2))
         server.method = Method(privacy=Central(1, 1))
         server.run(1)
 

@@ -65,6 +65,8 @@ class Deployment(ExitStack):
         self.method, self.rounds, self.clients = method or federated.Method(), rounds, clients
         self.audit, self.port, self.processes = folder / "audit.jsonl", free_port(), {}
         self.settings = {"parties": NAMES, "audit": self.audit, "wait": DEADLINE, "timeout": DEADLINE} | settings
+        if self.method.privacy:
+            self.settings.setdefault("state", folder / "state")
         self.address = f"{hosts.address(0)}:{self.port}"
 
     def fork(self, name, body):
@@ -95,7 +97,8 @@ class Deployment(ExitStack):
     def join(self, *names, prepare=lambda: None, clients=None, method=None, keeps=False):
         def body(name):
             prepare()
-            party = federated.Party(self.address, self.keys / name, self.folder / name if keeps else None)
+            state = self.folder / name if keeps or self.method.privacy else None
+            party = federated.Party(self.address, self.keys / name, state)
             federation = federated.Federation((clients or self.clients)(), method or self.method, deployment=party)
             federation.run(self.rounds)
             np.save(self.folder / f"{name}.npy", federation.parameters)

@@ -71,7 +71,7 @@ class Client:
     def take_part(self, round: int) -> tuple[int, np.ndarray]:
         """Until a run of the server ends beyond that round: its next round, and the parameters.
 
-        Raises Timeout, MismatchError, TransportError, and what training raises.
+        Raises Timeout, InvalidArgument, MismatchError, TransportError, and what training raises.
         """
         while True:
             channel, ended = self._connect(), threading.Event()
@@ -160,6 +160,7 @@ class Client:
                 return None
             except ValueError as error:
                 raise TransportError(f"{self._who} refuses the server at {self._settings.address}: {error}") from None
+            self._state.check_ledger(counted)
             if request.kind == Kind.STOP:
                 with suppress(OSError):
                     channel.send(Header(Kind.STOP, request.topic, request.round, self._client, 0))
@@ -220,8 +221,6 @@ class Client:
             self._host.residuals = {self._client: self._state.after(counted)}
         (reply,) = self._host.answer(request)
         if request.topic == Topic.UPDATE and request.kind in (Kind.PLAIN, Kind.MASKED) and reply.samples != DROPPED:
-            if counted >= 0 and self._schema.method.privacy and not self.ledger.rounds():
-                log.warning("federation: the server has earlier updates of this party, which its privacy ledger lacks")
             self._budget.spend()
         if has_feedback:
             self._state.keep(request.round, self._host.residuals.get(self._client))

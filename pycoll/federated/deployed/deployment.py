@@ -35,8 +35,8 @@ class Server:
 
     port, host: where it listens; "" is all interfaces. parties: the names in their certificates; a party's place in
     the list is its client number. identity: a folder of `pycoll keys`, with the role member; by default
-    PYCOLL_IDENTITY. state: a file that is written after each round, and that a restarted server resumes from; encrypt:
-    its key. audit: the audit log; by default PYCOLL_AUDIT.
+    PYCOLL_IDENTITY. state: a file that is written after each round, and that a restarted server resumes from, which
+    privacy requires; encrypt: its key. audit: the audit log; by default PYCOLL_AUDIT.
 
     least: no round begins with fewer parties; by default as few as the method can do with. wait: seconds that a server
     which starts waits for the other parties. silence: seconds without a sign of life after which either end hangs up.
@@ -80,8 +80,8 @@ class Party:
     """A party of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate join` makes one.
 
     address: "host:port" of the server. identity: a folder of `pycoll keys`, with the role client; by default
-    PYCOLL_IDENTITY. state: a file that keeps its privacy ledger and a codec's residual across restarts; encrypt: its
-    key. timeout: seconds that it dials in vain before it raises Timeout.
+    PYCOLL_IDENTITY. state: a file that keeps its privacy ledger and a codec's residual across restarts, which privacy
+    requires; encrypt: its key. timeout: seconds that it dials in vain before it raises Timeout.
 
     budget: it refuses a round that would take its own epsilon at `delta` beyond this; needs `state`. least_noise: it
     refuses a method whose privacy has less noise. See docs/federated-privacy.md.

@@ -59,8 +59,7 @@ class Journal:
                     log.warning("federation: there is no %s, so epsilon relies on the state alone", ahead)
         else:
             self.ledger = Ledger()
-            lost = "the model and the privacy ledger" if schema.method.privacy else "the model"
-            log.warning("federation: the server has no --state, so a restart loses %s and begins at round 0", lost)
+            log.warning("federation: the server has no --state, so a restart loses the model and begins at round 0")
         self._counted = [-1] * len(settings.parties)
         self._present = list(range(len(settings.parties)))
         self._unannounced: Report | None = None

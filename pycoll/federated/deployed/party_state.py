@@ -36,13 +36,19 @@ class PartyState:
         self._by_round: dict[int, np.ndarray] = {}  # after which each holds
         if self._path:
             weakref.finalize(self, lock_state(self._path, "Party").close)
-        elif schema.method.privacy:
-            log.warning("federation: this party has no --state, so a restart loses its privacy ledger")
         counts = self._read(self._path) if self._path and self._path.exists() else Counts()
         own = weakref.proxy(self)  # A cycle would keep the file locked after the federation is gone.
         self.ledger = Ledger(counts, lambda ledger: own._store(ledger))
         if schema.method.privacy:
             self.ledger.warn_of_assumption()
+
+    def check_ledger(self, counted: int) -> None:
+        """Raises InvalidArgument if epsilon would omit earlier updates. counted: the server's last of them, or -1."""
+        if counted >= 0 and self._schema.method.privacy and not self.ledger.rounds():
+            raise InvalidArgument(
+                f"Party: the server has earlier updates of party {self._party!r}, which the privacy ledger in "
+                f"{self._path} lacks; wanted the state file of those rounds, or a server that starts with a new state"
+            )
 
     def after(self, counted: int) -> np.ndarray:
         """A copy of the residual after that round, or -1. All others are of updates that have not counted."""
