@@ -7,6 +7,7 @@ entry point. Neither imports anything until it is needed.
 import os
 import sys
 
+from .import_hook import find_and_then
 from .state import at_exit, started, unbind
 
 TYPE_CHECKING = False  # To import typing would delay the start of every rank.
@@ -43,20 +44,11 @@ class _Finder:
     def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
         if name not in ("jaxlib", "jax.distributed"):
             return None
-        later = (each for each in sys.meta_path[sys.meta_path.index(cls) + 1 :] if hasattr(each, "find_spec"))
-        spec: Any = next(filter(None, (each.find_spec(name, path, target) for each in later)), None)
-        if execute := spec and getattr(spec.loader, "exec_module", None):
-
-            def exec_module(module: "Any") -> None:
-                execute(module)
-                if module.__name__ == name:
-                    cls.offer_library() if name == "jaxlib" else cls.wrap_initialize(module)
-
-            spec.loader.exec_module = exec_module
-        return spec
+        act = cls.offer_library if name == "jaxlib" else cls.wrap_initialize
+        return find_and_then(act, cls, name, path, target)
 
     @classmethod
-    def offer_library(cls) -> None:
+    def offer_library(cls, _jaxlib: "Any") -> None:
         """The package jaxlib loads its compiled code next, and with it the library that the variable names."""
         if _is_on() and "MPITRAMPOLINE_LIB" not in os.environ:
             try:

@@ -5,6 +5,7 @@ from contextvars import ContextVar
 
 TYPE_CHECKING = False  # To import typing would delay the start of every rank.
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from typing import Any
 
 #: Whether it is torch that imports pycoll, which then leaves out what the backend does not need (pycoll/base/lazy.py).
@@ -13,6 +14,36 @@ imports_lazily = ContextVar("imports_lazily", default=False)
 started: "dict[str, Any]" = {}
 #: What runs at exit just before JAX's own handler, and so after those of the program.
 at_exit: "list[Any]" = []
+#: What gloo_replaced_by() returns in a rank of that command, and in the rank's child processes.
+LAUNCHER = "pycoll run"
+_OFF = ("0", "false", "off", "no")
+
+
+def gloo_replaced_by() -> str:
+    """The variable or command that replaces Gloo in this process; "" if Gloo stays."""
+    if variable := secured_by():
+        return variable
+    if _word("PYCOLL_REPLACE_GLOO"):
+        return "" if keeps_gloo() else "PYCOLL_REPLACE_GLOO"
+    if "PYCOLL_RUN_RANK" in os.environ:
+        return LAUNCHER
+    return "" if _word("PYCOLL_CODEC") in ("", "none", *_OFF) else "PYCOLL_CODEC"
+
+
+def keeps_gloo(env: "Mapping[str, str]" = os.environ) -> bool:
+    """Whether the user has asked to keep Gloo."""
+    return _word("PYCOLL_REPLACE_GLOO", env) in _OFF
+
+
+def secured_by(env: "Mapping[str, str]" = os.environ) -> str:
+    """The variable that asks for a secure job, or "". A wrong value counts, so that init() comes to refuse it."""
+    if _word("PYCOLL_IDENTITY", env):
+        return "PYCOLL_IDENTITY"
+    return "" if _word("PYCOLL_SECURE", env) in ("", *_OFF) else "PYCOLL_SECURE"
+
+
+def _word(name: str, env: "Mapping[str, str]" = os.environ) -> str:
+    return env.get(name, "").strip().lower()
 
 
 def unbind() -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from .state import imports_lazily
+from .state import gloo_replaced_by, imports_lazily
 
 
 @contextmanager
@@ -34,8 +34,8 @@ class _Plugins(dict[str, Any]):
 
 
 def register() -> None:
-    """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed, and applies
-    PYCOLL_REPLACE_GLOO and PYCOLL_CODEC. Idempotent."""
+    """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed, replaces Gloo if the job
+    does that, and applies PYCOLL_CODEC. Idempotent."""
     import torch.distributed as dist
 
     if not dist.is_available():
@@ -45,8 +45,8 @@ def register() -> None:
         dist.Backend.register_backend("pycoll", _create, extended_api=True, devices=["cpu", "cuda"])
         with suppress(RuntimeError):  # Another package has the scheme.
             dist.register_rendezvous_handler("mpi", _meet_by_mpi)
-    if os.environ.get("PYCOLL_REPLACE_GLOO", "").strip() not in ("", "0"):
-        _replace_gloo()
+    if gloo_replaced_by():
+        replace_gloo()
     if os.environ.get("PYCOLL_CODEC", "").strip():
         _compress()
     if os.environ.get("PYCOLL_DDP_CODEC", "").strip():
@@ -54,12 +54,14 @@ def register() -> None:
 
 
 @functools.cache
-@_lazily()
-def _replace_gloo() -> None:
-    try:
-        importlib.import_module("pycoll.runtime.torch_internals.replace_gloo").install(_load_backend)
-    except Exception as error:  # It would make `import torch` fail.
-        sys.stderr.write(f"pycoll: PYCOLL_REPLACE_GLOO is set, but all process groups stay on Gloo: {error}\n")
+def replace_gloo() -> None:
+    """Patches torch, so that each new process group asks gloo_replaced_by()."""
+    import torch.distributed as dist
+
+    if dist.is_available():
+        from .replace_gloo import install
+
+        install(_load_backend)
 
 
 @functools.cache

@@ -47,7 +47,7 @@ target_link_libraries(_jax PRIVATE pycoll pycoll_flags)
 target_compile_options(_jax PRIVATE ${seldom})
 set_target_properties(_jax PROPERTIES INSTALL_RPATH "$ORIGIN")
 install(TARGETS _jax DESTINATION pycoll)
-install(FILES _pycoll_startup/pycoll_jax.pth DESTINATION .)
+install(FILES _pycoll_startup/pycoll_jax.pth _pycoll_startup/pycoll_secure.pth DESTINATION .)
 
 include(PycollMpi)
 foreach(abi IN LISTS PYCOLL_MPIS)

@@ -7,6 +7,7 @@ measures more calls and sizes, and MPI too. Ranks are left unbound, since Gloo h
 """
 
 import itertools
+import os
 import statistics
 import sys
 import time
@@ -59,7 +60,9 @@ def duration(microseconds):
 def main():
     torch.set_num_threads(1)  # ranks share the cores
     dist.init_process_group("pycoll")
+    os.environ["PYCOLL_REPLACE_GLOO"] = "0"  # as --keep-gloo: `pycoll run` would replace the next group
     groups = {"pycoll": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}
+    assert type(groups["gloo"]._get_backend(torch.device("cpu"))) is dist.ProcessGroupGloo
     rank, ranks = dist.get_rank(), dist.get_world_size()
     rows, ratios = {}, []
     for nbytes, repeats in SIZES.values():

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from harness.command import parser_of
+from harness.gloo import new_gloo_group
 
 TURNS, MOST_GROWTH = 3, 12
 
@@ -47,7 +48,7 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=20_000, help="messages each way")
     count = parser.parse_args().count
     dist.init_process_group("pycoll")
-    ours, gloo = dist.group.WORLD, dist.new_group(backend="gloo")
+    ours, gloo = dist.group.WORLD, new_gloo_group()
     runs = ((ours, count // 10), (ours, count), (gloo, count))
     lines, is_met = [f"torch {torch.__version__}, {count} messages each way"], True
     for reverse in (False, True):

@@ -142,9 +142,10 @@ def be_gloo(rank: int, size: int, port: int) -> Row:
 
     import torch
     import torch.distributed as dist
+    from harness.gloo import init_gloo
 
     patience = datetime.timedelta(seconds=TIMEOUT)
-    dist.init_process_group("gloo", f"tcp://127.0.0.1:{port}", patience, size, rank)
+    init_gloo(f"tcp://127.0.0.1:{port}", patience, size, rank)
     row = measure(size, lambda x: dist.all_reduce(torch.from_numpy(x)), dist.barrier) | resources()
     dist.barrier()
     return row

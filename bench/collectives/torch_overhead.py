@@ -21,6 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from harness.command import parser_of
+from harness.gloo import new_gloo_group
 
 import pycoll
 
@@ -111,7 +112,8 @@ def measure(options: argparse.Namespace) -> dict[tuple[str, int, str], float]:
     """By call, form and backend."""
     dist.Backend.register_backend("nothing", Nothing, devices=["cpu"])
     dist.Backend.register_backend("reading", Reading, devices=["cpu"])
-    backends = {name: Calls(dist.new_group(backend=name), options.elements) for name in BACKENDS}
+    groups = {name: new_gloo_group() if name == "gloo" else dist.new_group(backend=name) for name in BACKENDS}
+    backends = {name: Calls(group, options.elements) for name, group in groups.items()}
     times: dict[tuple[str, int, str], list[float]] = {}
     for turn in range(-2, options.rounds):  # the first two warm up
         for backend, contestant in backends.items():

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from harness import pretrained
+from harness.gloo import new_gloo_group
 from harness.gradients import gradient, sample
 from harness.hosts import bytes_sent
 
@@ -103,7 +104,7 @@ def measure(own: AllReduce | Step, gloo: AllReduce | Step, rounds: int) -> dict[
 
 def main(model: str, stride: str, rounds: str, *cases: str) -> None:
     dist.init_process_group("pycoll")
-    groups = dist.group.WORLD, dist.new_group(backend="gloo")
+    groups = dist.group.WORLD, new_gloo_group()
     for case in cases:
         trains = case in ("ddp", "fsdp2")
         own, gloo = (

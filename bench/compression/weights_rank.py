@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
+from harness.gloo import init_gloo
 from harness.hosts import bytes_sent
 from harness.machine import peak_resident_kib
 
@@ -40,7 +41,7 @@ def bits(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def main(path: str, turns: int) -> None:
-    dist.init_process_group("gloo")
+    init_gloo()
     comm, cases = pycoll.init(), torch.load(path, mmap=True)
     last = list(cases.values())[-1][1]
     cases["new receiver"] = last, last

@@ -13,6 +13,7 @@ from typing import Any
 import cuda_stand_in
 from cuda_stand_in.arrays import TO_DEVICE, TO_HOST
 from cuda_stand_in.runtime import call
+from harness.gloo import init_gloo
 from support.devices import has_cuda_torch
 
 from pycoll.cli.bench.collectives import ALLREDUCE
@@ -109,14 +110,13 @@ class Others:
 
     def _begin(self, ranks: Ranks, device: str) -> None:
         import torch
-        import torch.distributed as dist
 
         if device != "cpu":
             torch.cuda.set_device(device)
         self._folder = tempfile.TemporaryDirectory(prefix="pycoll-gpu-")  # rank 0's is used
         store = Path(ranks.comm.broadcast_object(self._folder.name), "store").as_uri()
         timeout = timedelta(seconds=TIMEOUT)
-        dist.init_process_group("gloo", store, rank=ranks.comm.rank, world_size=ranks.comm.size, timeout=timeout)
+        init_gloo(store, rank=ranks.comm.rank, world_size=ranks.comm.size, timeout=timeout)
 
 
 def main() -> None:

@@ -10,6 +10,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from .gloo import init_gloo
+
 Call = Callable[[], Any]
 REDUCTIONS = ("allreduce", "reduce", "reduce_scatter")
 
@@ -110,7 +112,7 @@ class Gloo:
         import torch
         import torch.distributed as dist
 
-        dist.init_process_group("gloo", address, rank=rank, world_size=ranks)
+        init_gloo(address, rank=rank, world_size=ranks)
         self._torch, self._dist, self.barrier = torch, dist, dist.barrier
         self.rank, self.ranks, self.version = dist.get_rank(), dist.get_world_size(), f"torch {torch.__version__}"
 

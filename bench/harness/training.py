@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
+from .gloo import init_gloo
 from .hosts import RunFailed, run_forks
 
 
@@ -24,9 +25,13 @@ def run(places: Sequence[int], body: Callable[[int], Any], timeout: float, rate:
 
 
 def start_process_group(backend: str) -> None:
-    """Collective. It takes another port than pycoll.init()."""
+    """Collective. It takes another port than pycoll.init(). "gloo" is the real one, also under PYCOLL_CODEC."""
     os.environ.update(GLOO_SOCKET_IFNAME="eth0", MASTER_PORT=str(int(os.environ["MASTER_PORT"]) + 10_000))
-    dist.init_process_group(backend, timeout=datetime.timedelta(minutes=5))
+    timeout = datetime.timedelta(minutes=5)
+    if backend == "gloo":
+        init_gloo(timeout=timeout)
+    else:
+        dist.init_process_group(backend, timeout=timeout)
 
 
 def ddp(model: torch.nn.Module, hook: str = "", rank: int = 4, dense_steps: int = 2) -> torch.nn.Module:

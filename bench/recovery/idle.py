@@ -18,6 +18,7 @@ import torch.distributed as dist
 from harness import machine
 from harness.command import parser_with_json
 from harness.document import save
+from harness.gloo import init_gloo
 from harness.hosts import require_hosts, run_forks
 from harness.targets import Targets
 
@@ -29,7 +30,7 @@ SETTLE = 2.0  # seconds before and after the measurement, in which other ranks m
 def be_rank(library: str, ranks: int, seconds: float, rank: int) -> float:
     if library == "gloo":
         os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
-        dist.init_process_group("gloo")
+        init_gloo()
         allreduce = dist.all_reduce
     else:
         allreduce = pycoll.init().allreduce

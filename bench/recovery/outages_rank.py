@@ -54,10 +54,11 @@ def connect(library: str, folder: Path) -> tuple[int, Callable[[np.ndarray], obj
     if library == "gloo":
         import torch
         import torch.distributed as dist
+        from harness.gloo import init_gloo
 
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "eth0")
         rank = int(os.environ["RANK"])
-        dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=RANKS)
+        init_gloo(f"file://{folder}/store", rank=rank, world_size=RANKS)
         return rank, lambda x: dist.all_reduce(torch.from_numpy(x)), dist.destroy_process_group
     comm = pycoll.init(on_failure="continue" if library == "continue" else "raise")
     return comm.rank, comm.allreduce, comm.close

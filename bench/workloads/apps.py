@@ -23,6 +23,7 @@ from typing import Any
 from harness import ROOT
 from harness.command import exit_on_sigterm, parser_with_json
 from harness.document import load
+from harness.gloo import KEEP_GLOO
 
 from .plan import SETTINGS, WORKLOADS
 from .report import report
@@ -54,7 +55,7 @@ def parse(words: list[str] | None) -> argparse.Namespace:
 def measure(arguments: argparse.Namespace) -> dict[str, Any]:
     exit_on_sigterm()
     # torch and transformers read these variables when they are imported.
-    os.environ.pop("PYCOLL_REPLACE_GLOO", None)
+    os.environ.update(KEEP_GLOO)
     os.environ.update(OMP_NUM_THREADS="1", TORCH_CPP_LOG_LEVEL="ERROR")
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
     warnings.simplefilter("ignore", FutureWarning)

@@ -5,7 +5,7 @@
 "auto" first trains for 20 steps. Then it takes turns of 8 steps with the fixed choices, in the same processes, and the
 median ratio within a round counts. Fixed choices that a first look shows to be far behind take no turns. On an
 unlimited link, it also takes turns with no codec alone, for twice as long. DDP and HSDP get what
-`pycoll run --replace-gloo --codec NAME` gives them. The exit code is 1 if a target is missed.
+`pycoll run --codec NAME` gives them. The exit code is 1 if a target is missed.
 
 {"schema": "pycoll-auto-choice/1", "environment", "settings",
  "results": [{the condition, "ms": {codec: step}, "choices": [logged codecs], "same_bits", "over_none"}]}

@@ -30,6 +30,7 @@ import torch.distributed as dist
 from harness import machine
 from harness.command import parser_with_json
 from harness.document import save
+from harness.gloo import new_gloo_group
 from harness.turns import slowest_in_turns
 from mpi4py import MPI
 from torch import nn
@@ -87,7 +88,7 @@ class Contestant:
 def make_contestants(wanted: str, watch: bool) -> list[Contestant]:
     """Those whose name matches. watch: with hooks that note when each bucket's allreduce begins and ends."""
     net, mpi = make_model(), MPI.COMM_WORLD
-    gloo = dist.new_group(backend="gloo")
+    gloo = new_gloo_group()
     field = {
         "pycoll, shared buckets": (None, (pycoll.torch.SharedBuckets(), pycoll.torch.allreduce_hook)),
         "pycoll": (None, (None, ddp_hooks.allreduce) if watch else None),

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from harness import machine
 from harness.command import fail, parser_with_json
 from harness.document import write
+from harness.gloo import init_gloo
 from harness.launch import ONE_THREAD, free_port, rank_variables
 from harness.processes import FORK, forked
 from tabulate import tabulate
@@ -84,7 +85,7 @@ def run_rank(rank: int, contestant: Contestant, options: argparse.Namespace, por
     os.environ.update(rank_variables(rank, options.ranks, port) | ONE_THREAD)
     os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(options.ranks), GLOO_SOCKET_IFNAME="lo")
     torch.set_num_threads(1)
-    dist.init_process_group("gloo")
+    init_gloo()
     model = AutoModelForCausalLM.from_pretrained(options.model).train()
     torch.manual_seed(rank)
     batches = torch.randint(model.config.vocab_size, (options.steps, options.batch, options.context))

@@ -137,7 +137,7 @@ def distribute(method: str, net: nn.Module) -> tuple[nn.Module, Any]:
         _pycoll_startup.torch.register()  # torch was imported before the variable was set.
     elif not method.startswith("gloo"):
         return net, pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec=method)
-    training.start_process_group("gloo")
+    training.start_process_group("gloo")  # It keeps Gloo under PYCOLL_CODEC too.
     if method == POWER_SGD:
         return training.ddp(net, "powersgd", POWER_SGD_RANK), optimizer
     return nn.parallel.DistributedDataParallel(net), optimizer

@@ -1,4 +1,4 @@
-"""The bytes of 18 unchanged scripts under `pycoll run --replace-gloo --codec auto`, beside Gloo's. Needs root.
+"""The bytes of 18 unchanged scripts under `pycoll run --codec auto`, beside Gloo's. Needs root.
 
     sudo .venv/bin/python bench/run.py scripts --json out/scripts.json
 
@@ -48,7 +48,7 @@ def main() -> None:
     args, environment = parser.parse_args(), machine.summary() | {"torch": torch.__version__}
     require_hosts()
     for way in args.ways:
-        (gloo, _), (ours, lines) = run(way, args.rate), run(way, args.rate, "--replace-gloo", "--codec", "auto")
+        (gloo, _), (ours, lines) = run(way, args.rate, "--keep-gloo"), run(way, args.rate, "--codec", "auto")
         results.append({"way": way, "gloo": gloo, "pycoll": ours, "lines": lines})
         compressed += (is_compressed := gloo / ours >= (6 if way.endswith("16") else 10))
         is_told = any(re.search(REASONS, line) for line in lines)

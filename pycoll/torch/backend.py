@@ -13,13 +13,15 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from _pycoll_startup.replace_gloo import IN_PLACE_OF_GLOO
+
 from ..comm.internal import node_of
 from ..errors import InvalidArgument
 from ..runtime.environment.settings import Settings
 from ..runtime.torch_internals.all_reduce import add_fast_path
 from ..runtime.torch_internals.dynamo import not_compiled, not_traced, on_methods
 from ..runtime.torch_internals.frames import messages_in_batch, named_backends
-from ..runtime.torch_internals.replace_gloo import IN_PLACE_OF_GLOO
+from ..runtime.torch_internals.held_by_cpp import keep_work_of_join
 from .forms import FORMS
 from .group import ProcessGroup, make_group
 from .members import Lists, session_of, store_of
@@ -36,6 +38,7 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
     if not torch.cuda.device_count():  # unlike is_available(), it leaves CUDA usable in forks of this process
         dist.Backend.backend_capability["pycoll"] = ["cpu"]  # torch makes tensors on the last of them
     add_fast_path(ProcessGroup, _ALLREDUCE, NAMES)
+    keep_work_of_join()
     timeout = options.timeout.total_seconds()
     if getattr(options, "enable_reconfigure", False):
         if more := set(named_backends().values()) - {"pycoll"}:

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from _pycoll_startup.state import LAUNCHER, gloo_replaced_by
+
 from ..comm import Communicator
 from ..comm.closing import await_collectives
 from ..comm.internal import abort, await_idle, move_as_bytes
@@ -212,8 +214,10 @@ def make_group(
     except Timeout as error:
         if not replaces_gloo:
             raise
-        variable = "PYCOLL_CODEC" if name in ("hook", "fsdp") else "PYCOLL_REPLACE_GLOO"
-        raise without_variable(error, variable) from None
+        cause = "PYCOLL_CODEC" if name in ("hook", "fsdp") else gloo_replaced_by()
+        if cause == LAUNCHER:
+            raise Timeout(f"{error}; if `pycoll run` has not started all of the ranks, pass --keep-gloo") from None
+        raise without_variable(error, cause) from None
     group = ProcessGroup(store, rendezvous.session, communicator, name)
     if replaces_gloo:
         group._backend_name = "gloo"

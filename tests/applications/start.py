@@ -31,8 +31,8 @@ def run(application, python, folder, *, replaced):
     script, *arguments = application.command.split()
     launcher = _launcher(application, port)
     variables = common_variables(python, folder) | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    if replaced and application.launcher == "pycoll":
-        launcher.append("--replace-gloo")
+    if application.launcher == "pycoll":
+        launcher += [] if replaced else ["--keep-gloo"]
     elif replaced:
         variables["PYCOLL_REPLACE_GLOO"] = "1"
     command = [python, *launcher, HERE / "scripts" / script, *arguments]

@@ -23,7 +23,7 @@ def test_four_ranks_train_one_model(library, launcher, tmp_path, monkeypatch):
         pytest.skip(f"no {library}")
     monkeypatch.chdir(tmp_path)
     with Hosts(2) as hosts:
-        line = [*PYCOLL, "run", "-q", "--launcher", launcher, "--ssh", LAUNCHER, "--bind", "none", "--replace-gloo"]
+        line = [*PYCOLL, "run", "-q", "--launcher", launcher, "--ssh", LAUNCHER, "--bind", "none"]
         line += ["-n", "4", "--hosts", ",".join(f"{name}:2" for name in hosts.names), str(SCRIPT), library]
         done = hosts.run(hosts.on(0, line), 4 * DEADLINE, IMPORTS_TORCH | {"PRTE_MCA_plm_ssh_agent": LAUNCHER})
     found = dict(re.findall(r"place: (.*) weights: (\S+)", done.stdout))

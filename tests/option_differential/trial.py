@@ -12,6 +12,7 @@ from typing import NamedTuple
 import torch
 import torch._dynamo  # Each rank would import it anew.
 import torch.distributed as dist
+from support.gloo import is_on_gloo
 from support.links import pretend_rate
 from support.namespaces import Forks
 from support.waiting import DEADLINE
@@ -40,8 +41,9 @@ def try_script(script, hosts):
         warnings.simplefilter("ignore")
         # pytest's handlers would take the lines of "auto".
         logging.basicConfig(format="%(name)s: %(message)s", force=True)
-        os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
+        os.environ.update(GLOO_SOCKET_IFNAME="eth0", PYCOLL_REPLACE_GLOO="0")  # Only the codec is to differ.
         dist.init_process_group("gloo", timeout=timedelta(seconds=DEADLINE))
+        assert is_on_gloo(dist.group.WORLD)
         torch.save(run(script), Path(folder, f"plain{rank}"))
         dist.barrier()
         os.environ["PYCOLL_CODEC"] = script.codec

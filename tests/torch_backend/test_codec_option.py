@@ -5,6 +5,7 @@ import copy
 import functools
 import io
 import os
+import socket
 import time
 from unittest import mock
 
@@ -13,6 +14,7 @@ import pytest
 torch = pytest.importorskip("torch", "2.9")
 pytest.importorskip("torch._dynamo")  # DDP imports it, which each forked rank would do anew.
 import torch.distributed as dist  # noqa: E402
+from support.gloo import is_on_gloo  # noqa: E402
 from support.links import pretend_rate  # noqa: E402
 from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 from support.snippets import ROOT, blocks_of  # noqa: E402
@@ -33,12 +35,13 @@ WIDTH = 512
 
 
 def run(places, body, *lines, backend="gloo", rate="20mbit", **variables):
-    """Rank 0 must write a line with each of these words, and the others nothing."""
+    """Rank 0 must write a line with each of these words, and the others nothing. backend: "kept" is the real Gloo."""
 
     def rank_main(rank):
-        os.environ.update(variables, GLOO_SOCKET_IFNAME="eth0")
+        os.environ.update(variables, GLOO_SOCKET_IFNAME="eth0", PYCOLL_REPLACE_GLOO="0" * (backend == "kept"))
         _pycoll_startup.torch.register()
-        dist.init_process_group(backend)
+        dist.init_process_group(backend.replace("kept", "gloo"))
+        assert is_on_gloo(dist.group.WORLD) == (backend == "kept")
         torch.manual_seed(0)
         with contextlib.redirect_stderr(io.StringIO()) as text:
             body(rank)
@@ -96,7 +99,7 @@ def state_of(model):
 
 
 @pytest.mark.parametrize(
-    ("codec", "backend", "dtype"), [("auto", "gloo", torch.bfloat16), ("elias:2", "pycoll", torch.float32)], ids=str
+    ("codec", "backend", "dtype"), [("auto", "kept", torch.bfloat16), ("elias:2", "pycoll", torch.float32)], ids=str
 )
 def test_hsdp_compresses_only_between_replicas(codec, backend, dtype):
     def body(rank):
@@ -181,6 +184,22 @@ def test_small_buckets_do_not_cut_a_compiled_model():
     run((0, 1), body, "compresses its gradients", rate="none", PYCOLL_CODEC="int8")
 
 
+def test_hosts_connect_although_their_own_names_resolve_to_loopback():
+    """Debian's /etc/hosts says so, and Gloo would listen there."""
+
+    def rank_main(rank):
+        socket.sethostname("127.0.1.1")  # A fork has the machine's /etc/hosts, but this name resolves in the same way.
+        os.environ["PYCOLL_CODEC"] = "int8"
+        _pycoll_startup.torch.register()
+        dist.init_process_group("gloo")
+        model = DistributedDataParallel(nn.Linear(64, 64))
+        model(torch.full((64,), 2.0 * rank)).sum().backward()
+        assert model.module.weight.grad.allclose(torch.ones(()), atol=0.02)
+        dist.barrier()
+
+    run_on_hosts((0, 1), rank_main)
+
+
 def test_on_one_host_nothing_is_rounded():
     def body(rank):
         exact = nn.Linear(WIDTH, WIDTH)
@@ -193,7 +212,7 @@ def test_on_one_host_nothing_is_rounded():
     run((0, 0), body, "all ranks are on one host", "its ranks are on one host", PYCOLL_CODEC="int4")
 
 
-@pytest.mark.parametrize("backend", ["gloo", "pycoll"])
+@pytest.mark.parametrize("backend", ["kept", "gloo"])
 def test_equal_weights_and_buffers_stay_at_home_until_a_rank_changes_them(backend):
     def body(rank):
         net, made = nn.Sequential(nn.Linear(WIDTH, WIDTH).requires_grad_(False), nn.Linear(WIDTH, 1)), []
@@ -380,7 +399,7 @@ def test_compress_fsdp_keeps_the_layers_outside_a_tensor_parallel_plan_equal():
         assert most.equal(net[0].weight.grad.to_local())
         assert list(state.state_dict()["shard_residuals"]) == ["1.weight", "2.weight"]
 
-    run((0, 0, 1, 1), body, rate="none")
+    run((0, 0, 1, 1), body, backend="kept", rate="none")
 
 
 @pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])

@@ -11,6 +11,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # DDP imports it, which each forked rank would do anew.
 import torch.distributed as dist  # noqa: E402
+from support.gloo import is_on_gloo  # noqa: E402
 from support.launch import (  # noqa: E402
     run_command,
     run_group,
@@ -23,12 +24,12 @@ import pycoll  # noqa: E402
 from pycoll.runtime.bootstrap import group  # noqa: E402
 
 
-def said(tmp_path, body, codec="int8"):
+def said(tmp_path, body, codec="int8", **variables):
     """What rank 0 has written. Each rank passes for a host."""
 
     def run(comm):
         group.node_key = lambda: f"host {comm.rank}"
-        os.environ.update(PYCOLL_CODEC=codec, GLOO_SOCKET_IFNAME="lo")
+        os.environ.update(variables, PYCOLL_CODEC=codec, GLOO_SOCKET_IFNAME="lo")
         _pycoll_startup.torch.register()
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         body(comm.rank)
@@ -51,8 +52,10 @@ def make():
     return nn.parallel.DistributedDataParallel(nn.Linear(64, 64))
 
 
-def test_gradients_are_compressed_and_a_hook_of_the_script_wins(tmp_path):
+@pytest.mark.parametrize("replaces", ["", "0"])
+def test_gradients_are_compressed_and_a_hook_of_the_script_wins(tmp_path, replaces):
     def body(rank):
+        assert is_on_gloo(dist.group.WORLD) == (replaces == "0")
         late, early, direct = make(), make(), make()
         assert 1e-4 < error_of_mean(late, rank) < 0.02
         late.register_comm_hook(None, allreduce_hook)
@@ -62,7 +65,7 @@ def test_gradients_are_compressed_and_a_hook_of_the_script_wins(tmp_path):
         with pytest.raises(RuntimeError, match="only be called once"):
             late.register_comm_hook(None, allreduce_hook)
 
-    text = said(tmp_path, body)
+    text = said(tmp_path, body, PYCOLL_REPLACE_GLOO=replaces)
     assert text.count("PYCOLL_CODEC is int8: DistributedDataParallel compresses its gradients") == 1
     assert text.count("stays as it is, since it has a hook of its own") == 1
 
@@ -86,6 +89,7 @@ def test_uneven_inputs_accumulation_and_sparse_gradients_still_work(tmp_path):
 def test_a_variable_that_only_one_rank_has_is_named(tmp_path, owner):
     def run(comm):
         os.environ.update({"PYCOLL_CODEC": "auto"} if comm.rank == owner else {}, GLOO_SOCKET_IFNAME="lo")
+        os.environ["PYCOLL_REPLACE_GLOO"] = "0"
         _pycoll_startup.torch.register()
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         pair = dist.new_group(timeout=timedelta(seconds=2))

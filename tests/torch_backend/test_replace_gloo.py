@@ -1,11 +1,17 @@
-"""PYCOLL_REPLACE_GLOO: which groups become pycoll's, which stay, and what is said about it."""
+"""Replacing Gloo: which groups become pycoll's, which stay or are refused, and what is said about it."""
 
+import contextlib
 import os
+import re
+import socket
 import sys
-from pathlib import Path
+from datetime import timedelta
 
 import pytest
-from support.launch import run_command, run_forked
+from support.commands import PYCOLL
+from support.launch import check_command, run_command, run_forked, run_group
+from support.namespaces import missing, run_on_hosts
+from support.secure_jobs import command
 
 pytest.importorskip("torch")
 import torch._dynamo
@@ -13,7 +19,12 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 import pycoll.torch
+from _pycoll_startup import replace_gloo
+from _pycoll_startup.state import gloo_replaced_by
+from pycoll.runtime.environment.settings import Settings
 
+SECURE = {"PYCOLL_SECURE": "1", "PYCOLL_SECRET": "of-the-tests-alone"}
+OF_RUN = {"PYCOLL_RUN_RANK": "0"}
 ON = "pycoll: PYCOLL_REPLACE_GLOO is on: Gloo's process groups run over pycoll"
 
 
@@ -59,6 +70,11 @@ def test_groups_are_pycolls_and_keep_their_names(tmp_path, backend):
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
         (model(torch.ones(1)) * group.rank()).backward()
         assert model.module.bias.grad == 0.5
+        with model.join(divide_by_initial_world_size=False):  # Only torch's C++ holds the Work that counts the ranks.
+            if group.rank():
+                model.zero_grad()
+                model(torch.ones(1)).backward()
+                assert model.module.bias.grad == 1
 
     assert said(tmp_path, body, backend) == [ON]
 
@@ -74,18 +90,98 @@ def forget_other_backends():
         del dist.Backend._plugins[name]
 
 
-def test_a_wrong_value_leaves_gloo(tmp_path):
-    assert (
-        "stay on Gloo: init: PYCOLL_REPLACE_GLOO is 'maybe'" in said(tmp_path, is_gloos, PYCOLL_REPLACE_GLOO="maybe")[0]
-    )
+@pytest.mark.parametrize(
+    ("variables", "cause"),
+    [
+        ("", ""),
+        ("CODEC=None SECURE=off", ""),
+        ("RUN_RANK=0", "pycoll run"),
+        ("RUN_RANK=0 CODEC=auto REPLACE_GLOO=no", ""),
+        ("CODEC=auto", "PYCOLL_CODEC"),
+        ("REPLACE_GLOO=yes", "PYCOLL_REPLACE_GLOO"),
+        ("SECURE=True", "PYCOLL_SECURE"),
+        ("IDENTITY=folder REPLACE_GLOO=0", "PYCOLL_IDENTITY"),
+    ],
+)
+def test_what_replaces_gloo(monkeypatch, variables, cause):
+    for each in variables.split():
+        monkeypatch.setenv(*f"PYCOLL_{each}".split("="))
+    assert gloo_replaced_by() == cause
 
 
-def test_an_unknown_torch_leaves_gloo(tmp_path):
-    def change_torch():
-        make = c10d._new_process_group_helper
-        c10d._new_process_group_helper = lambda *given, **named: make(*given, **named)
+@pytest.mark.parametrize("variables", [OF_RUN, {"PYCOLL_CODEC": "int8"}, SECURE], ids=lambda each: next(iter(each)))
+def test_a_default_is_quiet(tmp_path, variables):
+    assert said(tmp_path, is_ours, PYCOLL_REPLACE_GLOO="", **variables) == []
 
-    assert "in a way that pycoll does not support" in said(tmp_path, is_gloos, before=change_torch)[0]
+
+def test_a_wrong_value_is_refused(monkeypatch):
+    monkeypatch.setenv("PYCOLL_REPLACE_GLOO", "maybe")
+    assert "PYCOLL_REPLACE_GLOO is 'maybe'" in Settings.from_environment().refusal
+
+
+def hide_arguments():
+    make = c10d._new_process_group_helper
+    c10d._new_process_group_helper = lambda *given, **named: make(*given, **named)
+
+
+def make_torch_old():
+    torch.__version__ = "2.7.1"
+
+
+@pytest.mark.parametrize(("change", "why"), [(hide_arguments, "does not support"), (make_torch_old, "torch 2.8 or")])
+def test_another_torch_leaves_gloo_unless_the_job_is_secure(tmp_path, change, why):
+    def body(_):
+        os.environ.update(SECURE)
+        with pytest.raises(pycoll.InvalidArgument, match=f"Gloo would carry .*{why}"):
+            dist.new_group()
+        os.environ["PYCOLL_SECURE"] = "0"
+
+    (line,) = said(tmp_path, body, before=change, PYCOLL_REPLACE_GLOO="", **OF_RUN)
+    assert "stays on Gloo" in line and why in line and "PYCOLL_" not in line
+
+
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_packets_show_ddps_weights_and_gradients_unless_the_job_is_secure(is_secure):
+    def body(rank):
+        os.environ.update(SECURE if is_secure else {}, GLOO_SOCKET_IFNAME="eth0")
+        pycoll.torch.register()
+        dist.init_process_group("gloo")
+        tap, seen = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(3)), b""
+        tap.bind(("eth0", 0))
+        dist.barrier()
+        torch.manual_seed(rank)
+        model = torch.nn.parallel.DistributedDataParallel(layer := torch.nn.Linear(32, 32))
+        model(torch.randn(4, 32)).square().mean().backward()
+        dist.barrier()
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                seen += tap.recv(1 << 16)
+        for matrix in layer.weight.detach(), layer.weight.grad:
+            assert len(seen) > matrix.nbytes and any(row.tobytes() in seen for row in matrix.numpy()) != is_secure
+
+    run_on_hosts((0, 1), body)
+
+
+def test_a_secure_job_refuses_gloos_constructor(tmp_path):
+    def body(group):
+        with pytest.raises(pycoll.InvalidArgument, match=r"constructs a ProcessGroupGloo itself; use init_process"):
+            dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
+
+    said(tmp_path, body, **SECURE)
+
+
+@pytest.mark.parametrize(
+    ("variables", "words"), [(OF_RUN, "pass --keep-gloo"), ({"PYCOLL_CODEC": "int8"}, "PYCOLL_CODEC is in effect")]
+)
+def test_a_rank_that_waits_in_vain_names_the_cause(variables, words):
+    def body(comm):
+        os.environ.update(variables)
+        pycoll.torch.register()
+        with pytest.raises(pycoll.Timeout, match=words):
+            dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=2, timeout=timedelta(0, 0.01))
+
+    run_group(1, body)
 
 
 def test_other_backends_keep_their_groups_and_devices(tmp_path):
@@ -103,26 +199,62 @@ def test_other_backends_keep_their_groups_and_devices(tmp_path):
     assert on == ON and "constructs a ProcessGroupGloo itself" in direct
 
 
+@pytest.fixture
+def make(monkeypatch):
+    """Calls the patch around a mock of torch's function, which returns its backend, on a machine with a GPU."""
+
+    def factory(group_rank, backend, backend_options=None, enable_reconfigure=False):
+        return backend
+
+    def call(backend, variables, **options):
+        with monkeypatch.context() as patch:
+            for name, value in variables.items():
+                patch.setenv(name, value)
+            replace_gloo._say.cache_clear()
+            return c10d._new_process_group_helper(0, backend, **options)
+
+    monkeypatch.setattr(c10d, "_new_process_group_helper", factory)
+    monkeypatch.setattr(c10d, "is_gloo_available", lambda: False)
+    monkeypatch.setattr(torch._C, "_get_accelerator", lambda: torch.device("cuda"))
+    replace_gloo.install(lambda: None)
+    return call
+
+
 @pytest.mark.parametrize(
-    ("backend", "transport", "why"),
+    ("backend", "variables", "options", "why"),
     [
-        ("gloo", "TCP_TLS", "asks for TLS"),
-        ("gloo", "IBVERBS", "IBVERBS"),
-        ("cpu:gloo,cuda:nccl", "", "also have nccl"),
-        ("gloo", "", "does not load"),
+        ("gloo", {"GLOO_DEVICE_TRANSPORT": "TCP_TLS"}, {}, "asks for TLS"),
+        ("gloo", {"GLOO_DEVICE_TRANSPORT": "IBVERBS"}, {}, "IBVERBS"),
+        ("gloo", {}, {"enable_reconfigure": True}, "reconfigurable"),
+        ("cpu:gloo,cuda:nccl", {}, {}, "own class"),
     ],
 )
-def test_what_pycoll_cannot_replace_is_left_to_torch(monkeypatch, capsys, backend, transport, why):
-    """torch's function is a mock, since none of these can be made here."""
-    from pycoll.runtime.torch_internals import replace_gloo
-
-    monkeypatch.setattr(c10d, "_new_process_group_helper", lambda group_rank, backend, backend_options=None: backend)
-    monkeypatch.setattr(c10d, "is_gloo_available", lambda: False)
-    monkeypatch.setenv("PYCOLL_REPLACE_GLOO", "1")
-    monkeypatch.setenv("GLOO_DEVICE_TRANSPORT", transport)
-    replace_gloo.install(lambda: torch.no_such_name)
-    assert c10d._new_process_group_helper(0, backend) == backend
+def test_what_pycoll_cannot_replace_is_left_to_torch(make, capsys, backend, variables, options, why):
+    assert make(backend, variables | OF_RUN, **options) == backend and not capsys.readouterr().err
+    assert make(backend, variables | {"PYCOLL_REPLACE_GLOO": "1"}, **options) == backend
     assert why in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("backend", "variables", "options", "words"),
+    [
+        ("gloo", {"PYCOLL_REPLACE_GLOO": "0"}, {}, "PYCOLL_REPLACE_GLOO is off; unset it"),
+        ("gloo", {"GLOO_DEVICE_TRANSPORT": "IBVERBS"}, {}, "IBVERBS; unset it"),
+        ("gloo", {}, {"enable_reconfigure": True}, 'pass backend="pycoll"'),
+        ("cpu:gloo,cuda:pycoll", {}, {"backend_options": 1}, "Gloo would carry"),
+        ("undefined", {}, {}, 'NCCL would carry .* backend="pycoll" .* or "nccl"'),
+    ],
+)
+def test_a_secure_job_refuses_plaintext_that_it_has_not_chosen(make, backend, variables, options, words):
+    with pytest.raises(pycoll.InvalidArgument, match=words):
+        make(backend, variables | SECURE, **options)
+
+
+@pytest.mark.parametrize(("backend", "who"), [("nccl", "NCCL"), ("cpu:gloo,cuda:nccl", "Gloo and NCCL")])
+def test_a_secure_job_that_names_nccl_is_told_what_is_not_encrypted(make, capsys, backend, who):
+    assert make(backend, SECURE) == backend
+    (line,) = capsys.readouterr().err.splitlines()
+    assert f"the traffic of {who} is not encrypted" in line
 
 
 def test_tls_and_the_interface_carry_over(tmp_path):
@@ -131,19 +263,65 @@ def test_tls_and_the_interface_carry_over(tmp_path):
         settings = group.communicator._settings
         assert group.communicator.transport == "tcp" and settings.key.guard and settings.interface == "lo"
 
-    secure = {"PYCOLL_SECURE": "1", "PYCOLL_SECRET": "of-the-tests-alone", "PYCOLL_INTERFACE": ""}
+    secure = SECURE | {"PYCOLL_INTERFACE": ""}
     assert said(tmp_path, body, GLOO_DEVICE_TRANSPORT="TCP_TLS", PYCOLL_TRANSPORT="tcp", **secure) == [ON]
 
 
-@pytest.mark.cold
-@pytest.mark.slow
-def test_the_option_of_pycoll_run(tmp_path):
-    (program := tmp_path / "unchanged.py").write_text("""
-import torch, torch.distributed as dist
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--keep-gloo --secure",
+        "--keep-gloo --audit log",
+        "PYCOLL_SECURE=1 --keep-gloo",
+        "PYCOLL_IDENTITY=folder --keep-gloo",
+        "PYCOLL_REPLACE_GLOO=0 --secure",
+        "--env=PYCOLL_REPLACE_GLOO=off --env=PYCOLL_SECURE=1",
+    ],
+)
+def test_pycoll_run_does_not_keep_gloo_in_a_secure_job(monkeypatch, words):
+    options = words.split()
+    if options[0].startswith("PYCOLL_"):
+        monkeypatch.setenv(*options.pop(0).split("="))
+    code, text = command("run", "--dry-run", *options, "true")
+    assert code and "in a secure job: Gloo carries data in plaintext" in text
+
+
+def test_the_option_wins_over_an_inherited_variable(monkeypatch):
+    monkeypatch.setenv("PYCOLL_REPLACE_GLOO", "0")
+    code, text = command("run", "--dry-run", "--launcher", "env", "--secure", "--replace-gloo", "true")
+    assert code == 0 and "PYCOLL_REPLACE_GLOO=1" in text
+
+
+UNCHANGED = """
+import os, sys, torch, torch.distributed as dist
+assert "pycoll" not in sys.modules or "PYCOLL_CODEC" in os.environ
 dist.init_process_group("gloo")
 dist.all_reduce(x := torch.ones(1))
-assert x == 2 and dist.group.WORLD.communicator.transport == "shm"
-""")
-    command = [Path(sys.executable).with_name("pycoll"), "run", "-q", "--replace-gloo", "-n", "2", program]
-    done = run_command(command, 120)
-    assert done.returncode == 0 and done.stderr.splitlines() == [ON], done.stderr
+assert x == dist.get_world_size()
+print(type(dist.group.WORLD).__module__.partition(".")[0])
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "owner"), [([], "pycoll"), (["--keep-gloo"], "torch")])
+def test_pycoll_run_replaces_gloo_unless_told_to_keep_it(tmp_path, options, owner):
+    (program := tmp_path / "unchanged.py").write_text(UNCHANGED)
+    done = run_command([*PYCOLL, "run", "-q", "--env=GLOO_SOCKET_IFNAME=lo", *options, "-n", "2", program], 120)
+    assert (done.returncode, done.stdout.split(), done.stderr) == (0, [owner] * 2, "")
+
+
+@pytest.mark.slow
+def test_a_wait_in_the_scripts_own_collective_is_charged_to_the_straggler(tmp_path):
+    late = UNCHANGED.replace("dist.all_reduce", "import time; time.sleep(dist.get_rank()); dist.all_reduce")
+    (program := tmp_path / "late.py").write_text(late)
+    done = check_command([*PYCOLL, "run", "--codec", "int8", "-n", "2", program], 120)
+    assert re.search("waiting .* for rank 1", done.stderr), done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.cold
+def test_a_secure_job_replaces_gloo_although_torch_loads_no_entry_points():
+    alone = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+    program = f"import os; os.environ['TORCH_DEVICE_BACKEND_AUTOLOAD'] = '0'{UNCHANGED}"
+    assert check_command([sys.executable, "-c", program], 120, env=os.environ | SECURE | alone).stdout == "pycoll\n"

@@ -66,8 +66,8 @@ def launch(case):
         line = {
             "torchrun": f"{torchrun} {nodes}",
             "torchrun alone": f"{torchrun} --standalone --local-addr 127.0.0.1",
-            "pycoll run": f"pycoll.cli run -q --bind none -n {each}",
-            "pycoll run without MPI": f"pycoll.cli run -q --bind none --launcher env -n {each}",
+            "pycoll run": f"pycoll.cli run -q --keep-gloo --bind none -n {each}",
+            "pycoll run without MPI": f"pycoll.cli run -q --keep-gloo --bind none --launcher env -n {each}",
         }[inner]
         os.execv(sys.executable, [sys.executable, "-m", *line.split(), *rank])
 

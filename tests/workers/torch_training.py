@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as checkpoint
 from support.cases import RANK, SIZE, Cases
+from support.gloo import new_gloo_group
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -23,7 +24,7 @@ from workers import torch_fsdp
 import pycoll.torch
 
 WIDTH, STEPS = 24, 4
-GLOO = dist.new_group(backend="gloo")  # so no test can import this for its list of cases
+GLOO = new_gloo_group()  # so no test can import this for its list of cases
 CASES = Cases()
 case = CASES.add
 

@@ -36,7 +36,7 @@ def run(program: str, *words: object, **variables: str) -> None:
 
 
 if __name__ == "__main__":
-    run("pycoll", "run", "-q", "--replace-gloo", "-n", 4, sys.executable, "-c", BACKEND)
+    run("pycoll", "run", "-q", "-n", 4, sys.executable, "-c", BACKEND)
     for algorithm in ("ring", "tree"):
         bench = [PROGRAMS / "pycoll", "bench", "allreduce", "--algo", algorithm, "--sizes", "8,1M"]
         run("mpirun", "-n", 2, *bench, PYCOLL_TRANSPORT="mpi")

@@ -14,6 +14,7 @@ from typing import Any
 from harness import machine
 from harness.command import fail
 from harness.document import resume, save, settings_of
+from harness.gloo import KEEP_GLOO
 from harness.hosts import Hosts, Result, as_ranks, bits, output_of, run_on_each
 
 from .results import (
@@ -162,6 +163,7 @@ class Measurement:
 
     def _start(self, hosts: Hosts, commands: list[list[str]], method: str) -> list[Result]:
         variables = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
+        variables |= KEEP_GLOO  # All methods run over the same backend, so that only their compression differs.
         if is_codec(method) or method == VIEWS:
             variables["PYCOLL_CODEC"] = AUTO if method == VIEWS else method
         ends = run_on_each(hosts, commands, self._args.timeout, variables)

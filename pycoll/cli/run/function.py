@@ -36,7 +36,8 @@ _PARTS_OF_FUNCTIONS = cloudpickle.Pickler.dispatch_table  # how to pickle code, 
 def launch(function: Callable[..., T], n: int, *arguments: Any, timeout: float | None = None) -> list[T]:
     """Calls ``function(comm, *arguments)`` in `n` new processes of this machine, each a rank; from a notebook, too.
 
-    What ranks print appears here, with their number in front. An interrupt ends them all.
+    What ranks print appears here, with their number in front. An interrupt ends them all. As under
+    `pycoll run`, pycoll carries their Gloo groups unless PYCOLL_REPLACE_GLOO is 0.
 
     Args:
         function: anything that cloudpickle takes: it is copied, with the global variables that it uses.

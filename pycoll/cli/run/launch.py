@@ -36,7 +36,7 @@ from .processes import rank_environment, signal_by_remote_shell, start_mpi, star
 from .relay import Relay
 from .roster import Roster
 from .standard_input import IN_CHUNKS, NO_INPUT, has_data, terminal_restored
-from .variables import adopt, makes_secure, sites_of, transport_of, variables_of
+from .variables import adopt, makes_secure, ranks_keep_gloo, sites_of, transport_of, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
 HISTORY_IS_LOCAL = "--history works on one machine only; run `pycoll status` on each host instead"
@@ -60,7 +60,7 @@ def _run(args: argparse.Namespace) -> int:
     with suppress(InvalidArgument):  # The ranks say what is wrong with their settings.
         args.secure = args.secure or bool(args.audit) or makes_secure(args.env) or is_secure()
     check(args, entries)
-    if args.replace_gloo and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+    if args.replace_gloo and not args.secure and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         say("--replace-gloo: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so Gloo stays unless ranks import pycoll.torch")
     if args.codec and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         say("--codec: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so it has no effect unless ranks import pycoll.torch")
@@ -238,6 +238,9 @@ def check(args: argparse.Namespace, entries: Sequence[Host]) -> None:
         raise CommandError(
             "--secure with --transport mpi: MPI carries data in plaintext, so leave the transport at auto"
         )
+    if args.secure and ranks_keep_gloo(args):
+        what, remedy = ("--keep-gloo", "leave it out") if args.keep_gloo else ("PYCOLL_REPLACE_GLOO=0", "unset it")
+        raise CommandError(f"{what} in a secure job: Gloo carries data in plaintext, so {remedy}")
     if entries and args.history:
         raise CommandError(HISTORY_IS_LOCAL)
 

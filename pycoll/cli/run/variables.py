@@ -10,6 +10,8 @@ import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from _pycoll_startup.state import keeps_gloo, secured_by
+
 from ...runtime.control.sockets import free_port
 from ...runtime.environment.hostlist import Host, is_local
 from ...runtime.environment.sites import warn_of_case
@@ -56,8 +58,7 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
         chosen["PYTHONFAULTHANDLER"] = "1"
     if args.transport:
         chosen["PYCOLL_TRANSPORT"] = args.transport
-    if args.replace_gloo:
-        chosen["PYCOLL_REPLACE_GLOO"] = "1"
+    chosen |= _of_gloo(args)
     if args.replace_jax:
         chosen["PYCOLL_REPLACE_JAX"] = "1"
     if args.codec:
@@ -86,9 +87,12 @@ def sites_of(hosts: Iterable[Host]) -> str:
 
 def makes_secure(settings: list[str]) -> bool:
     """Whether these values of --env do."""
-    given = _settings(settings)[1]
-    said = given.get("PYCOLL_SECURE", "").strip().lower()
-    return bool(given.get("PYCOLL_IDENTITY", "").strip()) or said in ("1", "true", "on", "yes")
+    return bool(secured_by(_settings(settings)[1]))
+
+
+def ranks_keep_gloo(args: argparse.Namespace) -> bool:
+    """Whether an option or an inherited variable asks for that."""
+    return args.keep_gloo or keeps_gloo(os.environ | _of_gloo(args) | _settings(args.env)[1])
 
 
 def transport_of(args: argparse.Namespace) -> str:
@@ -105,6 +109,10 @@ def adopt(sent: Mapping[str, str]) -> dict[str, str]:
         env[name] = os.pathsep.join(dict.fromkeys(folders))
     os.environ.update(env)
     return env
+
+
+def _of_gloo(args: argparse.Namespace) -> dict[str, str]:
+    return {"PYCOLL_REPLACE_GLOO": "0" if args.keep_gloo else "1"} if args.keep_gloo or args.replace_gloo else {}
 
 
 def _travels(name: str) -> bool:

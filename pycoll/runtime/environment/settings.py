@@ -59,7 +59,7 @@ NAMES = (
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
     "PYCOLL_POLICY",
     "PYCOLL_PORT",
-    "PYCOLL_REPLACE_GLOO",
+    "PYCOLL_REPLACE_GLOO",  # read by _pycoll_startup/state.py
     "PYCOLL_REPLACE_JAX",
     "PYCOLL_REPLICA_CHECK",
     "PYCOLL_SECRET",
@@ -198,6 +198,7 @@ class Settings:
         join = variables.items("PYCOLL_JOIN")
         for name in ("PYCOLL_CUDA_DIRECT", "PYCOLL_MIGRATE"):
             variables.flag(name)  # The core reads it later, when it could refuse no word.
+        variables.flag("PYCOLL_REPLACE_GLOO")  # Nor could `import torch`.
         rules, warning = _measured()
         transport = transport_named(transport) if transport else _transport()
         if key.guard and transport == "mpi":
@@ -347,11 +348,6 @@ def tuned_path() -> Path:
 def lossless_mode() -> str | None:
     """Raises InvalidArgument."""
     return variables.flag_or_auto("PYCOLL_LOSSLESS")
-
-
-def replaces_gloo() -> bool:
-    """Raises InvalidArgument."""
-    return bool(variables.flag("PYCOLL_REPLACE_GLOO"))
 
 
 def replaces_jax() -> bool:

@@ -13,6 +13,7 @@ import functools
 import os
 import threading
 import time
+import weakref
 from contextlib import suppress
 from typing import Any
 
@@ -21,6 +22,7 @@ import torch.distributed as dist
 
 from ...base.threads import start_thread
 from ...errors import TransportError
+from .dynamo import not_compiled
 
 _TESTED = ("2.8.0", "2.13.0")  # Try a further release with tests/torch_backend/test_group_life.py.
 _PAUSE = 0.02  # seconds between two looks at what is kept
@@ -61,6 +63,20 @@ def keep(thing: dist.Work | dist.ProcessGroup) -> None:
         if lock.acquire(blocking=False):
             with suppress(TransportError):  # Without a thread, all is kept until the process ends.
                 start_thread("pycoll references", functools.partial(_watch, lock))
+
+
+@functools.cache
+def keep_work_of_join() -> None:
+    """Under join(), DDP gives its reducer the Work that counts the ranks with inputs, and drops it before the wait."""
+    reducer: Any = dist.Reducer
+    give = reducer._set_forward_pass_work_handle
+    works: weakref.WeakKeyDictionary[Any, dist.Work] = weakref.WeakKeyDictionary()
+
+    def give_and_keep(self: Any, work: dist.Work, divides_by_all: bool) -> None:
+        works[self] = work
+        give(self, work, divides_by_all)
+
+    reducer._set_forward_pass_work_handle = not_compiled(give_and_keep)
 
 
 def _watch(lock: threading.Lock) -> None:

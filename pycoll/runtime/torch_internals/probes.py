@@ -273,12 +273,13 @@ def _lifetime() -> None:
     with _mock_world(shutdown=lambda _: seen.append(called_by_destroy())):
         pass
     _require(seen == [True], "destroy_process_group() is not recognized")
+    _require_names("nn/parallel/distributed.py", "_set_forward_pass_work_handle")
 
 
 def _replace_gloo() -> None:
-    from .replace_gloo import group_factory
+    from _pycoll_startup.replace_gloo import is_supported
 
-    group_factory()
+    _require(is_supported(), "process groups are created in a way that pycoll does not support")
     for function in (c10d.init_process_group, c10d._new_group_with_tag):
         _require("_new_process_group_helper" in inspect.unwrap(function).__code__.co_names, "groups bypass the patch")
 

@@ -1,0 +1,185 @@
+"""Makes every process group that would be Gloo's one of pycoll's. See docs/torch.md.
+
+The groups go on calling themselves "gloo", which torch and frameworks read as "tensors are on the CPU". pycoll is
+imported with the first such group, so a process that makes none does not pay for it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+from torch.distributed import distributed_c10d as c10d
+
+from .state import gloo_replaced_by, keeps_gloo, secured_by
+
+#: What pycoll's backend gets as its options when it takes Gloo's place.
+IN_PLACE_OF_GLOO = object()
+_VARIABLE = "PYCOLL_REPLACE_GLOO"
+#: torch batches messages, splits groups and connects eagerly for these only in a process group of its own class.
+_ACCELERATED = {"nccl", "xccl", "ucc"}
+#: Whether torch is making a group that may use Gloo: one with a backend that the user chose, or that stays on Gloo.
+_allows_gloo = ContextVar("allows_gloo", default=False)
+
+
+class _Obstacle(NamedTuple):
+    """Why a group cannot be replaced. is_chosen: the program or its user has asked for this."""
+
+    reason: str
+    remedy: str
+    is_chosen: bool = True
+
+
+def install(load_backend: Callable[[], object]) -> None:
+    """To be called once. The patch of Gloo's constructor notices every group that bypasses the patch of the factory."""
+    if hasattr(c10d, "_new_process_group_helper"):
+        make = c10d._new_process_group_helper
+
+        @functools.wraps(make)
+        def make_replaced(*given: Any, **named: Any) -> Any:
+            call = inspect.signature(make).bind(*given, **named)
+            if gloo_replaced_by() and {"backend", "group_rank"} <= call.arguments.keys():
+                return _make_group(make, call, load_backend)
+            return make(*given, **named)
+
+        c10d._new_process_group_helper = make_replaced
+    if c10d.is_gloo_available():
+        _watch_constructor(c10d.ProcessGroupGloo)
+
+
+def is_supported() -> bool:
+    """Whether torch's factory of process groups has the arguments and tables that the replacement needs."""
+    parameters = inspect.signature(c10d._new_process_group_helper).parameters
+    has_tables = hasattr(c10d._world, "pg_map") and hasattr(c10d._world, "pg_backend_config")
+    return has_tables and {"backend", "backend_options", "group_rank"} <= parameters.keys()
+
+
+def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_backend: Callable[[], object]) -> Any:
+    asked, is_first = call.arguments["backend"], call.arguments["group_rank"] == 0
+    config = c10d.BackendConfig(asked)
+    backends = config.get_device_backend_map()
+    others = set(backends.values()) - {"gloo"}
+    if "gloo" in backends.values() and keeps_gloo():  # Only a secure job comes here then.
+        _refuse("Gloo", f"{_VARIABLE} is off", "unset it")
+    if "gloo" not in backends.values() or _needs_torchs_group(others, call.arguments):
+        _check_other_backends(asked, set(backends.values()), is_first=is_first)
+        return _make_unchanged(make, call)
+    if obstacle := _obstacle(call.arguments) or _obstacle_to_loading(load_backend):
+        _stay_on_gloo(obstacle, is_first=is_first)
+        return _make_unchanged(make, call)
+    # torch stops at the first backend that is a whole group, as pycoll's is, which then makes the others itself.
+    mixed = [f"{device}:pycoll" for device, name in backends.items() if name == "gloo"]
+    mixed += [f"{device}:{name}" for device, name in backends.items() if name != "gloo"]
+    call.arguments.update(backend=",".join(mixed) if others else "pycoll", backend_options=IN_PLACE_OF_GLOO)
+    known = list(c10d._world.pg_map)
+    group, store = make(*call.args, **call.kwargs)
+    if store is not None and group not in known:  # Else this rank is no member, or a tag has named an earlier group.
+        c10d._world.pg_map[group] = asked, store
+        c10d._world.pg_backend_config[group] = str(config)
+        world = c10d._world.default_pg
+        if is_first and _is_asked_for() and "gloo" not in c10d._world.pg_backend_config.get(world, ""):
+            _say(f"{_VARIABLE} is on: Gloo's process groups run over pycoll")
+    return group, store
+
+
+def _make_unchanged(make: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+    token = _allows_gloo.set(True)  # With TORCH_DISTRIBUTED_DEBUG, even NCCL's groups compare their calls over Gloo.
+    try:
+        return make(*call.args, **call.kwargs)
+    finally:
+        _allows_gloo.reset(token)
+
+
+def _needs_torchs_group(others: set[str], arguments: dict[str, Any]) -> bool:
+    """others: a group's backends beside Gloo."""
+    return bool(others & _ACCELERATED or (others and (arguments.get("backend_options") or arguments.get("device_id"))))
+
+
+def _check_other_backends(asked: str, names: set[str], *, is_first: bool) -> None:
+    """A secure job may use the backends that it names, and is told what they leave in plaintext."""
+    plain = sorted(names & {"gloo", "mpi", *_ACCELERATED})
+    if secured_by() and set(plain) - {"gloo"}:
+        who = " and ".join("Gloo" if name == "gloo" else name.upper() for name in plain)
+        if asked == c10d.Backend.UNDEFINED:
+            remedy = f'pass backend="pycoll" to init_process_group() to encrypt it, or "{plain[-1]}" to accept that'
+            _refuse(who, "torch chooses that for this machine's accelerator", remedy)
+        if is_first:
+            _say(f'the traffic of {who} is not encrypted in this secure job; that of the backend "pycoll" would be')
+    elif "gloo" in names:
+        reason = f'it is "{asked}", whose other backend needs a group of torch\'s own class'
+        _stay_on_gloo(_Obstacle(reason, 'new_group(backend="gloo") would run over pycoll'), is_first=is_first)
+
+
+def _obstacle(arguments: dict[str, Any]) -> _Obstacle | None:
+    if getattr(c10d, "_use_torchcomms_enabled", bool)():
+        return _Obstacle("torchcomms creates it", "turn torchcomms off")
+    if arguments.get("enable_reconfigure"):
+        return _Obstacle("it is reconfigurable", 'pass backend="pycoll"')
+    transport = os.environ.get("GLOO_DEVICE_TRANSPORT", "").strip().upper()
+    if transport == "TCP_TLS" and not secured_by():
+        remedy = "set PYCOLL_IDENTITY, or PYCOLL_SECURE and PYCOLL_SECRET, for pycoll's own TLS"
+        return _Obstacle("GLOO_DEVICE_TRANSPORT asks for TLS", remedy)
+    if transport not in ("", "TCP", "UV", "TCP_TLS"):
+        return _Obstacle(f"pycoll does not support GLOO_DEVICE_TRANSPORT={transport}", "unset it")
+    return None
+
+
+def _obstacle_to_loading(load_backend: Callable[[], object]) -> _Obstacle | None:
+    try:
+        load_backend()
+    except Exception as error:  # A torch that is too old, or has changed, may raise anything.
+        reason = f"pycoll's backend does not load with torch {torch.__version__} ({error})"
+        return _Obstacle(reason, "run `pycoll doctor`", is_chosen=False)
+    return None if is_supported() else _unknown_torch()
+
+
+def _unknown_torch() -> _Obstacle:
+    reason = f"torch {torch.__version__} creates it in a way that pycoll does not support"
+    return _Obstacle(reason, 'pass backend="pycoll"', is_chosen=False)
+
+
+def _watch_constructor(gloo: Any) -> None:
+    construct = gloo.__init__
+
+    def construct_if_allowed(self: Any, *given: Any, **named: Any) -> None:
+        if _allows_gloo.get() or not gloo_replaced_by():
+            return construct(self, *given, **named)
+        module = sys._getframe(1).f_globals.get("__name__")
+        direct = _Obstacle(f"{module} constructs a ProcessGroupGloo itself", "use init_process_group() or new_group()")
+        rank = given[1] if len(given) > 1 else named.get("rank")
+        _stay_on_gloo(_unknown_torch() if module == c10d.__name__ else direct, is_first=rank == 0)
+        return construct(self, *given, **named)
+
+    gloo.__init__ = construct_if_allowed
+
+
+def _stay_on_gloo(obstacle: _Obstacle, *, is_first: bool) -> None:
+    """Raises InvalidArgument in a secure job. A default does not comment on what the user has chosen."""
+    if secured_by():
+        _refuse("Gloo", obstacle.reason, obstacle.remedy)
+    if is_first and (_is_asked_for() or not obstacle.is_chosen):
+        _say(f"a process group stays on Gloo, since {obstacle.reason}; {obstacle.remedy}")
+
+
+def _refuse(who: str, reason: str, remedy: str) -> NoReturn:
+    from pycoll.errors import InvalidArgument
+
+    raise InvalidArgument(
+        f"{who} would carry a process group of this secure job in plaintext, since {reason}; {remedy}"
+    )
+
+
+def _is_asked_for() -> bool:
+    return bool(os.environ.get(_VARIABLE, "").strip())
+
+
+@functools.cache
+def _say(sentence: str) -> None:
+    """Once, and not by the logger, whose records frameworks filter."""
+    sys.stderr.write(f"pycoll: {sentence}\n")

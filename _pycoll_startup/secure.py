@@ -1,0 +1,30 @@
+"""Keeps a secure job off Gloo where torch loads no entry points: before 2.5, or with TORCH_DEVICE_BACKEND_AUTOLOAD=0.
+
+With PYCOLL_SECURE or PYCOLL_IDENTITY, pycoll_secure.pth calls watch() when Python starts.
+"""
+
+import sys
+
+from .import_hook import find_and_then
+from .state import secured_by
+
+TYPE_CHECKING = False  # To import typing would delay the start of every rank.
+if TYPE_CHECKING:
+    from typing import Any
+
+
+def watch() -> None:
+    if secured_by() and _Finder not in sys.meta_path:
+        sys.meta_path.insert(0, _Finder)
+
+
+class _Finder:
+    @classmethod
+    def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+        return find_and_then(_replace_gloo, cls, name, path, target) if name == "torch" else None
+
+
+def _replace_gloo(_torch: "Any") -> None:
+    from .torch import replace_gloo
+
+    replace_gloo()

@@ -1,0 +1,34 @@
+"""Process groups on the real Gloo, which `pycoll run` and PYCOLL_CODEC would replace. A secure job refuses them."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+KEEP_GLOO = {"PYCOLL_REPLACE_GLOO": "0"}
+
+
+def init_gloo(*arguments: Any, **named: Any) -> None:
+    """init_process_group("gloo", ...). The process keeps Gloo from here on."""
+    import torch.distributed as dist
+
+    os.environ.update(KEEP_GLOO)
+    dist.init_process_group("gloo", *arguments, **named)
+    _checked(dist.group.WORLD)
+
+
+def new_gloo_group() -> Any:
+    """A group of all ranks. The process keeps Gloo from here on."""
+    import torch.distributed as dist
+
+    os.environ.update(KEEP_GLOO)
+    return _checked(dist.new_group(backend="gloo"))
+
+
+def _checked(group: Any) -> Any:
+    import torch
+    import torch.distributed as dist
+
+    if type(group._get_backend(torch.device("cpu"))) is not dist.ProcessGroupGloo:
+        raise RuntimeError(f"wanted a group on Gloo, got {group!r}")
+    return group
