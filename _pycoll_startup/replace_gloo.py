@@ -60,6 +60,13 @@ def is_supported() -> bool:
     return has_tables and {"backend", "backend_options", "group_rank"} <= parameters.keys()
 
 
+def refuse_earlier_groups() -> None:
+    """Raises InvalidArgument if a group is on Gloo. To be called in a secure job before install()."""
+    if any("gloo" in config for config in getattr(c10d._world, "pg_backend_config", {}).values()):
+        variable = secured_by()
+        _refuse("Gloo", f"{variable} was set after torch was imported", f"set {variable} before Python starts")
+
+
 def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_backend: Callable[[], object]) -> Any:
     asked, is_first = call.arguments["backend"], call.arguments["group_rank"] == 0
     config = c10d.BackendConfig(asked)

@@ -64,6 +64,16 @@ def replace_gloo() -> None:
         install(_load_backend)
 
 
+def secure_gloo() -> None:
+    """Replaces Gloo in a job that has become secure since `import torch`. Raises InvalidArgument if it is too late."""
+    dist = sys.modules.get("torch.distributed")
+    if dist and dist.is_available() and not replace_gloo.cache_info().currsize:
+        from .replace_gloo import refuse_earlier_groups
+
+        refuse_earlier_groups()
+        replace_gloo()
+
+
 @functools.cache
 @_lazily()
 def _compress() -> None:

@@ -18,6 +18,7 @@ import torch._dynamo
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+import _pycoll_startup.torch
 import pycoll.torch
 from _pycoll_startup import replace_gloo
 from _pycoll_startup.state import gloo_replaced_by
@@ -169,6 +170,16 @@ def test_a_secure_job_refuses_gloos_constructor(tmp_path):
             dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
 
     said(tmp_path, body, **SECURE)
+
+
+def test_a_job_that_becomes_secure_after_its_gloo_group_is_refused():
+    def body(comm):
+        _pycoll_startup.torch.replace_gloo.cache_clear()  # Another test may have patched this process.
+        os.environ.update(SECURE)
+        with pytest.raises(pycoll.InvalidArgument, match="set PYCOLL_SECURE before Python starts"):
+            Settings.from_environment()
+
+    run_group(1, body, backend="gloo")
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from _pycoll_startup.torch import secure_gloo
+
 from ...base.arguments import check_name
 from ...base.logger import FORMATS, log, set_format
 from ...errors import InvalidArgument
@@ -172,6 +174,8 @@ class Settings:
         interface: Gloo's list, which counts where the environment names none.
         """
         key = job_key()  # What is wrong with a secure job's key cannot be told to the others, and is raised.
+        if key.guard:
+            secure_gloo()
         try:
             return Settings._read(timeout, transport, key, interface)
         except InvalidArgument as wrong:

@@ -15,6 +15,7 @@ from support.namespaces import LAUNCHER, Hosts, missing
 from support.secure_jobs import SECRET, command, ends, events, forks, keys, last_words, parties, well
 from support.waiting import DEADLINE
 
+import _pycoll_startup.torch
 import pycoll
 from pycoll.runtime.bootstrap.group import make_group
 from pycoll.runtime.control.connection import Denied
@@ -194,11 +195,12 @@ def test_ranks_of_torch(backend):
 
     def body(rank):
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        _pycoll_startup.torch.register()  # `import torch` does this, but it ran before the variables were set.
         dist.init_process_group(backend)
         dist.all_gather_object = None  # It would load what a stranger has pickled.
         dist.all_reduce(x := torch.ones(1))
         assert x == 2 and all(any(link.certificates()) for link in [pycoll.init()._roster.tcp_link])
-        assert len(job_key().guard._links) == 1
+        assert len(job_key().guard._links) == 1 and dist.group.WORLD.communicator
         dist.barrier()
 
     well(ends([SECURE] * 2, body))
