@@ -15,7 +15,7 @@ from typing import Any
 from ..base.uncaught import uncaught_exception
 from ..errors import Error
 from ..runtime.bootstrap import tcp_link
-from ..runtime.environment import ancestors, launcher, mpi_task
+from ..runtime.environment import ancestors, launcher
 from ..runtime.environment.rank_state import note_error
 from ..runtime.messages.agreement import headline
 from ..runtime.messages.requests import announce
@@ -121,8 +121,8 @@ def _close_in_child() -> None:
             watching.ends_at_exit = True
     elif all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
         healthy, failed = close_all(error)
-        if ancestors.is_fork() and launcher.finalize_in_fork(healthy, failed):
-            mpi_task.release()
+        if ancestors.is_fork():
+            launcher.finalize_in_fork(healthy, failed)
 
 
 def _joins_children() -> bool:

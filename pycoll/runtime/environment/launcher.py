@@ -313,9 +313,8 @@ def finalize(healthy: bool, failed: bool) -> None:
         load_mpi().end_at_exit(healthy and not _is_incomplete, _finalize_seconds, warns)
 
 
-def finalize_in_fork(healthy: bool, failed: bool) -> bool:
-    """As finalize(), but at once, since a fork runs no exit handlers. Returns whether MPI is finalized."""
+def finalize_in_fork(healthy: bool, failed: bool) -> None:
+    """As finalize(), but at once, since a fork runs no exit handlers."""
     finalize(healthy, failed)
     if _is_running:
         load_mpi().end()
-    return _is_running and load_mpi().state().is_finalized

@@ -1,20 +1,16 @@
 """Whether a child of an MPI launcher's task may initialize MPI in the task's place.
 
-Most MPIs let a task do so only once, and hang at a second attempt. Scripts fork to run trials or retries in turn, so a
-fork leaves a file, by which later processes of its task know to do without MPI.
+A task can do so only once: a second attempt may hang, under any MPI. Scripts fork to run trials or retries in turn, so
+a fork leaves a file, by which later processes of its task know to do without MPI.
 """
 
 from __future__ import annotations
 
-import glob
 import os
-import time
 from contextlib import suppress
 from pathlib import Path
 
 from . import ancestors, launcher
-
-_FINALIZE_SECONDS = 30.0  # Forks that have met in MPI_Finalize get so long to leave it.
 
 
 def can_start_mpi(transport: str) -> bool:
@@ -40,17 +36,6 @@ def mark_used() -> None:
     """For a process that is about to initialize MPI."""
     if ancestors.is_fork() and (file := _marker_file()):
         file.touch()
-
-
-def release() -> None:
-    """For a fork that has finalized MPI. Only Open MPI 5's launcher is known to accept another process after that."""
-    if "PRTE_LAUNCHED" in os.environ and (file := _marker_file()):
-        file.unlink(missing_ok=True)
-        # A later MPI_Init could hang while another task's fork on this host is still connected to the launcher, which
-        # would count that fork's end as its task's part in the new barrier.
-        until = time.monotonic() + _FINALIZE_SECONDS
-        while any(file.parent.glob(f"{glob.escape(file.stem)}.*")) and time.monotonic() < until:
-            time.sleep(0.005)
 
 
 def is_used_up() -> bool:

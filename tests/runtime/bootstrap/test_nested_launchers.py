@@ -1,7 +1,6 @@
 """The innermost launcher says who is in the job. tests/slurm/check_slurm.py runs the same table inside srun."""
 
 import sys
-from types import SimpleNamespace
 
 import pytest
 from support.launch import IMPORTS_TORCH, command_for, mpi_kind, run_ranks
@@ -9,7 +8,6 @@ from support.nesting import TABLE, WORKER, Nesting
 
 from pycoll.cli.run.mpirun import AS_ROOT
 from pycoll.runtime.control.sockets import free_port
-from pycoll.runtime.environment import mpi_task
 
 pytest.importorskip("torch")
 
@@ -105,8 +103,7 @@ def test_a_job_that_a_rank_starts_stays_apart():
 def test_a_forked_rank_has_mpi_and_later_processes_still_meet(crashes, tmp_path):
     (script := tmp_path / "trials.py").write_text(f"{SUM}fork({crashes}); fork(); add()")
     done = run_ranks(script, 2, "mpi", env=ENV, survive=True)
-    later = "2 by MPI" if mpi_kind() == "openmpi" and not crashes else "2 without"
-    assert done.ok and sorted(done.stdout.splitlines()) == ["2 by MPI"] * 2 + [later] * 4, done
+    assert done.ok and sorted(done.stdout.splitlines()) == ["2 by MPI"] * 2 + ["2 without"] * 4, done
 
 
 @pytest.mark.mpi
@@ -194,15 +191,3 @@ mp.start_processes(main, nprocs=2, start_method="fork")
 """
     done = run_ranks("-c", 1, "python", [program], env=ENV)
     assert done.ok and sorted(done.stdout.splitlines()) == ["0 of 2", "1 of 2"], done
-
-
-def test_a_fork_ends_only_once_the_other_tasks_forks_have_left_mpi(tmp_path, monkeypatch):
-    for name, value in {"PRTE_LAUNCHED": "1", "PMIX_SERVER_TMPDIR": tmp_path, "PMIX_NAMESPACE": "a.b@1"}.items():
-        monkeypatch.setenv(name, str(value))
-    monkeypatch.setattr(mpi_task.launcher, "mpi_rank", lambda: 0)
-    own, other, foreign = (tmp_path / f"pycoll-mpi.{name}" for name in ("a.b@1.0", "a.b@1.1", "a.b@2.1"))
-    for file in own, other, foreign:
-        file.touch()
-    monkeypatch.setattr(mpi_task, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: other.unlink()))
-    mpi_task.release()
-    assert list(tmp_path.iterdir()) == [foreign]
