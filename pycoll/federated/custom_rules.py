@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import numpy as np
 
-from ..errors import Error, InvalidArgument
+from ..errors import InvalidArgument
 from .aggregate import Accumulator, Aggregate
 from .fusion import Distill
 from .optimizer import FedAvg
@@ -29,8 +26,7 @@ def step_of(optimizer: FedAvg, model: SharedModel, parameters: np.ndarray, updat
     if not (layout and base and _is_custom(optimizer, "step", "direction")):
         return optimizer.step(parameters, update)
     optimizer.state = {name: layout.widened(each) for name, each in optimizer.state.items()}
-    with _explained(optimizer):
-        stepped = optimizer.step(base.added_to(parameters), layout.widened(update))
+    stepped = optimizer.step(base.added_to(parameters), layout.widened(update))
     return _cut(optimizer, model, stepped, base.added_to(parameters))
 
 
@@ -40,33 +36,19 @@ class _WithFrozen:
     def __init__(self, rule: Aggregate, model: SharedModel, parameters: np.ndarray, round: int) -> None:
         assert model.layout and model.base
         self._rule, self._model, self._layout = rule, model, model.layout
-        with _explained(rule):
-            self._inner = rule.accumulator(model.base.added_to(parameters), round)
+        self._inner = rule.accumulator(model.base.added_to(parameters), round)
 
     def add(self, update: np.ndarray, weight: int, *fisher: np.ndarray) -> None:
-        with _explained(self._rule):
-            self._inner.add(self._layout.widened(update), weight, *map(self._layout.widened, fisher))
+        self._inner.add(self._layout.widened(update), weight, *map(self._layout.widened, fisher))
 
     def result(self) -> np.ndarray:
-        with _explained(self._rule):
-            result = self._inner.result()
+        result = self._inner.result()
         return _cut(self._rule, self._model, result, np.broadcast_to(0.0, max(self._layout.lengths)))
 
 
 def _is_custom(rule: object, *methods: str) -> bool:
     """Whether the program defines one of these methods."""
     return any(not getattr(type(rule), name).__module__.startswith(f"{__package__}.") for name in methods)
-
-
-@contextmanager
-def _explained(rule: object) -> Iterator[None]:
-    """Names the way out for a rule that fails as NumPy, torch or an assertion does on an array of another length."""
-    try:
-        yield
-    except (AssertionError, IndexError, RuntimeError, ValueError) as error:
-        if isinstance(error, Error) or isinstance(rule, Distill):
-            raise
-        raise InvalidArgument(f"Federation: {type(rule).__name__} raised {error!r}; {_HOW_TO_OMIT}") from error
 
 
 def _cut(rule: object, model: SharedModel, result: np.ndarray, unchanged: np.ndarray) -> np.ndarray:

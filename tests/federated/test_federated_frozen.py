@@ -191,9 +191,18 @@ def test_custom_rules_get_the_frozen_weights_unless_they_are_local(which, frozen
 
 
 @pytest.mark.parametrize("which", range(3))
-def test_a_rule_for_the_trained_weights_alone_is_told_the_way_out(which):
-    with pytest.raises(pycoll.InvalidArgument, match=f"{BASE + HEAD}.*frozen='local'"):
+def test_a_rule_for_the_trained_weights_alone_raises_its_own_error(which):
+    with pytest.raises(ValueError, match=f"^operands could not be broadcast.*{BASE + HEAD}"):
         build(method=masked_rules(np.ones(HEAD))[which])[1].run(1)
+
+
+def test_a_rule_that_returns_the_trained_weights_alone_is_told_the_way_out():
+    class Head(federated.Aggregate):
+        def __call__(self, updates, weights):
+            return updates.mean(0)[BASE:]
+
+    with pytest.raises(pycoll.InvalidArgument, match=f"{BASE + HEAD}.*frozen='local'"):
+        build(method=Method(Head()))[1].run(1)
 
 
 class Decay(federated.FedAvg):
