@@ -30,6 +30,7 @@ class Simulation:
             monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=lambda: self.now))
         monkeypatch.setattr(auto_codec, "probe", self.probe)
         self.auto = AutoCodec("test")
+        self.misleading = []  # The next probes find these links.
 
     def jitter(self):
         return 1 + self.noise * self.random.random()
@@ -37,6 +38,8 @@ class Simulation:
     def probe(self, *_):
         self.probes += 1
         self.now += self.link.cost
+        if self.misleading:
+            return self.misleading.pop(0)
         return self.link._replace(seconds={codec: each * self.jitter() for codec, each in self.link.seconds.items()})
 
     def train(
@@ -240,9 +243,41 @@ def test_muon_is_known_by_its_name_or_its_groups():
     assert not is_muon(SimpleNamespace(param_groups=[{"lr": 1.0}]))
 
 
-def test_one_probe_that_misses_a_faster_link_is_not_the_last(simulation, monkeypatch):
-    assert simulation.train(4, 1e7, 0.2) == "elias:2"
-    misleading = [simulation.link]
-    monkeypatch.setattr(auto_codec, "probe", lambda *_: misleading.pop() if misleading else simulation.probe())
-    monkeypatch.setattr(auto_codec, "_PROBE_TIME_FRACTION", 1e-9)  # No routine probe comes to its aid.
-    assert simulation.train(12, 25e9, 0.2) == "none" and not misleading
+@pytest.fixture
+def no_routine_probes(monkeypatch):
+    """They would find any link in the end, but hundreds of steps later."""
+    monkeypatch.setattr(auto_codec, "_PROBE_TIME_FRACTION", 1e-9)
+
+
+@pytest.mark.usefixtures("no_routine_probes")
+@pytest.mark.parametrize("rates", [[3e6], [3e7], [3e6, 3e6], [3e7, 3e7], [3e7, 1e7]], ids=str)
+def test_probes_that_miss_a_faster_link_are_not_the_last(simulation, rates):
+    """On a busy machine, waits for a processor pass for a slow link, and delay the codec's collectives alike."""
+    assert simulation.train(16, 3e6, 0.2, [262_144]) == "elias:2"
+    simulation.misleading = [link(rate) for rate in rates]
+    assert simulation.train(24, 25e9, 0.2, [262_144], delay=0.02) == "none" and not simulation.misleading
+
+
+@pytest.mark.usefixtures("no_routine_probes")
+def test_a_codec_that_a_busy_moment_caused_does_not_stay(simulation):
+    assert simulation.train(16, 25e9, 0.2, [80_000]) == "none"
+    simulation.misleading = [link(3e6)]
+    assert simulation.train(8, 25e9, 0.2, [80_000], delay=1.0) != "none"
+    assert simulation.train(16, 25e9, 0.2, [80_000], delay=0.05) == "none"
+
+
+@pytest.mark.usefixtures("no_routine_probes")
+@pytest.mark.parametrize(("rate", "steps", "slow_steps"), [(25e9, 2, 4), (25e9, 8, 7), (1e7, 5, 17), (1e7, 9, 21)])
+def test_steps_of_two_links_do_not_hide_a_later_recovery(simulation, rate, steps, slow_steps):
+    """The mean of such steps lies between the links, so neither link need differ from it by a factor of two."""
+    simulation.train(steps, rate, 0.2, [262_144])
+    assert simulation.train(slow_steps, 3e6, 0.2, [262_144]) == "elias:2"
+    assert simulation.train(32, 25e9, 0.2, [262_144], delay=0.08) == "none"
+
+
+@pytest.mark.usefixtures("no_routine_probes")
+def test_a_false_alarm_costs_few_probes_and_a_steady_link_none(simulation):
+    assert simulation.train(200, 3e6, 0.2, [262_144]) == "elias:2" and simulation.probes == 1
+    simulation.train(8, 3e6, 0.2, [262_144], delay=1.0)
+    assert simulation.train(800, 3e6, 0.2, [262_144]) == "elias:2"
+    assert simulation.probes == 2 + len([8, 16, 32, 64, 128, 256, 512])  # The checks follow so many steps later.

@@ -50,13 +50,17 @@ class _Change(NamedTuple):
 
 
 class Measured(NamedTuple):
-    """is_new: the link is not the one of the last decision. since: when measuring began, by this rank's clock."""
+    """is_new: the link is not the one of the last decision. since: when measuring began, by this rank's clock.
+
+    is_alarm: the probe was made because collectives took an unusual time.
+    """
 
     link: LinkEstimate | None
     step: Step
     is_probed: bool
     is_new: bool
     since: float
+    is_alarm: bool = False
 
 
 def is_auto(codec: Any) -> bool:
@@ -111,6 +115,7 @@ class AutoCodec(Codec):
     def restart(self) -> None:
         """Forgets all measurements. All ranks call it at the same step, so that new ones count as the others do."""
         self._steps, self._due, self._probed = 0, 1, 0  # The last two are the steps of a decision and of a probe.
+        self._alarmed: int | None = None  # It is the step of the last alarm.
         self._link: LinkEstimate | None = None
         self.timer = StepTimer()
         self._forget_link()
@@ -122,7 +127,6 @@ class AutoCodec(Codec):
 
     def _forget_link(self) -> None:
         self._usual: tuple[float, float] | None = None  # The present choice's collectives have taken this range.
-        self._had_false_alarm = False
         self._before: _Change | None = None
         self._retry_at: dict[str, int] = {}
         self._hysteresis, self._tried = _HYSTERESIS, set[Choice]()
@@ -141,11 +145,11 @@ class AutoCodec(Codec):
             return Measured(None, Step(0.0, 0.0, 0.0, 0.0, 0.0, {}), False, False, since)
         step = shared_step(comm, work, steps, old, self.choice)
         is_hidden = self.choice == CHOICES[0] and step.sending <= EXACT_WORTH * step.seconds
-        is_stale = self._is_stale(step)
-        if is_hidden or not (is_stale or self._is_unusual(step, work)):
+        is_stale, is_alarm = self._is_stale(step), self._is_unusual(step, work)
+        if is_hidden or not (is_stale or is_alarm or self._is_in_doubt()):
             return Measured(old, step, False, False, since)
         link, is_new = self._probe(comm, work, is_stale=is_stale)
-        return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since)
+        return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since, is_alarm)
 
     def _probe(self, comm: Communicator, work: Workload, *, is_stale: bool) -> tuple[LinkEstimate, bool]:
         """The link, and whether it is another than that of the last decision. Collective."""
@@ -167,15 +171,28 @@ class AutoCodec(Codec):
         is_due = self.choice != CHOICES[0] or self._steps >= 4 * self._probed
         return is_due and (self._steps - self._probed) * step.seconds * _PROBE_TIME_FRACTION > self._link.cost
 
+    def _is_in_doubt(self) -> bool:
+        """Whether to check the rate that was found after an alarm. The checks' distances double.
+
+        On a busy machine, a fast link can look slow to a probe, and the codec's steps then show nothing unusual.
+        """
+        if self._alarmed is None or self.choice == CHOICES[0]:
+            return False
+        return self._steps - self._probed >= self._probed - self._alarmed
+
+    def _sending_by(self, link: LinkEstimate, work: Workload) -> tuple[float, float]:
+        """The seconds of the present codec's collectives, by a probe: with their overlap, and without any."""
+        in_turn = sum(link.latency + size * link.seconds[self.choice.codec] for size in work.sizes)
+        return in_turn - link.latency * (len(work.sizes) - 1) * work.overlaps, in_turn
+
     def _is_unusual(self, step: Step, work: Workload) -> bool:
         if self._usual is not None:
             least, most = self._usual
         elif self._link and self._steps > 2 and not self.choice.error_reset:
             # The link may have changed since the probe, and these steps would then become the usual ones.
             # A probe keeps its fastest times, so real steps are expected to be slower than it, but not faster.
-            least = sum(self._link.latency + size * self._link.seconds[self.choice.codec] for size in work.sizes)
-            most = least * _UNUSUAL_FACTOR
-            least -= self._link.latency * (len(work.sizes) - 1) * work.overlaps
+            least, most = self._sending_by(self._link, work)
+            most *= _UNUSUAL_FACTOR
         else:
             return False
         slack = EXACT_WORTH * step.seconds
@@ -205,7 +222,7 @@ class AutoCodec(Codec):
         """Returns the next choice, which the caller carries out and assigns to `choice`. Does not communicate."""
         link, step = measured.link, measured.step
         present, is_first = self.choice, self._steps == 1
-        self._remember(measured)
+        self._remember(measured, work)
         regret = self._check_change(step)
         # The first step may not start error reset. Nor may it end the choice of a checkpoint.
         work = work._replace(allows_error_reset=work.allows_error_reset and not is_first)
@@ -222,19 +239,21 @@ class AutoCodec(Codec):
         self.timer.reset(time.perf_counter() - measured.since)
         return choice
 
-    def _remember(self, measured: Measured) -> None:
+    def _remember(self, measured: Measured, work: Workload) -> None:
+        link, sending = measured.link, measured.step.sending
         if measured.is_new:
             self._forget_link()
-        # After a false alarm, such steps cause no further probe. But a busy machine can make one short probe of a fast
-        # link look like the slow one before it, so the first alarm that a codec's steps raise may come again.
-        is_false = measured.is_probed and not measured.is_new
-        if is_false and self.choice != CHOICES[0] and not self._had_false_alarm:
-            self._had_false_alarm = True
-        elif measured.is_probed or self._usual is None:
-            times = (*(self._usual or ()), measured.step.sending)
-            self._usual = (min(times), max(times)) if self._steps > 2 else None
         if measured.is_probed:
-            self._link, self._probed = measured.link, self._steps
+            self._link, self._probed = link, self._steps
+        if measured.is_alarm:
+            self._alarmed = self._steps
+        if measured.is_alarm and not measured.is_new:  # It was false, so such steps raise no further one.
+            least, most = self._usual or (sending, sending)
+            self._usual = min(least, sending), max(most, sending)
+        elif self._usual is None and self._steps > 2:
+            # Some of these steps may have had a faster link than the probe, which must not hide a return to that.
+            probed = self._sending_by(link, work)[0] if link and not self.choice.error_reset else 0.0
+            self._usual = max(sending, probed), sending
 
     def _next_decision(self, link: LinkEstimate | None, step: Step) -> int:
         """The step that it follows. A decision costs a round trip, so decisions are rarer at high latency."""
