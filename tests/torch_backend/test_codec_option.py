@@ -111,7 +111,8 @@ def test_hsdp_compresses_only_between_replicas(codec, backend, dtype):
         assert not saved["residuals"] and saved["shard_residuals"]["weight"].numel() == WIDTH**2 / 2
 
     lines = [] if codec == "auto" else ["FSDP2 compresses its gradients between hosts"]
-    run((0, 0, 1, 1), body, *lines, backend=backend, PYCOLL_CODEC=codec)
+    with pretend_rate(1e4):
+        run((0, 0, 1, 1), body, *lines, backend=backend, rate="none", PYCOLL_CODEC=codec)
 
 
 @pytest.mark.parametrize("codec", ["auto", "elias:2"])
@@ -125,7 +126,8 @@ def test_fsdp_keeps_exact_weights_and_no_residual(codec):
         assert model(torch.ones(WIDTH)).equal(exact(torch.ones(WIDTH))) and not state_of(model).stats()["buckets"]
 
     lines = [] if codec == "auto" else ["stochastic"]
-    run((0, 1), body, *lines, "weights between hosts uncompressed", PYCOLL_CODEC=codec)
+    with pretend_rate(1e4):
+        run((0, 1), body, *lines, "weights between hosts uncompressed", rate="none", PYCOLL_CODEC=codec)
 
 
 @pytest.mark.parametrize(
@@ -146,7 +148,8 @@ def test_the_manuals_recipe_saves_the_trained_model(tmp_path, monkeypatch, mesh,
         plain.load_state_dict(torch.load("model.pt"))
         assert plain(x).equal(model(x)) and not plain(x).equal(untrained)
 
-    run((0, 0, 1, 1), body, *lines, PYCOLL_CODEC="auto")
+    with pretend_rate(1e4):
+        run((0, 0, 1, 1), body, *lines, rate="none", PYCOLL_CODEC="auto")
 
 
 def test_compress_fsdp_resumes_the_choices_of_auto():
@@ -162,7 +165,8 @@ def test_compress_fsdp_resumes_the_choices_of_auto():
             train(model, 1)
         assert torch.equal(*(model.weight.grad.to_local() for model in models))
 
-    run((0, 0, 1, 1), body, "the script has replaced its collectives", PYCOLL_CODEC="int8")
+    with pretend_rate(1e4):
+        run((0, 0, 1, 1), body, "the script has replaced its collectives", rate="none", PYCOLL_CODEC="int8")
 
 
 def test_small_buckets_do_not_cut_a_compiled_model():

@@ -1,19 +1,20 @@
-"""With nothing replaced, "auto" compresses on a rate-limited link. The host's interface counts the bytes."""
+"""What codec="auto" sends between hosts, whose interfaces count the bytes. Only the first test times a real link."""
 
 import copy
 import statistics
-import subprocess
-import time
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
+from support.links import pretend_rate  # noqa: E402
 from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 
 import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
+from pycoll.training.gradients.auto import auto_codec, step_timer  # noqa: E402
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 WIDTH = 512
@@ -71,29 +72,29 @@ def test_at_20_mbit_a_step_sends_a_fraction_of_the_gradients(front_end, places, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front_end", [wrapped, hooked])
-def test_it_follows_a_link_that_slows_down_and_recovers(front_end, caplog):
+@pytest.mark.usefixtures("uncompressed")
+def test_it_follows_a_link_that_slows_down_and_recovers(front_end, monkeypatch):
+    clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
+    for module in auto_codec, step_timer:
+        monkeypatch.setattr(module, "time", clock)
+
     def body(rank):
         torch.manual_seed(0)
         model, optimizer = front_end(torch.nn.Linear(WIDTH, WIDTH))
         comm = pycoll.init()
-
-        def train_until(*, is_dense):
-            for step in range(40):
-                time.sleep(0.2)  # Beside this, the unlimited link costs nothing even on a busy machine.
-                optimizer.zero_grad()
-                loss_of(model, rank, step).backward()
-                optimizer.step()
-                said = comm.allgather_object(caplog.messages)[0]
-                if said and ('with codec="none"' in said[-1]) == is_dense:
-                    return
-            pytest.fail(caplog.text)
-
-        train_until(is_dense=True)
-        # The recovery shows only if it halves a collective's time. At this rate, the payload of two bits takes 175 ms,
-        # whereas a busy machine delays a collective by up to 35 ms on any link.
-        for change in "replace dev eth0 root tbf rate 3mbit burst 16kb latency 100ms", "del dev eth0 root":
-            subprocess.run(["tc", "qdisc", *change.split()], check=True, timeout=30)
-            train_until(is_dense=change.startswith("del"))
+        for rate, is_dense in (25e9, True), (3e6, False), (25e9, True):
+            counts = []
+            with pretend_rate(rate):
+                for step in range(16):
+                    clock.now += 0.2
+                    optimizer.zero_grad()
+                    loss_of(model, rank, step).backward()
+                    optimizer.step()
+                    comm.barrier()
+                    counts.append(sent_by_host())
+            # A dense element has four bytes, and one of the mildest codec has one.
+            each = statistics.median(after - before for before, after in pairwise(counts[-6:]))
+            assert (each > 2 * WIDTH**2) == is_dense, (rate, counts)
 
     run_on_hosts((0, 1), body)
 
@@ -123,7 +124,8 @@ def test_the_sharded_optimizer_compresses_without_a_residual_and_resumes():
         train(rank, again, resumed, [4])
         assert again.weight.equal(net.weight)
 
-    run_on_hosts((0, 1), body, "20mbit")
+    with pretend_rate(1e4):
+        run_on_hosts((0, 1), body)
 
 
 def test_until_it_takes_a_codec_four_hosts_have_the_bits_of_dense_training():
