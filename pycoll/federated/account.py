@@ -60,16 +60,15 @@ def check_local(method: Method, agreed: Privacy | None, *, has_central_test: boo
 
 
 def check_deployed(method: Method, agreed: Privacy | None) -> None:
-    """Warns of seeds. Raises InvalidArgument for less noise than `agreed`, by which the parties keep their ledgers."""
+    """Raises InvalidArgument for seeded noise, or less than `agreed`, by which the parties keep their ledgers."""
     privacy = method.privacy
     used, promised = Mechanism.of(agreed, privacy, 1), Mechanism.of(agreed, agreed, 1)
     if used.noise < promised.noise:
         raise InvalidArgument(f"Federation: the server's method has {used}, wanted {promised} as its parties have")
     if privacy and privacy.seed is not None:
-        log.warning(
-            "federation: the noise of %s has a seed; whoever knows it can remove the noise, and epsilon does not hold "
-            "against them. Deploy with seed=None",
-            type(privacy).__name__,
+        raise InvalidArgument(
+            f"Federation: the noise of {type(privacy).__name__} has a seed, by which it can be removed; wanted "
+            "seed=None in a deployment"
         )
     if isinstance(privacy, Central) and method.seed is not None and not isinstance(method.sample, Everyone):
         log.warning("federation: the sampling has a seed, and epsilon does not hold against anyone who knows it")

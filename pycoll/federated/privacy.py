@@ -25,7 +25,7 @@ _LEAST_NOISE, _MOST_NOISE = 1e-150, 1e150  # The accountant squares the noise.
 class Privacy:
     """Use one of the subclasses. clip: largest L2 norm of a client's update. noise: standard deviation / clip.
 
-    seed: only for tests: anyone who knows it can remove the noise. None draws it from the system's entropy.
+    seed: only for simulations: anyone who knows it can remove the noise. None draws it from the system's entropy.
     """
 
     clip: float

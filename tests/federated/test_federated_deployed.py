@@ -31,6 +31,12 @@ def keys(tmp_path_factory):
     return identities(tmp_path_factory.mktemp("keys"))
 
 
+@pytest.fixture
+def seeded_noise(monkeypatch):
+    """A deployment refuses it, but only such noise is the simulation's."""
+    monkeypatch.setattr(federated.federation, "check_deployed", lambda *_: None)
+
+
 class Few(Waves):
     count = 50
 
@@ -52,6 +58,7 @@ def outcome(report):
 
 
 @pytest.mark.parametrize("name", METHODS)
+@pytest.mark.usefixtures("seeded_noise")
 def test_the_bits_are_the_simulations(keys, tmp_path, name):
     if METHODS[name].privacy:
         pytest.importorskip("dp_accounting.rdp")
@@ -260,6 +267,7 @@ def test_a_second_server_leaves_the_first_alone(keys, tmp_path):
         assert "another process is using" in last_words(site.end("server")) and draft.exists() and first.running()
 
 
+@pytest.mark.usefixtures("seeded_noise")
 def test_a_report_is_made_up_for_and_a_restart_between_rounds_costs_no_privacy(keys, tmp_path):
     pytest.importorskip("dp_accounting.rdp")
     method = Method(privacy=federated.Local(1.0, 1.0, seed=1))

@@ -154,7 +154,6 @@ def test_nothing_leaves_if_a_ledger_cannot_be_written(keys, tmp_path, who):
     [
         ({"least_noise": 2}, Local(1, 1), "has local noise 1, wanted noise of at least 2"),
         ({"budget": 2}, None, "has no privacy"),
-        ({"budget": 2}, Local(1, 9, seed=0), "the noise has a seed"),
         ({"budget": 2, "state": None}, Local(1, 9), "budget is given without state"),
         ({"budget": math.nan}, Local(1, 9), "budget is nan"),
     ],
@@ -203,12 +202,18 @@ def test_a_party_that_has_lost_its_ledger_needs_a_server_with_a_new_state(keys, 
     assert float(end.stdout) == cost(2, 2, 2)  # The server counts the request that the party has refused.
 
 
-def test_both_sides_warn_of_seeds(keys, tmp_path, caplog):
+@pytest.mark.parametrize("kind", [Local, Central])
+def test_neither_side_starts_with_seeded_noise(keys, tmp_path, kind):
     server = federated.Server(1, NAMES, keys / "server", tmp_path / "state")
     for deployment in server, federated.Party("127.0.0.1:1", keys / "a", tmp_path / "a"):
-        deployed(deployment, Central(1, 1, seed=0), sample=federated.Poisson(0.5), seed=0)
-    for words in "noise of Central has a seed", "sampling has a seed":
-        assert caplog.text.count(words) == 2
+        with pytest.raises(pycoll.InvalidArgument, match=f"noise of {kind.__name__} has a seed.*wanted seed=None"):
+            deployed(deployment, kind(1, 1, seed=0))
+
+
+def test_a_server_warns_of_seeded_sampling(keys, tmp_path, caplog):
+    server = federated.Server(1, NAMES, keys / "server", tmp_path / "state")
+    deployed(server, Central(1, 1), sample=federated.Poisson(0.5), seed=0)
+    assert "sampling has a seed" in caplog.text
 
 
 def test_a_deployed_server_keeps_the_noise_that_its_parties_count_on(keys, tmp_path):

@@ -60,6 +60,4 @@ class Budget:
         if self._has_limits and (not mechanism.noise or mechanism.noise < (least or 0)):
             wanted = f"of at least {least:g}" if least else "above 0 for a budget"
             raise InvalidArgument(f"Party: the method has {mechanism}, wanted noise {wanted}")
-        if self._has_limits and self._privacy and self._privacy.seed is not None:
-            raise InvalidArgument("Party: the noise has a seed, wanted seed=None with a budget or a least noise")
         return mechanism
