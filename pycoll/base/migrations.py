@@ -172,6 +172,8 @@ def lift_federation(state: State) -> dict[str, Any]:
         rounds = {"run": "assumed", "kind": "none", "noise": 0.0, "rate": 1.0, "clients": [], "updates": []}
         ledger = {"version": 1, "entries": [rounds | {"rounds": 1 + max([0, *state["residuals"]])}]}
         lifted["party"] = {**state["party"], "version": 2, "ledger": ledger}
+    if _is_before(lifted.get("party"), 3) and "version" in lifted["party"]:
+        lifted["party"] = {**lifted["party"], "version": 3, "last_round": None}
     return lifted
 
 

@@ -18,12 +18,19 @@ import pycoll
 from pycoll import federated
 from pycoll.federated import Central, Local, Method
 from pycoll.federated.deployed.channel import Channel
+from pycoll.federated.deployed.party_state import PartyState
+from pycoll.federated.schema import Schema
 
 DELTA = histories.DELTA
 
 
 class Few(Waves):
     count = 50
+
+
+class One(Few):
+    def __len__(self):
+        return 1
 
 
 @pytest.fixture(scope="module")
@@ -194,12 +201,41 @@ def test_a_party_that_has_lost_its_ledger_needs_a_server_with_a_new_state(keys, 
         (tmp_path / "a").unlink()
         site.serve()
         site.join("a")
-        assert "wanted the state file of those rounds" in last_words(site.end("a")) and not (tmp_path / "a").exists()
+        assert "wanted the party's latest state" in last_words(site.end("a")) and not (tmp_path / "a").exists()
         site.signal("server")
         site.fork("server", lambda: serve(tmp_path / "new", tmp_path / "state"))
         site.join("a")
         well([site.end("a"), end := site.end("server")])
     assert float(end.stdout) == cost(2, 2, 2)  # The server counts the request that the party has refused.
+
+
+def test_a_party_refuses_to_go_on_from_an_older_backup(keys, tmp_path):
+    def back_up(report):
+        shutil.copy(tmp_path / "a", tmp_path / f"after {report.round}")
+
+    with Deployment(keys, tmp_path, Method(privacy=Local(1, 4)), 2, One, parties=["a"], host="127.0.0.1") as site:
+        site.serve(back_up)
+        site.join("a")
+        site.finish("a")
+        site.rounds = 3
+        site.serve()
+        shutil.copy(tmp_path / "after 0", tmp_path / "a")
+        site.join("a")
+        assert "from round 1, which the privacy ledger" in last_words(site.end("a"))
+        shutil.copy(tmp_path / "after 1", tmp_path / "a")
+        site.join("a")
+        assert [report.reported for report in site.finish("a").reports] == [[0]] * 3
+
+
+def test_a_stored_state_of_a_party_has_its_last_round(tmp_path):
+    """It is "after 1" of the test above."""
+    shutil.copy(HERE / "party-3" / "a", tmp_path)
+    schema = Schema.of(Few(), Method(privacy=Local(1, 4)), Few().parameters())
+    state = PartyState(federated.Party("127.0.0.1:1", state=tmp_path / "a"), schema, "a")
+    assert state.ledger.accountant.epsilon(state.ledger.spent(), DELTA) == cost(2, 2)
+    state.check_ledger(1)
+    with pytest.raises(pycoll.InvalidArgument, match="from round 2"):
+        state.check_ledger(2)
 
 
 @pytest.mark.parametrize("kind", [Local, Central])

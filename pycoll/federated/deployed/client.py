@@ -221,6 +221,7 @@ class Client:
             self._host.residuals = {self._client: self._state.after(counted)}
         (reply,) = self._host.answer(request)
         if request.topic == Topic.UPDATE and request.kind in (Kind.PLAIN, Kind.MASKED) and reply.samples != DROPPED:
+            self._state.note_round(request.round)
             self._budget.spend()
         if has_feedback:
             self._state.keep(request.round, self._host.residuals.get(self._client))

@@ -19,11 +19,12 @@ from ...errors import Error, InvalidArgument
 from ...runtime.security.data_keys import Keys
 from ...training.state.state_dicts import Entries
 from ..ledger import Counts, Ledger, counts_in
+from ..privacy import NO_PRIVACY
 from ..schema import Schema
 from ..state_file import lock_state, read_state, write_state
 from .deployment import Party, path_of
 
-VERSION = 2  # of the entry "party" in a state file
+VERSION = 3  # of the entry "party" in a state file
 
 
 class PartyState:
@@ -34,6 +35,7 @@ class PartyState:
         self._path, self._keys = path_of(settings.state), Keys("Party", settings.encrypt)
         self._schema, self._party = schema, party
         self._by_round: dict[int, np.ndarray] = {}  # after which each holds
+        self._last_round: int | None = None  # the highest of an update in the ledger, if that is known
         if self._path:
             weakref.finalize(self, lock_state(self._path, "Party").close)
         counts = self._read(self._path) if self._path and self._path.exists() else Counts()
@@ -44,11 +46,19 @@ class PartyState:
 
     def check_ledger(self, counted: int) -> None:
         """Raises InvalidArgument if epsilon would omit earlier updates. counted: the server's last of them, or -1."""
-        if counted >= 0 and self._schema.method.privacy and not self.ledger.rounds():
+        rounds = self.ledger.rounds()
+        last = self._last_round if rounds else -1
+        # After a round without privacy, epsilon is infinite whatever the ledger lacks.
+        if self._schema.method.privacy and NO_PRIVACY not in rounds and last is not None and counted > last:
             raise InvalidArgument(
-                f"Party: the server has earlier updates of party {self._party!r}, which the privacy ledger in "
-                f"{self._path} lacks; wanted the state file of those rounds, or a server that starts with a new state"
+                f"Party: the server has an update of party {self._party!r} from round {counted}, which the privacy "
+                f"ledger in {self._path} lacks; wanted the party's latest state file, or a server that starts with a "
+                "new state"
             )
+
+    def note_round(self, round: int) -> None:
+        """Call it before the ledger records that round's update, so that one write stores both."""
+        self._last_round = max(round, self._last_round or 0)
 
     def after(self, counted: int) -> np.ndarray:
         """A copy of the residual after that round, or -1. All others are of updates that have not counted."""
@@ -68,7 +78,7 @@ class PartyState:
         self._write(self.ledger.state_dict())
 
     def _read(self, path: Path) -> Counts:
-        """Takes the residuals, and returns the ledger's counts."""
+        """Takes the residuals and the last round, and returns the ledger's counts."""
         state = self._schema.model.lifted(read_state(path, self._keys, None, "Party"))
         own, self._by_round = state.get("party"), state["residuals"]
         if not isinstance(own, dict) or own.get("name") != self._party:
@@ -78,12 +88,14 @@ class PartyState:
         counts = {self._schema.count, *self._schema.model.lengths()}
         if self.has_feedback and layouts - {("float32", (count,)) for count in counts}:
             raise InvalidArgument(f"Party: {path} belongs to a different model, wanted {self._schema.count} parameters")
-        return counts_in(Entries(f"Party: {path}", own).part("ledger"))
+        saved = Entries(f"Party: {path}", own)
+        self._last_round = None if saved.get("last_round") is None else saved.whole("last_round")
+        return counts_in(saved.part("ledger"))
 
     def _write(self, ledger: dict[str, Any]) -> None:
         if self._path:
-            state = {"party": {"version": VERSION, "name": self._party, "ledger": ledger}, "residuals": self._by_round}
-            state |= {"parameters": np.empty(0), "optimizer": {}, "asked": {}}
+            own = {"version": VERSION, "name": self._party, "ledger": ledger, "last_round": self._last_round}
+            state = {"party": own, "residuals": self._by_round, "parameters": np.empty(0), "optimizer": {}, "asked": {}}
             write_state(self._path, state, self._keys, None, "Party")
 
     def _store(self, ledger: dict[str, Any]) -> None:
