@@ -254,27 +254,35 @@ def test_a_party_believes_no_other_party(keys, tmp_path):
         assert "party 'b' with the role client may not be a member" in last_words(site.end("a"))
 
 
-@pytest.mark.parametrize(
-    ("role", "join"),
-    [("member", None), ("admin", None), ("client", ["member", "client"]), ("member", ["party:server", "party:a"])],
-)
-def test_a_party_that_could_pass_as_the_server_must_name_it(tmp_path, role, join):
-    parties(tmp_path, a=role)
+def write_policy(folder, join):
     if join:
-        (tmp_path / "a/policy.json").write_text(json.dumps({"join": join}))
-    with pytest.raises(InvalidArgument, match=r'could pass as the server.*"party:NAME".*a/policy\.json'):
-        federated.Federation(Waves(), deployment=federated.Party("127.0.0.1:1", tmp_path / "a"))
+        (folder / "policy.json").write_text(json.dumps({"join": join}))
 
 
-def test_members_take_only_the_server_that_their_policy_names(tmp_path):
-    parties(tmp_path, server="member", a="member", b="member")
-    for name in "server", "a":
-        (tmp_path / name / "policy.json").write_text('{"join": ["party:server"]}')
-    with Deployment(tmp_path, tmp_path, rounds=1, parties=["a"], host="127.0.0.1") as site:
+@pytest.mark.parametrize(
+    ("role", "join", "sentence"),
+    [
+        ("client", None, "it is party 'b' with the role member, wanted party 'server'"),
+        ("member", None, "wanted party 'server'"),
+        ("client", ["party:server", "party:b"], "wanted party 'server'"),
+        ("client", ["party:hub"], "party 'b' with the role member may not be a member"),
+    ],
+)
+def test_a_party_tells_no_other_member_anything(tmp_path, role, join, sentence):
+    parties(tmp_path, a=role, b="member")
+    write_policy(tmp_path / "a", join)
+    with Deployment(tmp_path, tmp_path, rounds=1) as site:
         other = federated.Server(site.port, ["a"], tmp_path / "b", host="127.0.0.1")
         site.fork("b", lambda: federated.Federation(Waves(), deployment=other).run(1))
-        site.join("a")
-        assert "party 'b' with the role member may not be a member" in last_words(site.end("a"))
+        site.join("a", prepare=lambda: setattr(Schema, "facts", None))  # A hello would fail on it.
+        assert sentence in last_words(site.end("a"))
+
+
+@pytest.mark.parametrize(("name", "join"), [("server", None), ("hub", ["party:hub"])])
+def test_a_party_with_the_role_member_takes_its_server(tmp_path, name, join):
+    parties(tmp_path, a="member", **{name: "member"})
+    (tmp_path / name).rename(tmp_path / "server")
+    write_policy(tmp_path / "a", join)
     with Deployment(tmp_path, tmp_path, rounds=1, parties=["a"], host="127.0.0.1", clients=One) as site:
         site.serve()
         site.join("a")

@@ -48,6 +48,7 @@ _CALL = 10.0  # seconds for one call, until the server has answered the greeting
 _PAUSES = 0.02, 1.0  # seconds between two calls: at first, and at most
 _QUIET = 2.0  # seconds of dialling after which the log says why
 _MOST_CLIENTS = 1 << 20
+_SERVER = "server"  # the name in its certificate, unless the policy has another
 
 
 class Client:
@@ -110,6 +111,8 @@ class Client:
         connection = self._dialer.dial(seconds)
         assert isinstance(connection, SecureConnection)
         try:
+            if objection := self._objection(connection):
+                raise Denied(objection)
             connection.most_bytes = most_bytes(SERVICE)
             hello = {"protocol": VERSION, SUMMARIES: self._schema.summaries}
             hello |= {**self._schema.facts(), **self._schema.model.outline}
@@ -118,6 +121,18 @@ class Client:
         except BaseException:
             connection.close()
             raise
+
+    def _objection(self, connection: SecureConnection) -> str:
+        """Why the other end is not this party's server; "" if it is. Parties and ranks may have the server's role."""
+        peer = connection.peer
+        if denial := self._guard.denial(peer, ["join"]):
+            return denial.sentence
+        if peer.party == _SERVER or self._guard.policy.join == (f"party:{peer.party}",):
+            return ""
+        return (
+            f"it is {peer}, wanted party {_SERVER!r}; a server of another name needs "
+            '{"join": ["party:NAME"]} in the policy.json of each party'
+        )
 
     def _welcome(self, answer: object) -> float:
         """The server's silence. Raises ConnectionError if it is worth calling again."""
@@ -203,8 +218,8 @@ class Client:
         while (header := channel.next_header()).kind == NOTICE and header.own <= MOST_TEXT:
             text = channel.fill(np.empty(header.own, np.uint8)).tobytes()
             log.warning("federation: the server says: %s", printable(text.decode(errors="replace")))
-        if denial := self._guard.denial(channel.connection.peer, ["join"]):
-            raise ValueError(denial.sentence)
+        if objection := self._objection(channel.connection):
+            raise ValueError(objection)
         return header
 
     def _reply_to(self, request: Request, counted: int) -> Reply:

@@ -79,9 +79,10 @@ class Server:
 class Party:
     """A party of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate join` makes one.
 
-    address: "host:port" of the server. identity: a folder of `pycoll keys`, with the role client; by default
-    PYCOLL_IDENTITY. state: a file that keeps its privacy ledger and a codec's residual across restarts, which privacy
-    requires; encrypt: its key. timeout: seconds that it dials in vain before it raises Timeout.
+    address: "host:port" of the server, whose certificate must have the name "server", or the only one under `join` in
+    the party's policy. identity: a folder of `pycoll keys`, with the role client; by default PYCOLL_IDENTITY. state: a
+    file that keeps its privacy ledger and a codec's residual across restarts, which privacy requires; encrypt: its key.
+    timeout: seconds that it dials in vain before it raises Timeout.
 
     budget: it refuses a round that would take its own epsilon at `delta` beyond this; needs `state`. least_noise: it
     refuses a method whose privacy has less noise. See docs/federated-privacy.md.
@@ -139,27 +140,18 @@ def path_of(given: Place, variable: str = "") -> Path | None:
 
 
 def guard_of(deployment: Server | Party) -> Guard:
-    """Raises InvalidArgument if the other side would refuse the identity, or a party could not tell its server."""
+    """Raises InvalidArgument if the other side would refuse the identity."""
     from ...runtime.security.rank_guard import Sources, guard_of_rank
 
     who, is_server = type(deployment).__name__, isinstance(deployment, Server)
     if not (folder := path_of(deployment.identity, "PYCOLL_IDENTITY")):
         raise InvalidArgument(f"{who}: there is no identity, wanted a folder with a certificate from `pycoll keys`")
     audit = path_of(deployment.audit, "PYCOLL_AUDIT") if isinstance(deployment, Server) else None
-    sources = Sources("", folder, variables.path("PYCOLL_POLICY"), audit)
-    guard = guard_of_rank(sources, who)
+    guard = guard_of_rank(Sources("", folder, variables.path("PYCOLL_POLICY"), audit), who)
     if flaw := guard.credentials.flaw("ssl_server" if is_server else "ssl_client"):
         raise InvalidArgument(f"{who}: the certificate of {guard.identity} {flaw}")
     if denial := guard.denial(guard.identity, ["join" if is_server else "train"]):
         raise InvalidArgument(f"{who}: {denial.sentence}{'' if is_server else '; wanted the role client'}")
-    # A party takes whoever may join for its server. If it may join itself, the other parties probably may too.
-    is_only_server = guard.policy.join == (f"party:{guard.identity.party}",)
-    if not is_server and guard.policy.allows(guard.identity, "join") and not is_only_server:
-        raise InvalidArgument(
-            f"Party: {guard.identity} could pass as the server, and so could other parties; wanted "
-            f'{{"join": ["party:NAME"]}} with the name in the server\'s certificate in {sources.policy_file}, and in '
-            "the policy of every other party"
-        )
     if isinstance(deployment, Server) and (unknown := guard.policy.denied_beyond(deployment.parties)):
         log.warning(
             "Server: the policy denies %s, but no party has such a name; check the spelling", ", ".join(unknown)
