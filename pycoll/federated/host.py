@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from ..runtime.monitor.codec_span import CodecSpan
 from .aggregate import is_finite
 from .bounds import bounded_samples, bounded_update
 from .fusion import Fisher
+from .keras_clients import KerasClients
 from .links import HostLink
 from .privacy import Local
 from .protocol import DROPPED, REFUSED, Kind, Reply, Request, Topic
@@ -111,10 +113,13 @@ class Host:
 
         Its Fisher information follows, if the method wants that.
         """
-        trained = self._training.train(client, parameters, round)
+        privacy, rule = self._method.privacy, self._method.aggregate
+        # What training leaves in a shared model would reach other clients and the server without clipping or noise.
+        restores = privacy is not None and isinstance(self._clients, KerasClients)
+        with self._clients._restoring_other_weights() if restores else nullcontext():
+            trained = self._training.train(client, parameters, round)
         with np.errstate(over="ignore", invalid="ignore"):
             update = trained - parameters
-        privacy, rule = self._method.privacy, self._method.aggregate
         if not is_finite(update):
             if not isinstance(privacy, Local):
                 return None

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -216,11 +217,24 @@ class KerasClients:
             "digest of other weights": self._digest_of_other_weights(),
         }
 
+    def _other_weights(self) -> list[Any]:
+        exchanged = set(map(id, self._weights))
+        return [each for each in self.model.weights if id(each) not in exchanged]
+
     def _digest_of_other_weights(self) -> str:
-        exchanged, digest = set(map(id, self._weights)), hashlib.sha256()
-        for variable in self.model.weights:
-            digest.update(b"" if id(variable) in exchanged else _numpy(variable).tobytes())
+        digest = hashlib.sha256()
+        for variable in self._other_weights():
+            digest.update(_numpy(variable).tobytes())
         return digest.hexdigest()[:32]
+
+    @contextmanager
+    def _restoring_other_weights(self) -> Iterator[None]:
+        before = [(each, _numpy(each).copy()) for each in self._other_weights()]
+        try:
+            yield
+        finally:
+            for variable, value in before:
+                variable.assign(value)
 
 
 def _arrays_of(entry: Any, whose: str) -> tuple[tuple[Any, ...], int]:

@@ -58,6 +58,22 @@ if comm.rank == 0:
     }.items():
         with pytest.raises(pycoll.InvalidArgument, match=words):
             call()
+
+    class Remembering(keras.layers.Layer):
+        def build(self, shape):
+            self.mean = self.add_weight((), "zeros", trainable=False)
+
+        def call(self, inputs, training=False):
+            if training:
+                self.mean.assign(keras.ops.mean(inputs))
+            return inputs - self.mean
+
+    # Under privacy, a weight that is not exchanged takes nothing of a client to the server's evaluation.
+    model = keras.Sequential([keras.Input([16]), Remembering(), keras.layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(1e-6), "mse")
+    method = federated.Method(privacy=federated.Local(1.0, 1.0), evaluate_every=1)
+    federated.Federation(federated.KerasClients(model, data[:2], test=(x, y), batch=200), method, Alone()).run(1)
+    assert float(keras.ops.convert_to_numpy(model.layers[0].mean)) == 0
     print("federated")
 
 if comm.rank == 0 and keras.backend.backend() == "torch":
