@@ -168,9 +168,14 @@ def test_other_hosts_name_a_rank_that_is_lost_while_its_host_makes_a_group(tmp_p
 
 
 def test_events_blame_a_late_rank_and_not_its_leader(on_hosts):
+    calling = Flags()
+
     def body(comm, _):
         comm.barrier()
-        time.sleep(1 if comm.rank == 3 else 0)
+        if comm.rank == 3:
+            calling.wait(0, 1, 2, 4)
+            time.sleep(1)
+        calling.set(comm.rank)
         comm.barrier()
         assert comm.events()[-1]["late"] == (None if comm.rank == 3 else 3)
 

@@ -15,6 +15,7 @@ import pytest
 from support.continued_training import FIRST, STEPS, Training
 from support.launch import run_group
 from support.survivors import die_within
+from support.waiting import Flags
 
 import pycoll
 from pycoll import gossip
@@ -120,12 +121,15 @@ def test_sharded_without_failures() -> None:
 
 
 def test_who_keeps_the_state_is_lost_as_well() -> None:
+    stepped = Flags()
+
     def body(comm: pycoll.Communicator) -> None:
         training = Sharded(comm, comm.rank, on_failure="continue")
         training.step(0)
+        stepped.set(comm.rank)
         if comm.rank in (1, 2):
+            stepped.wait(0, 1, 2, 3)
             os.kill(os.getpid(), signal.SIGKILL)
-        time.sleep(0.2)
         with pytest.raises(pycoll.Error, match=r"ranks 1, 2 are lost, and with them .* restart from a snapshot"):
             training.step(1)
 
