@@ -79,7 +79,9 @@ void Detector::handle(const Ping& event, double now) {
 void Detector::handle(const Reply& event, double now) {
   Peer& peer = at(event.rank);
   if (peer.unanswered_since == kNever) return;
-  if (event.via == Via::udp && peer.control != SocketStatus::open && now - peer.disconnected > timers::kUdpAlone)
+  const double longest_without_tcp =
+      event.is_handshake_slow ? timers::kWhileShakingHands * timers::handshake_factor(size()) : timers::kUdpAlone;
+  if (event.via != Via::tcp && peer.control != SocketStatus::open && now - peer.disconnected > longest_without_tcp)
     return;
   const double took = now - std::exchange(peer.unanswered_since, kNever);
   peer.slowest_reply = std::max(std::min({took, timeouts_.suspicion, timers::kSlowestReply}),
@@ -92,6 +94,7 @@ void Detector::handle(const Reply& event, double now) {
 
 // TCP comes first, which also finds a flow that a NAT has forgotten. Retries add UDP, where no lost packet delays the
 // next. A suspected peer has pings waiting in its stream, and gets more only to expose a half-open socket.
+// Under TLS, datagrams need a key from the first connection, so a peer that is slow to connect is asked by relay too.
 void Detector::ping(int rank, double now) {
   Peer& peer = at(rank);
   if (peer.is_local || peer.health.is_final() || peer.health.state == PeerState::joining ||
@@ -107,6 +110,11 @@ void Detector::ping(int rank, double now) {
   }
   if (waited > 0 || (peer.health.reached && peer.control != SocketStatus::open))
     actions_.push_back({Action::Kind::ping, rank, Via::udp, waited});
+  if (peer.control != SocketStatus::open && waited >= busy_interval_ &&
+      (peer.pinged_by_relay < peer.unanswered_since || now - peer.pinged_by_relay >= idle_interval_)) {
+    peer.pinged_by_relay = now;
+    actions_.push_back({Action::Kind::ping, rank, Via::relay, waited});
+  }
 }
 
 double Detector::next_ping(const Peer& peer) const {
@@ -303,11 +311,17 @@ bool Detector::hears_majority_beyond(int ranks) const {
   return members > ranks && !neighbours_.empty() && votes.is_majority();
 }
 
-int Detector::next_hop(int rank) const {
-  int next = rank_;
+int Detector::nearest_neighbour(int rank) const {
+  int nearest = -1;
   for (const int each : neighbours_)
-    if (at(each).health.state == PeerState::alive && std::abs(each - rank) < std::abs(next - rank)) next = each;
-  return next == rank_ ? -1 : next;
+    if (at(each).health.state == PeerState::alive && (nearest < 0 || std::abs(each - rank) < std::abs(nearest - rank)))
+      nearest = each;
+  return nearest;
+}
+
+int Detector::next_hop(int rank) const {
+  const int next = nearest_neighbour(rank);
+  return std::abs(next - rank) < std::abs(rank_ - rank) ? next : -1;
 }
 
 }  // namespace pycoll::liveness

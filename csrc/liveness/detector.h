@@ -16,7 +16,8 @@ namespace pycoll::liveness {
 
 class Detector {
  public:
-  enum class Via : uint8_t { tcp, udp };
+  // tcp: over the control connection. relay: from neighbour to neighbour, which only a link with TLS does.
+  enum class Via : uint8_t { tcp, udp, relay };
 
   // ---- Events
   // The peer is on this host, whose process table says more than heartbeats would.
@@ -45,9 +46,11 @@ class Detector {
     Via via;
     double waited;
   };
+  // is_handshake_slow: a dial of the control connection has got through, and its TLS handshake is still under way.
   struct Reply {
     int rank;
     Via via = Via::tcp;
+    bool is_handshake_slow = false;
   };
   // Of the control connection or the sentinel, after all that came over it has been handled.
   struct SocketChanged {
@@ -131,7 +134,9 @@ class Detector {
   bool is_calm() const { return troubled_ == 0; }
   // Whether more than `ranks` are left, and this one hears most of them. Its neighbours stand for all.
   bool hears_majority_beyond(int ranks) const;
-  // The responsive neighbour that is nearest to the rank, or -1. Every hop gets nearer, so no message circles.
+  // The responsive neighbour that is nearest to the rank, or -1.
+  int nearest_neighbour(int rank) const;
+  // The same, if it is nearer than this rank. Every hop gets nearer, so no message circles.
   int next_hop(int rank) const;
 
  private:
@@ -141,7 +146,7 @@ class Detector {
     bool is_local = false, is_neighbour = false, is_excluded = false, has_proof = false;
     uint32_t reported_ends = 0;        // It knows so many of ended_.
     double unanswered_since = kNever;  // the time of the oldest ping without a reply
-    double pinged = -kNever, pinged_by_tcp = -kNever, replied = -kNever;
+    double pinged = -kNever, pinged_by_tcp = -kNever, pinged_by_relay = -kNever, replied = -kNever;
     double next_heartbeat = 0, disconnected = 0;
     double round_trip = 0, slowest_reply = 0;
     double due = kNever;

@@ -59,6 +59,11 @@ constexpr double handshake_factor(int ranks) {
   return std::clamp(ranks / 16.0, 1.0, 12.0);
 }
 
+// A TLS handshake that outlasts this and its round trips is waiting for a processor. One that is refused ends sooner.
+inline constexpr double kSlowHandshake = 0.1;
+// For so long, times handshake_factor(), a peer that replies in other ways may take to connect by slow handshakes.
+inline constexpr double kWhileShakingHands = 30;
+
 // ---- Groups
 inline constexpr double kQuestion = 0.5;       // A waiting rank asks its peer for its status so often.
 inline constexpr double kWidenSample = 1;      // A rank that narrowly lacks a quorum probes one more member so often.

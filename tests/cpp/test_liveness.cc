@@ -91,6 +91,34 @@ TEST("the time in which a process is paused does not count against its peers") {
   CHECK(watcher.state() == PeerState::suspected);
 }
 
+TEST("a peer that replies during slow handshakes is not suspected, but not for ever") {
+  for (const Detector::Via via : {Detector::Via::udp, Detector::Via::relay}) {
+    Watcher watcher;
+    const auto ask_until = [&](double end) {
+      while (watcher.now < end) {
+        watcher.handle(Detector::Awaited{3});
+        watcher.pass(0.2);
+        watcher.handle(Detector::Reply{3, via, true});
+      }
+    };
+    ask_until(timers::kWhileShakingHands - 1);
+    CHECK(watcher.state(3) == PeerState::reconnecting);
+    ask_until(timers::kWhileShakingHands + 1);
+    CHECK(watcher.state(3) == PeerState::suspected);
+  }
+}
+
+TEST("a peer that hangs during a slow handshake is suspected as soon as any other") {
+  Watcher watcher;
+  watcher.handle(Detector::Awaited{3});
+  watcher.pass(0.2);
+  watcher.handle(Detector::Reply{3, Detector::Via::relay, true});
+  watcher.pass(0.2);
+  watcher.handle(Detector::Awaited{3});
+  watcher.pass(timers::kFaultTolerant + 0.01);
+  CHECK(watcher.detector.health(3, watcher.now).silence >= timers::kFaultTolerant);
+}
+
 TEST("refused dials do not lengthen the timeout of the next") {
   Reconnect reconnect(1);
   reconnect.handle(Reconnect::Path{0, 1, 0, true}, 0);

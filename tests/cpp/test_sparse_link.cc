@@ -1,6 +1,7 @@
 // Many ranks over TCP: connections only where they are needed, fewer descriptors than connections, news from neighbour
 // to neighbour, and agreement by gossip.
 #include <sys/resource.h>
+#include <sys/socket.h>
 
 #include <deque>
 #include <filesystem>
@@ -54,6 +55,31 @@ int lost_while_waiting(Transport& self, int peer) {
   return -1;
 }
 
+std::string from_hex(const std::string& digits) {
+  std::string bytes;
+  for (size_t at = 0; at < digits.size(); at += 2) bytes += char(std::stoi(digits.substr(at, 2), nullptr, 16));
+  return bytes;
+}
+
+// With a self-signed certificate of the Ed25519 key that is all zeros.
+std::shared_ptr<tcp::TlsContext> tls_context() {
+  const std::string certificate = from_hex(
+      "3081cb307fa003020102020101300506032b6570300f310d300b06035504030c04746573743020170d3030303130313030303030"
+      "305a180f39393939313233313030303030305a300f310d300b06035504030c0474657374302a300506032b65700321003b6a27bc"
+      "ceb6a42d62a3a8d02a6f0d73653215771de243a63ac048a18b59da29300506032b6570034100f1cefafc1343146173aa759c4bf1"
+      "295301b3ab59fc14d82646d5a56b739f0fe4103fc45ad826403c0d4351216a76ca6bcfd102d2138f3e58a7de4e13e88f5005");
+  const std::string key = from_hex("302e020100300506032b657004220420") + std::string(32, 0);
+  return std::make_shared<tcp::TlsContext>(tcp::Credentials{{{certificate}, {certificate}, {}}, key});
+}
+
+// It refuses calls until it listens.
+tcp::Socket closed_port() {
+  tcp::Socket socket = tcp::Socket::adopt(::socket(AF_INET, SOCK_STREAM, 0));
+  const tcp::Address any("127.0.0.1", 0);
+  PYCOLL_CHECK(::bind(socket.fd(), any.raw(), any.bytes()) == 0, "no port is free");
+  return socket;
+}
+
 }  // namespace
 
 TEST("ranks meet their neighbours at the start, and others when they have something for them") {
@@ -84,6 +110,36 @@ TEST("a rank that cannot be called is asked by way of neighbours to call") {
   all[kFar]->wait(all[kFar]->post_recv(0, std::as_writable_bytes(std::span(&got, 1)), Traffic::p2p),
                   Deadline::after(60));
   CHECK(got == sent);
+}
+
+TEST("a rank is heard by way of neighbours during a slow TLS handshake, but not while no dial gets through") {
+  constexpr int kBetween = 8;  // a neighbour of both
+  for (const int slow_callee : {0, kFar}) {
+    std::map<int, tcp::Socket> ports;
+    for (int rank = 0; rank < kRanks; ++rank) ports.emplace(rank, closed_port());
+    std::map<int, std::unique_ptr<TcpLink>> links;
+    for (const int rank : {0, kFar, kBetween})
+      links[rank] = std::make_unique<TcpLink>(tcp_job::kKey, rank, kRanks, liveness::Timeouts{0.25, 60},
+                                              tcp_job::kLoopback, tls_context());
+    for (const auto& [rank, link] : links) {
+      std::vector<tcp::Place> places;
+      for (const auto& [other, port] : ports) {
+        const bool is_open = links.contains(other) && (rank == kBetween || other == kBetween);
+        places.push_back({"here", tcp_job::kLoopback, is_open ? links[other]->port() : port.own_address().port()});
+      }
+      link->roster().connect(places);
+    }
+    const auto silence = [&] {
+      links[kFar]->look_at(0, {});
+      links[0]->look_at(kFar, {});
+      return links[0]->health(kFar).silence;
+    };
+    CHECK(eventually([&] { return links[0]->health(kBetween).reached && links[kFar]->health(kBetween).reached; }));
+    CHECK(eventually([&] { return silence() > 0.7; }));
+    CHECK(::listen(ports.at(slow_callee).fd(), 64) == 0);  // Nobody answers the handshakes there.
+    CHECK(eventually([&] { return silence() == 0; }), slow_callee);
+    CHECK(!links[0]->health(kFar).reached);
+  }
 }
 
 TEST("all pairs talk, again and again, with fewer descriptors than they have connections") {

@@ -88,6 +88,7 @@ void Link::carry_out(const Detector::Action& action) {
   switch (action.kind) {
     case Kind::ping:
     case Kind::reply: {
+      if (action.via == Detector::Via::relay) return;  // These links have no TLS.
       const Message heartbeat{action.kind == Kind::ping ? Message::Kind::ping : Message::Kind::reply,
                               int(std::ceil(1e3 * action.waited))};
       if (action.via == Detector::Via::tcp) return send(rank, Traffic::control, heartbeat);

@@ -95,6 +95,8 @@ class Connections {
   // When the rank's connections were parked; 0 if they are not.
   double parked_at(int rank) const { return peers_.at(rank).parked_at; }
 
+  // As Dial's, of this rank's dial of the control connection.
+  bool is_handshake_slow(int rank) const;
   // Whether a connection for data with the rank has a socket.
   bool has_data_socket(int rank) const;
   // Whether all has arrived that was written to connections with the rank that are released.

@@ -3,9 +3,7 @@
 #include <cerrno>
 #include <utility>
 
-#include "core/deadline.h"
 #include "core/error.h"
-#include "liveness/timers.h"
 
 namespace pycoll::tcp {
 
@@ -42,6 +40,8 @@ Dial::Step Dial::advance(const Authenticator& authenticator, Handshakes* handsha
 
 void Dial::secure(Handshakes& handshakes, uint64_t name) {
   step_ = Step::securing;
+  slow_from_ =
+      Deadline::now() + liveness::timers::kSlowHandshake + liveness::timers::kRoundTrips * socket_.round_trip();
   until_ = Deadline::now() + 2 * seconds_;
   if (prefix_.empty() || send(nullptr, 0)) handshake_ = handshakes.start(socket_, Tls::Side::caller, name);
 }

@@ -3,7 +3,9 @@
 #pragma once
 #include <string>
 
+#include "core/deadline.h"
 #include "liveness/sockets.h"
+#include "liveness/timers.h"
 #include "transport/tcp/link/handshakes.h"
 #include "transport/tcp/socket/authenticator.h"
 #include "transport/tcp/socket/socket.h"
@@ -30,6 +32,8 @@ class Dial {
   // When it fails unless it gets further, and when its hello was sent.
   double until() const { return until_; }
   double greeted() const { return until_ - 2 * seconds_; }
+  // Whether it has got through, and TLS and the hello take longer than the network explains.
+  bool is_handshake_slow() const { return Deadline::now() > slow_from_; }
   Why why() const { return why_; }
   // Once it is answered: whether the peer has seen this socket's own port, and not that of a proxy.
   bool is_direct() const { return answer_.detail != 0; }
@@ -50,6 +54,7 @@ class Dial {
 
   Route route_;
   double seconds_, until_;
+  double slow_from_ = liveness::kNever;
   int rank_;
   std::string prefix_;
   Socket socket_;

@@ -75,6 +75,11 @@ void Connections::advance_dial(Key key, Entry& entry) {
     owner_.note(liveness::Detector::DialFailed{key.rank, dial.why(), routes.is_trusted()});
 }
 
+bool Connections::is_handshake_slow(int rank) const {
+  const auto found = dials_.find({rank});
+  return found != dials_.end() && found->second.is_handshake_slow();
+}
+
 bool Connections::admit(const Hello& hello, Socket socket) {
   const Key key{hello.from, hello.number};
   Entry* const entry = peers_[key.rank].orphaned ? nullptr : find_or_welcome(key, hello.description);

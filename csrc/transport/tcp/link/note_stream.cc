@@ -8,6 +8,12 @@ void append(std::vector<std::byte>& to, const void* from, size_t bytes) {
   to.insert(to.end(), begin, begin + bytes);
 }
 
+bool is_awaited(Word::Kind kind) {
+  using Kind = Word::Kind;
+  return kind != Kind::heartbeat && kind != Kind::ping && kind != Kind::handshake_ping && kind != Kind::reply &&
+         kind != Kind::park && kind != Kind::ended;
+}
+
 }  // namespace
 
 void NoteStream::send(const Word& word, const Note* note) {
@@ -18,9 +24,7 @@ void NoteStream::send(const Word& word, const Note* note) {
 void NoteStream::queue(const Word& word, const Note* note) {
   append(out_, &word, sizeof word);
   if (note) append(out_, note, sizeof *note);
-  const bool is_awaited =
-      word.kind != Word::Kind::heartbeat && word.kind != Word::Kind::park && word.kind != Word::Kind::ended;
-  heartbeat_bytes_ = is_awaited ? 0 : heartbeat_bytes_ + sizeof word;
+  heartbeat_bytes_ = is_awaited(word.kind) ? 0 : heartbeat_bytes_ + sizeof word;
 }
 
 // An error is seen by who reads.

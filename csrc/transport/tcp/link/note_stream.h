@@ -22,9 +22,13 @@ struct Word {
     ended,   // value: a rank that has ended for certain
     // These are not relayed.
     goodbye,  // The sender closes the link. value: 1 if it has excluded the receiver
-    message   // value: the next 8 bytes of a message about certificates; number: the bytes left, including these
+    message,  // value: the next 8 bytes of a message about certificates; number: the bytes left, including these
+    // These heartbeats pass from neighbour to neighbour. number: the rank that they are for; value: their origin.
+    ping,            // It is answered if the receiver's dial to the origin is in a slow handshake.
+    handshake_ping,  // The origin's dial is in one, so it is answered in any case.
+    reply
   };
-  static constexpr Kind kLastKind = Kind::message;
+  static constexpr Kind kLastKind = Kind::reply;
   static constexpr uint64_t kLost = ~0ull;
 
   Kind kind;

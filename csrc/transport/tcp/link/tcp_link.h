@@ -112,6 +112,8 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   void hear_datagrams(size_t socket);
   void hear_heartbeat(int rank, Detector::Via via, bool is_ping, uint32_t milliseconds);
   void send_heartbeat(const Detector::Action& action);
+  void send_by_relay(int rank, tcp::Word::Kind kind);
+  void hear_relayed(const tcp::Word& word);
   void carry_out(const Detector::Action& action) override;
   void monitor(const Detector::Monitored& event, Dialer first);
   void pass_on(const tcp::Word& word);

@@ -28,7 +28,7 @@ void TcpLink::hear_heartbeat(int rank, Detector::Via via, bool is_ping, uint32_t
   if (is_ping)
     detect(Detector::Ping{rank, via, milliseconds * 1e-3});
   else
-    detect(Detector::Reply{rank, via});
+    detect(Detector::Reply{rank, via, connections_.is_handshake_slow(rank)});
 }
 
 void TcpLink::note(const Detector::SocketChanged& event) {
@@ -64,6 +64,10 @@ void TcpLink::carry_out(const Detector::Action& action) {
 }
 
 void TcpLink::send_heartbeat(const Detector::Action& action) {
+  if (action.via == Detector::Via::relay) {
+    using Kind = tcp::Word::Kind;
+    return send_by_relay(action.rank, connections_.is_handshake_slow(action.rank) ? Kind::handshake_ping : Kind::ping);
+  }
   tcp::Hello alive;
   alive.purpose = tcp::Hello::Purpose::alive;
   alive.asks = action.kind == Detector::Action::Kind::ping;
@@ -74,6 +78,27 @@ void TcpLink::send_heartbeat(const Detector::Action& action) {
            routes.has_place() && routes.place().prefix.empty())
     datagrams_.send(routes.best(), authenticator_.sign(alive, action.rank));
   connections_.wake_by(detector_.next_deadline());
+}
+
+// The first hop may lead away from the peer, since the neighbours on the way to it may be the ranks that were lost.
+void TcpLink::send_by_relay(int peer, tcp::Word::Kind kind) {
+  if (const int first = detector_.nearest_neighbour(peer); first >= 0 && is_secure())
+    send(first, tcp::Word{kind, uint32_t(peer), uint64_t(rank())});
+}
+
+// A handshake waits for the processor on a busy host, while the link's thread still answers. A reply says nothing of
+// the direct way, so there is none unless a dial from one of the two ends has got through.
+void TcpLink::hear_relayed(const tcp::Word& word) {
+  using Kind = tcp::Word::Kind;
+  const int to = int(word.number), origin = int(word.value);
+  if (to != rank()) {
+    if (const int next = detector_.next_hop(to); next >= 0) send(next, word);
+  } else if (word.kind == Kind::reply) {
+    detect(Detector::Reply{origin, Detector::Via::relay, true});
+  } else if (!health_of(origin).is_final() &&
+             (word.kind == Kind::handshake_ping || connections_.is_handshake_slow(origin))) {
+    send_by_relay(origin, Kind::reply);
+  }
 }
 
 void TcpLink::monitor(const Detector::Monitored& event, Dialer first) {

@@ -86,6 +86,11 @@ void TcpLink::hear(int rank, const tcp::Word& word, const Note& note) {
     case Kind::ended:
       if (word.number < uint32_t(size()) && word.value < uint64_t(size())) pass_on(word);
       return;
+    case Kind::ping:
+    case Kind::handshake_ping:
+    case Kind::reply:
+      if (word.number < uint32_t(size()) && word.value < uint64_t(size())) hear_relayed(word);
+      return;
     case Kind::key: return authenticator_.learn_key_word(rank, word.value);
     case Kind::message: return certificates_.receive(rank, word);
     case Kind::note:
