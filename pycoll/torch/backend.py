@@ -23,6 +23,7 @@ from ..runtime.torch_internals.dynamo import not_compiled, not_traced, on_method
 from ..runtime.torch_internals.frames import messages_in_batch, named_backends
 from ..runtime.torch_internals.held_by_cpp import keep_work_of_join
 from .forms import FORMS
+from .gloo_ranks import GlooRanks
 from .group import ProcessGroup, make_group
 from .members import Lists, session_of, store_of
 from .reconfigurable import ReconfigurableGroup
@@ -52,6 +53,8 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
             look = Lists(options.store, world.session, world.rank(), members).compare
             session = session_of(world.session, options.group_id, members)
     rank, size, replaces_gloo = options.group_rank, options.group_size, backend_options is IN_PLACE_OF_GLOO
+    if replaces_gloo and not members:
+        look = GlooRanks(store, rank, size).refuse
     group = make_group(
         store, rank, size, timeout, options.group_id, members, look, session=session, replaces_gloo=replaces_gloo
     )

@@ -23,6 +23,7 @@ import pycoll.torch
 from _pycoll_startup import replace_gloo
 from _pycoll_startup.state import gloo_replaced_by
 from pycoll.runtime.environment.settings import Settings
+from pycoll.torch import gloo_ranks
 
 SECURE = {"PYCOLL_SECURE": "1", "PYCOLL_SECRET": "of-the-tests-alone"}
 OF_RUN = {"PYCOLL_RUN_RANK": "0"}
@@ -193,6 +194,31 @@ def test_a_rank_that_waits_in_vain_names_the_cause(variables, words):
             dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=2, timeout=timedelta(0, 0.01))
 
     run_group(1, body)
+
+
+@pytest.mark.parametrize("owner", [0, 1])
+def test_a_rank_that_has_kept_gloo_is_named(owner):
+    def body(comm):
+        os.environ.update({"PYCOLL_CODEC": "int8"} if comm.rank == owner else {"PYCOLL_REPLACE_GLOO": "0"})
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        pycoll.torch.register()
+        servers = [dist.TCPStore("127.0.0.1", 0, is_master=True)] if comm.rank == owner else []
+        port = comm.allgather_object([each.port for each in servers])[owner][0]
+        words = f"rank {1 - owner} uses Gloo, but PYCOLL_CODEC has replaced Gloo on rank {owner}"
+        with pytest.raises(pycoll.MismatchError, match=words) if servers else pytest.raises(dist.DistNetworkError):
+            dist.init_process_group("gloo", store=dist.TCPStore("127.0.0.1", port), rank=comm.rank, world_size=2)
+        servers.clear()  # That ends Gloo's wait.
+
+    run_group(2, body)
+
+
+@pytest.mark.parametrize(("is_file", "keys"), [(True, ["0/1"]), (False, ["0/0", "0/1"])])
+def test_addresses_of_an_earlier_gloo_group_do_no_harm(tmp_path, monkeypatch, is_file, keys):
+    monkeypatch.setattr(gloo_ranks, "_INTERVAL", 0)
+    store = dist.FileStore(str(tmp_path / "store")) if is_file else dist.TCPStore("127.0.0.1", 0, is_master=True)
+    for key in keys:
+        store.set(key, "address")
+    gloo_ranks.GlooRanks(store, 0, 2).refuse()
 
 
 def test_other_backends_keep_their_groups_and_devices(tmp_path):
