@@ -1,1 +1,1 @@
-"""Seeded training scripts, run on plain Gloo and then under PYCOLL_CODEC. docs/testing.md says what must hold."""
+"""Seeded training scripts, run on Gloo, over pycoll, and under PYCOLL_CODEC. docs/testing.md says what must hold."""

@@ -1,4 +1,4 @@
-"""What must hold between a script's run on Gloo and its run under the option."""
+"""What must hold between a script's runs on Gloo, with pycoll in Gloo's place, and under the option."""
 
 from itertools import combinations
 
@@ -11,9 +11,23 @@ STEPS = {"int8": 1 / 127, "int4": 1 / 7, "bf16": 2**-8, "fp16": 2**-11, "fp8": 2
 ROUNDINGS = 4
 
 
+def differences_of_backends(script, gloo, plain):
+    """Yields a sentence for each. The backends add more than two terms in different orders."""
+    for sentence in _differences(script, gloo, plain, is_unchanged=True, is_exact=len(gloo) == 2):
+        yield f"without the option, {sentence}"
+
+
 def differences(script, plain, compressed, lines):
     """Yields a sentence for each. Both runs have each rank's result. lines: what pycoll has said."""
-    wanted, got = ([tensors for tensors, _ in run] for run in (plain, compressed))
+    is_unchanged = not any(
+        " compresses its" in line or ("trains with" in line and '"none"' not in line) for line in lines
+    )
+    is_exact = is_unchanged and not any("trains with" in line for line in lines)
+    return _differences(script, plain, compressed, is_unchanged=is_unchanged, is_exact=is_exact)
+
+
+def _differences(script, plain, changed, *, is_unchanged, is_exact):
+    wanted, got = ([tensors for tensors, _ in run] for run in (plain, changed))
     if any(apart := [theirs.keys() ^ ours.keys() for theirs, ours in zip(wanted, got, strict=True)]):
         yield f"only one run has these gradients of each rank: {apart}"
         return
@@ -22,10 +36,6 @@ def differences(script, plain, compressed, lines):
             is_equal = wanted[first][key].equal(wanted[second][key]) and wanted[first][key].any()
             if is_equal and not got[first][key].equal(got[second][key]):
                 yield f"ranks {first} and {second} differ in {key}"
-    is_unchanged = not any(
-        " compresses its" in line or ("trains with" in line and '"none"' not in line) for line in lines
-    )
-    is_exact = is_unchanged and not any("trains with" in line for line in lines)
     sizes = torch.tensor([size for _, each in plain for size in each] or [(0.0, 0.0)])
     for rank, (theirs, ours) in enumerate(zip(wanted, got, strict=True)):
         for key in theirs:
@@ -46,6 +56,8 @@ def _errors(script, pairs, largest, norm, is_unchanged):
     passes = max(script.micro_batches) if script.kind == "ddp" and "no_sync" not in script.methods else 1
     terms *= passes
     precisions = script.precision.values() if "mp_policy" in script.arguments else ()
+    if script.methods.get("register_comm_hook") == "fp16_compress":
+        precisions = [torch.float16]
     unit = ranks * max(torch.finfo(each).eps for each in [script.dtype, *filter(None, precisions)])
     for name, (theirs, ours) in pairs.items():
         step = 0 if is_unchanged or theirs.ndim < 2 else STEPS.get(script.codec)

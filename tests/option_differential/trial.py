@@ -1,4 +1,4 @@
-"""Runs one script twice in the same forked ranks: first as it is, and then with the option installed."""
+"""Runs one script on Gloo, and then in new ranks with pycoll in Gloo's place: as it is, and with the option."""
 
 import logging
 import os
@@ -21,7 +21,7 @@ import _pycoll_startup.torch
 import pycoll.torch.ddp.default_hook
 import pycoll.torch.fsdp.default_fsdp  # noqa: F401  The same holds for these, which do nothing without the option.
 
-from .compare import differences
+from .compare import differences, differences_of_backends
 from .draws import LAYOUTS
 from .scripts import run
 
@@ -35,32 +35,54 @@ class Outcome(NamedTuple):
 
 
 def try_script(script, hosts):
-    places = LAYOUTS[script.layout]
+    def save(name, rank):
+        torch.save(run(script), Path(folder, f"{name}{rank}"))
 
-    def main(rank):
-        warnings.simplefilter("ignore")
-        # pytest's handlers would take the lines of "auto".
-        logging.basicConfig(format="%(name)s: %(message)s", force=True)
-        os.environ.update(GLOO_SOCKET_IFNAME="eth0", PYCOLL_REPLACE_GLOO="0")  # Only the codec is to differ.
-        dist.init_process_group("gloo", timeout=timedelta(seconds=DEADLINE))
-        assert is_on_gloo(dist.group.WORLD)
-        torch.save(run(script), Path(folder, f"plain{rank}"))
+    def load(name):
+        return [torch.load(file) for file in sorted(Path(folder).glob(f"{name}*"))]
+
+    def on_gloo(rank):
+        _start(replaces_gloo=False)
+        save("gloo", rank)
+
+    def on_pycoll(rank):
+        _start(replaces_gloo=True)
+        save("plain", rank)
         dist.barrier()
         os.environ["PYCOLL_CODEC"] = script.codec
         _pycoll_startup.torch.register()
         # Groups that decide apart are to choose different codecs.
         is_fast = script.other and (rank // 2 if script.is_transposed else rank % 2)
         with pretend_rate(1e7 if is_fast else 1e5):
-            torch.save(run(script), Path(folder, f"compressed{rank}"))
+            save("compressed", rank)
 
-    with tempfile.TemporaryDirectory() as folder, Forks(hosts, places, main) as ranks:
+    with tempfile.TemporaryDirectory() as folder:
+        for main in on_gloo, on_pycoll:
+            errors, lines = _run_ranks(hosts, LAYOUTS[script.layout], main)
+            if errors:
+                return Outcome(main is on_pycoll, errors, lines)
+        gloo, plain, compressed = map(load, ("gloo", "plain", "compressed"))
+    faults = [*differences_of_backends(script, gloo, plain), *differences(script, plain, compressed, lines)]
+    return Outcome(True, faults, lines)
+
+
+def _start(*, replaces_gloo):
+    warnings.simplefilter("ignore")
+    # pytest's handlers would take the lines of "auto".
+    logging.basicConfig(format="%(name)s: %(message)s", force=True)
+    os.environ.update(GLOO_SOCKET_IFNAME="eth0", PYCOLL_REPLACE_GLOO=str(int(replaces_gloo)))
+    _pycoll_startup.torch.register()
+    dist.init_process_group("gloo", timeout=timedelta(seconds=DEADLINE))
+    assert is_on_gloo(dist.group.WORLD) != replaces_gloo
+
+
+def _run_ranks(hosts, places, main):
+    """The ranks' errors, and what pycoll has said."""
+    with Forks(hosts, places, main) as ranks:
         deadline = time.monotonic() + DEADLINE
         while ranks.running() and not any(each.returncode for each in ranks.wait(0.05)) and time.monotonic() < deadline:
             pass
         ended = ranks.wait(0)
-        lines = [line for each in ended for line in each.stderr.splitlines() if line.startswith("pycoll")]
-        if any(each.returncode != 0 for each in ended):
-            errors = [each.stderr[-1500:] or f"exit code {each.returncode}" for each in ended if each.returncode]
-            return Outcome(len(list(Path(folder).glob("plain*"))) == len(places), errors or ["it hangs"], lines)
-        runs = [[torch.load(file) for file in sorted(Path(folder).glob(name))] for name in ("plain*", "compressed*")]
-    return Outcome(True, list(differences(script, *runs, lines)), lines)
+    lines = [line for each in ended for line in each.stderr.splitlines() if line.startswith("pycoll")]
+    errors = [each.stderr[-1500:] or f"exit code {each.returncode}" for each in ended if each.returncode]
+    return errors or ["it hangs"] * any(each.returncode is None for each in ended), lines

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch", "2.13")
 from option_differential import draws  # noqa: E402
-from option_differential.compare import differences  # noqa: E402
+from option_differential.compare import differences, differences_of_backends  # noqa: E402
 from option_differential.trial import try_script  # noqa: E402
 from support.namespaces import Hosts, missing  # noqa: E402
 from torch.distributed import fsdp  # noqa: E402
@@ -50,6 +50,14 @@ def test_the_comparison_finds_planted_faults(factors, line, words):
     plain, changed = ([({(0, "weight"): x * each}, [(4.0, 8.0)]) for each in run] for run in ((1, 1), factors))
     assert not list(differences(script, plain, plain, [line]))
     assert any(words in each for each in differences(script, plain, changed, [line]))
+
+
+@pytest.mark.parametrize(("ranks", "error", "is_fault"), [(2, 1e-7, True), (3, 1e-7, False), (3, 1e-3, True)])
+def test_backends_may_differ_only_in_the_order_of_sums(ranks, error, is_fault):
+    script, x = draws.draw(1), torch.ones(8, 8, dtype=torch.float64)
+    script.dtype, script.arguments, script.methods = torch.float32, {}, {}
+    gloo, plain = ([({(0, "weight"): each}, [(1.0, 8.0)])] * ranks for each in (x, x + error))
+    assert any(differences_of_backends(script, gloo, plain)) == is_fault
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
