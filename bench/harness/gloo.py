@@ -25,10 +25,14 @@ def new_gloo_group() -> Any:
     return _checked(dist.new_group(backend="gloo"))
 
 
-def _checked(group: Any) -> Any:
+def is_on_gloo(group: Any) -> bool:
     import torch
     import torch.distributed as dist
 
-    if type(group._get_backend(torch.device("cpu"))) is not dist.ProcessGroupGloo:
+    return type(group._get_backend(torch.device("cpu"))) is dist.ProcessGroupGloo
+
+
+def _checked(group: Any) -> Any:
+    if not is_on_gloo(group):
         raise RuntimeError(f"wanted a group on Gloo, got {group!r}")
     return group

@@ -13,8 +13,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
-from .gloo import init_gloo
+import _pycoll_startup.torch
+
+from .gloo import init_gloo, is_on_gloo
 from .hosts import RunFailed, run_forks
+
+_TIMEOUT = datetime.timedelta(minutes=5)
 
 
 def run(places: Sequence[int], body: Callable[[int], Any], timeout: float, rate: str = "none", delay: str = "") -> Any:
@@ -25,13 +29,21 @@ def run(places: Sequence[int], body: Callable[[int], Any], timeout: float, rate:
 
 
 def start_process_group(backend: str) -> None:
-    """Collective. It takes another port than pycoll.init(). "gloo" is the real one, also under PYCOLL_CODEC."""
+    """Collective. It takes another port than pycoll.init(). "gloo" is the real one."""
     os.environ.update(GLOO_SOCKET_IFNAME="eth0", MASTER_PORT=str(int(os.environ["MASTER_PORT"]) + 10_000))
-    timeout = datetime.timedelta(minutes=5)
     if backend == "gloo":
-        init_gloo(timeout=timeout)
+        init_gloo(timeout=_TIMEOUT)
     else:
-        dist.init_process_group(backend, timeout=timeout)
+        dist.init_process_group(backend, timeout=_TIMEOUT)
+
+
+def start_with_codec(codec: str) -> None:
+    """Collective. It starts as a script for Gloo does under PYCOLL_CODEC, which puts pycoll in Gloo's place."""
+    os.environ.update(GLOO_SOCKET_IFNAME="eth0", PYCOLL_CODEC=codec)
+    _pycoll_startup.torch.register()  # torch was imported before the variable was set.
+    dist.init_process_group("gloo", timeout=_TIMEOUT)
+    if is_on_gloo(dist.group.WORLD):
+        raise RuntimeError("wanted pycoll in Gloo's place, but the group is on Gloo; unset PYCOLL_REPLACE_GLOO")
 
 
 def ddp(model: torch.nn.Module, hook: str = "", rank: int = 4, dense_steps: int = 2) -> torch.nn.Module:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import argparse
 import math
-import os
 import time
 import warnings
 from dataclasses import replace
@@ -38,7 +37,6 @@ from harness.document import save, settings_of
 from harness.hosts import require_hosts
 from harness.targets import Targets
 
-import _pycoll_startup.torch
 import pycoll
 
 from .finetune import report, steps
@@ -121,9 +119,10 @@ def train(task: Task, method: str, rank: int) -> dict[str, Any]:
         comm: Any = pycoll.init()
         optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=CODECS[method])
     else:
-        os.environ["PYCOLL_CODEC"] = "auto" * (method == OPTION)
-        _pycoll_startup.torch.register()  # Importing torch does this, which the parent has done without the variable.
-        training.start_process_group("gloo")
+        if method == OPTION:
+            training.start_with_codec("auto")
+        else:
+            training.start_process_group("gloo")
         comm = dist
         called = (
             training.ddp(model, HOOKS[method]) if method in HOOKS else torch.nn.parallel.DistributedDataParallel(model)

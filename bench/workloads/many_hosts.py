@@ -23,7 +23,6 @@ Steps are medians of the last four. The exit code is 1 if a step of pycoll takes
 from __future__ import annotations
 
 import argparse
-import os
 import statistics
 import time
 from functools import partial
@@ -38,7 +37,6 @@ from harness.hosts import bits, bytes_sent, disable_lossless, require_hosts
 from harness.targets import Targets
 from torch import nn
 
-import _pycoll_startup.torch
 import pycoll
 from pycoll.base.quantities import parse_seconds
 
@@ -133,11 +131,11 @@ def train(method: str, ranks: int, args: argparse.Namespace, rank: int) -> dict[
 def distribute(method: str, net: nn.Module) -> tuple[nn.Module, Any]:
     optimizer = torch.optim.SGD(net.parameters(), 1e-3)
     if method.startswith("ddp="):
-        os.environ["PYCOLL_CODEC"] = method.removeprefix("ddp=")
-        _pycoll_startup.torch.register()  # torch was imported before the variable was set.
-    elif not method.startswith("gloo"):
+        training.start_with_codec(method.removeprefix("ddp="))
+    elif method.startswith("gloo"):
+        training.start_process_group("gloo")
+    else:
         return net, pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec=method)
-    training.start_process_group("gloo")  # It keeps Gloo under PYCOLL_CODEC too.
     if method == POWER_SGD:
         return training.ddp(net, "powersgd", POWER_SGD_RANK), optimizer
     return nn.parallel.DistributedDataParallel(net), optimizer

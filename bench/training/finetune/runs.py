@@ -163,9 +163,10 @@ class Measurement:
 
     def _start(self, hosts: Hosts, commands: list[list[str]], method: str) -> list[Result]:
         variables = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
-        variables |= KEEP_GLOO  # All methods run over the same backend, so that only their compression differs.
         if is_codec(method) or method == VIEWS:
             variables["PYCOLL_CODEC"] = AUTO if method == VIEWS else method
+        elif method != WRAPPER:
+            variables |= KEEP_GLOO
         ends = run_on_each(hosts, commands, self._args.timeout, variables)
         output_of(f"fine-tuning with {method}", ends)
         return ends
