@@ -8,7 +8,7 @@ import os
 import sys
 
 from .import_hook import find_and_then
-from .state import at_exit, started, unbind
+from .state import at_exit, started, unbind, wants_encryption
 
 TYPE_CHECKING = False  # To import typing would delay the start of every rank.
 if TYPE_CHECKING:
@@ -78,6 +78,8 @@ class _Finder:
                 given = completed(given)
             if not _is_on():
                 unbind()
+                if given.get("process_id") == 0 and wants_encryption():
+                    sys.stderr.write("pycoll: JAX's own collectives are not encrypted; on CPUs, --replace-jax's are\n")
             original(**given)
             started.update(given)
 

@@ -17,13 +17,15 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch.distributed import distributed_c10d as c10d
 
-from .state import gloo_replaced_by, keeps_gloo, secured_by
+from .state import gloo_replaced_by, keeps_gloo, secured_by, wants_encryption
 
 #: What pycoll's backend gets as its options when it takes Gloo's place.
 IN_PLACE_OF_GLOO = object()
 _VARIABLE = "PYCOLL_REPLACE_GLOO"
 #: torch batches messages, splits groups and connects eagerly for these only in a process group of its own class.
 _ACCELERATED = {"nccl", "xccl", "ucc"}
+#: Who starts a job with an MPI's launcher has chosen to trust its network.
+_OF_MPI = {"OMPI_COMM_WORLD_SIZE", "PMI_RANK", "PMIX_RANK"}
 #: Whether torch is making a group that may use Gloo: one with a backend that the user chose, or that stays on Gloo.
 _allows_gloo = ContextVar("allows_gloo", default=False)
 
@@ -109,15 +111,16 @@ def _needs_torchs_group(others: set[str], arguments: dict[str, Any]) -> bool:
 
 
 def _check_other_backends(asked: str, names: set[str], *, is_first: bool) -> None:
-    """A secure job may use the backends that it names, and is told what they leave in plaintext."""
+    """A job that encrypts may use the backends that it names, and is told what they leave in plaintext."""
     plain = sorted(names & {"gloo", "mpi", *_ACCELERATED})
-    if secured_by() and set(plain) - {"gloo"}:
+    if wants_encryption() and set(plain) - {"gloo"}:
         who = " and ".join("Gloo" if name == "gloo" else name.upper() for name in plain)
-        if asked == c10d.Backend.UNDEFINED:
+        by_mpi = os.environ.keys() & _OF_MPI and not secured_by()
+        if asked == c10d.Backend.UNDEFINED and not by_mpi:
             remedy = f'pass backend="pycoll" to init_process_group() to encrypt it, or "{plain[-1]}" to accept that'
             _refuse(who, "torch chooses that for this machine's accelerator", remedy)
         if is_first:
-            _say(f'the traffic of {who} is not encrypted in this secure job; that of the backend "pycoll" would be')
+            _say(f'the traffic of {who} is not encrypted; that of the backend "pycoll" would be')
     elif "gloo" in names:
         reason = f'it is "{asked}", whose other backend needs a group of torch\'s own class'
         _stay_on_gloo(_Obstacle(reason, 'new_group(backend="gloo") would run over pycoll'), is_first=is_first)
@@ -129,8 +132,8 @@ def _obstacle(arguments: dict[str, Any]) -> _Obstacle | None:
     if arguments.get("enable_reconfigure"):
         return _Obstacle("it is reconfigurable", 'pass backend="pycoll"')
     transport = os.environ.get("GLOO_DEVICE_TRANSPORT", "").strip().upper()
-    if transport == "TCP_TLS" and not secured_by():
-        remedy = "set PYCOLL_IDENTITY, or PYCOLL_SECURE and PYCOLL_SECRET, for pycoll's own TLS"
+    if _gloo_has_tls() and not secured_by():
+        remedy = "unset it for pycoll's own TLS"
         return _Obstacle("GLOO_DEVICE_TRANSPORT asks for TLS", remedy)
     if transport not in ("", "TCP", "UV", "TCP_TLS"):
         return _Obstacle(f"pycoll does not support GLOO_DEVICE_TRANSPORT={transport}", "unset it")
@@ -167,19 +170,26 @@ def _watch_constructor(gloo: Any) -> None:
 
 
 def _stay_on_gloo(obstacle: _Obstacle, *, is_first: bool) -> None:
-    """Raises InvalidArgument in a secure job. A default does not comment on what the user has chosen."""
+    """Raises InvalidArgument in a secure job, and between hosts unless the user has chosen this."""
     if secured_by():
         _refuse("Gloo", obstacle.reason, obstacle.remedy)
-    if is_first and (_is_asked_for() or not obstacle.is_chosen):
-        _say(f"a process group stays on Gloo, since {obstacle.reason}; {obstacle.remedy}")
+    if wants_encryption() and not obstacle.is_chosen:
+        _refuse("Gloo", obstacle.reason, f"{obstacle.remedy}, or accept that with {_VARIABLE}=0")
+    is_plaintext = wants_encryption() and not _gloo_has_tls()
+    if is_first and (_is_asked_for() or is_plaintext or not obstacle.is_chosen):
+        how = " without encryption" * is_plaintext
+        _say(f"a process group stays on Gloo{how}, since {obstacle.reason}; {obstacle.remedy}")
+
+
+def _gloo_has_tls() -> bool:
+    return os.environ.get("GLOO_DEVICE_TRANSPORT", "").strip().upper() == "TCP_TLS"
 
 
 def _refuse(who: str, reason: str, remedy: str) -> NoReturn:
     from pycoll.errors import InvalidArgument
 
-    raise InvalidArgument(
-        f"{who} would carry a process group of this secure job in plaintext, since {reason}; {remedy}"
-    )
+    job = "secure job" if secured_by() else "job"
+    raise InvalidArgument(f"{who} would carry a process group of this {job} in plaintext, since {reason}; {remedy}")
 
 
 def _is_asked_for() -> bool:

@@ -42,6 +42,20 @@ def secured_by(env: "Mapping[str, str]" = os.environ) -> str:
     return "" if _word("PYCOLL_SECURE", env) in ("", *_OFF) else "PYCOLL_SECURE"
 
 
+def allows_plaintext(env: "Mapping[str, str]" = os.environ) -> bool:
+    """Whether the user has opted out of encryption between machines."""
+    return _word("PYCOLL_SECURE", env) in _OFF
+
+
+def wants_encryption() -> bool:
+    """Whether the job is secure, or the launcher's variables show several hosts and the user has not opted out."""
+    env = os.environ
+    size = env.get("WORLD_SIZE", "1")
+    is_loopback = env.get("MASTER_ADDR", "localhost").startswith(("localhost", "127.", "::1"))
+    spans_hosts = env["LOCAL_WORLD_SIZE"] != size if "LOCAL_WORLD_SIZE" in env else size != "1" and not is_loopback
+    return bool(secured_by()) or (spans_hosts and not allows_plaintext())
+
+
 def _word(name: str, env: "Mapping[str, str]" = os.environ) -> str:
     return env.get(name, "").strip().lower()
 

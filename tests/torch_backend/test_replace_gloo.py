@@ -294,6 +294,31 @@ def test_a_secure_job_that_names_nccl_is_told_what_is_not_encrypted(make, capsys
     assert f"the traffic of {who} is not encrypted" in line
 
 
+TWO_HOSTS = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1"}
+
+
+@pytest.mark.parametrize(
+    ("backend", "variables", "words"),
+    [
+        ("nccl", TWO_HOSTS, "the traffic of NCCL is not encrypted"),
+        ("nccl", {"WORLD_SIZE": "2", "MASTER_ADDR": "node0"}, "the traffic of NCCL is not encrypted"),
+        ("undefined", TWO_HOSTS | {"OMPI_COMM_WORLD_SIZE": "2"}, "NCCL is not encrypted"),
+        ("gloo", TWO_HOSTS | {"GLOO_DEVICE_TRANSPORT": "IBVERBS"}, "stays on Gloo without encryption"),
+        ("undefined", TWO_HOSTS | {"PYCOLL_SECURE": "0"}, ""),
+        ("undefined", TWO_HOSTS | {"LOCAL_WORLD_SIZE": "2"}, ""),
+    ],
+)
+def test_chosen_plaintext_between_hosts_gets_one_line(make, capsys, backend, variables, words):
+    assert make(backend, OF_RUN | variables) == backend
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) == bool(words) and words in "".join(lines)
+
+
+def test_torch_does_not_choose_nccl_between_hosts_for_the_user(make):
+    with pytest.raises(pycoll.InvalidArgument, match=r'NCCL would carry .* backend="pycoll" .* or "nccl"'):
+        make("undefined", OF_RUN | TWO_HOSTS)
+
+
 def test_tls_and_the_interface_carry_over(tmp_path):
     def body(group):
         is_ours(group)
