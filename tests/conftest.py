@@ -27,6 +27,8 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("HF_HOME", str(Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "huggingface"))
 # Ranks fail all the time here: their flight records are not to push the user's own out.
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build" / "cache")
+# Nor do jobs on several hosts use the user's key file.
+os.environ["XDG_CONFIG_HOME"] = str(Path(__file__).parents[1] / "build" / "config")
 # Processes that tests start are spared the imports of pycoll and torch, or a part of them.
 _paths = [str(Path(__file__).parent / "site"), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))

@@ -1,4 +1,6 @@
-# Training in four pods: kubectl apply -f examples/launch/kubernetes.yaml
+# Training in four pods:
+#   kubectl create secret generic pycoll --from-literal=key=$(openssl rand -hex 16)
+#   kubectl apply -f examples/launch/kubernetes.yaml
 # Needs the JobSet controller, which gives pods names that lead to them. Each pod is told its number by Kubernetes, and is one rank.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
@@ -31,6 +33,9 @@ spec:
                       value: "4"
                     - name: MASTER_ADDR # the first pod: JobSet, job, job's number, pod's number, subdomain
                       value: digits-ranks-0-0.digits
+                    - name: PYCOLL_SECRET
+                      valueFrom:
+                        secretKeyRef: {name: pycoll, key: key}
                   resources:
                     limits:
                       cpu: "4"

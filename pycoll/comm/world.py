@@ -210,7 +210,7 @@ def _init(
             launched = os.environ.get("RANK"), os.environ.get("WORLD_SIZE")
             # The others have another launcher's key. A secure rank keeps its own, and is refused if that is so.
             if settings.key.is_drawn and launched != (str(rank), str(size)) and not settings.key.guard:
-                settings = replace(settings, key=Key())
+                settings = replace(settings, key=settings.key.with_secret_of(Key()))
             _world = _meet_at_rank_0(job_at(rank, size, address), settings, wait)
         set_rank(_world.world_rank(_world.rank))
         if _world.rank == 0 and not settings.join and any(_world._node_of):
@@ -296,7 +296,8 @@ def _meet_in_group(settings: Settings, old: Communicator | None = None) -> Commu
     """The ranks of torch's default group. If all of them bring the same world and keep their ranks, it is that one."""
     rendezvous: Rendezvous = AloneRendezvous()
     if dist := launcher.torch_group():
-        rendezvous = at_default_store(dist, settings.timeout) if settings.key.guard else TorchRendezvous(dist)
+        has_store = dist.get_backend() != "mpi"
+        rendezvous = at_default_store(dist, settings.timeout) if has_store else TorchRendezvous(dist)
     name = b""
     if old and not old.failed and (old.rank, old.size) == (rendezvous.rank, rendezvous.size):
         name = hashlib.sha256(repr(_processes(old)).encode()).digest()

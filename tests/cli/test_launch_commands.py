@@ -137,7 +137,9 @@ def example(name):
 
 def contained(variables):
     """The line of a container that has these variables, of which the first one's name is that of the first host."""
-    words = [f"{name}={value}" for name, value in (variables | {"MASTER_ADDR": "node0"}).items()]
+    filled = {"MASTER_ADDR": "node0", "PYCOLL_SECRET": "from the platform's store", "XDG_CONFIG_HOME": "/dev/shm"}
+    assert "PYCOLL_SECRET" in variables
+    words = [f"{name}={value}" for name, value in (variables | filled).items()]
     return shlex.join(["env", *words, "python", "train.py"])
 
 
@@ -148,7 +150,7 @@ def test_docker_compose(typed):
 
 def test_kubernetes(typed):
     job = example("kubernetes.yaml")["spec"]["replicatedJobs"][0]["template"]["spec"]
-    variables = {each["name"]: each["value"] for each in job["template"]["spec"]["containers"][0]["env"]}
+    variables = {each["name"]: each.get("value") for each in job["template"]["spec"]["containers"][0]["env"]}
     pods = [(i % 2, contained(variables | {"JOB_COMPLETION_INDEX": i})) for i in range(job["completions"])]
     assert "sum 4 on 2 hosts" in typed(*pods)
 

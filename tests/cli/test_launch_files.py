@@ -29,11 +29,11 @@ def test_kubernetes():
     spec, (group,) = jobset["spec"], jobset["spec"]["replicatedJobs"]
     job = group["template"]["spec"]
     (container,) = job["template"]["spec"]["containers"]
-    variables = {each["name"]: each["value"] for each in container["env"]}
+    variables = {each["name"]: each.get("value", "") for each in container["env"]}
     ranks = [find_job(variables | {"JOB_COMPLETION_INDEX": str(i)}) for i in range(job["completions"])]
     assert [(rank.rank, rank.size) for rank in ranks] == [(i, job["parallelism"]) for i in range(len(ranks))]
     first = f"{jobset['metadata']['name']}-{group['name']}-0-0.{spec['network']['subdomain']}"
-    assert {rank.host for rank in ranks} == {first}
+    assert {rank.host for rank in ranks} == {first} and "PYCOLL_SECRET" in variables
     kinds = pytest.importorskip("kubernetes_validate")
     kinds.validate(
         {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "x"}, "spec": job}, "1.30", strict=True

@@ -16,6 +16,7 @@ from support.watching import browser_page, command, faulty_job, running, view_wi
 
 from pycoll.runtime.monitor.client import Client
 from pycoll.runtime.monitor.monitor import Monitor
+from pycoll.runtime.security.key import Key
 
 
 @pytest.mark.sweep
@@ -73,15 +74,15 @@ def ask(address):
 def test_only_the_job_is_answered():
     def body(comm):
         monitor = Monitor(lambda _, body, is_local: body + b" local" * is_local, ["127.0.0.1"])
-        far = monitor.address._replace(name="elsewhere", secret="key")
+        far = monitor.address._replace(name="elsewhere", access=Key("key", "given"))
         assert ask(monitor.address) == [b"7 local"] and not ask(far)
-        monitor.open_port("key")
+        monitor.open_port(Key("key", "given"))
         with (
             socket.create_connection(("127.0.0.1", far.port)),
             socket.create_connection(("127.0.0.1", far.port)) as junk,
         ):
             junk.sendall(os.urandom(1000))
-            assert ask(far) == [b"7"] and not ask(far._replace(secret="other"))
+            assert ask(far) == [b"7"] and not ask(far._replace(access=Key("other", "given")))
         if os.geteuid() == 0:
             with socket.socket(socket.AF_UNIX) as stranger:
                 if not (child := os.fork()):

@@ -71,7 +71,7 @@ def test_a_heartbeat_needs_the_key_and_counts_once():
 def test_all_ranks_name_the_one_with_another_secret(tmp_path):
     def be(rank):
         settings = Settings(20, transport="tcp", key=Key("theirs" if rank == 2 else "ours", "given"))
-        with pytest.raises(pycoll.MismatchError, match="rank 2 has a different secret than rank 0"):
+        with pytest.raises(pycoll.MismatchError, match="rank 2 and rank 0 do not accept each other"):
             make_group(FileRendezvous(tmp_path, rank, 3, 30), settings)
 
     with ThreadPoolExecutor(3) as pool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 
+from _pycoll_startup.state import allows_plaintext
+
 from ...errors import Error
 from ...runtime.environment import variables
 from ...runtime.environment.job_key import GENERATE_SECRET, is_secure, is_short
+from ...runtime.security.user_key import key_file, read_secret
 from .check import Check, as_root, fail, ok, warn
 
 _NAME = "encryption"
@@ -14,19 +17,19 @@ _NAME = "encryption"
 
 def encryption(*, between_hosts: bool) -> Check:
     try:
-        if is_secure():
-            return _of_secure_job()
+        if is_secure() or not allows_plaintext():
+            return _with_tls()
     except Error as error:
         fix = as_root("apt-get install libssl3") if "libssl" in str(error) else "pycoll keys --help"
         return fail(_NAME, str(error).partition(": ")[2], fix)
     if is_short(os.environ.get("PYCOLL_SECRET", "")):
         return warn(_NAME, "traffic between hosts is plaintext, and PYCOLL_SECRET is too short", GENERATE_SECRET)
     if between_hosts:
-        return warn(_NAME, "traffic between these hosts would be plaintext", "pycoll run --secure ...")
-    return ok(_NAME, "off: traffic between hosts is plaintext unless you use --secure or PYCOLL_SECURE=1")
+        return warn(_NAME, "traffic between these hosts would be plaintext", "unset PYCOLL_SECURE")
+    return ok(_NAME, "off: PYCOLL_SECURE allows plaintext between hosts")
 
 
-def _of_secure_job() -> Check:
+def _with_tls() -> Check:
     from ...runtime.security.chains import openssl_version  # These import cryptography.
     from ...runtime.security.rank_guard import Sources, guard_of_caller
 
@@ -37,7 +40,17 @@ def _of_secure_job() -> Check:
             return fail(_NAME, objection, f"pycoll keys sign {folder} --ca FOLDER --role member")
         return ok(_NAME, f"{found}, as {guard.identity}")
     if not (secret := os.environ.get("PYCOLL_SECRET")):
-        return ok(_NAME, f"{found}, with a key that `pycoll run` generates; other launchers need PYCOLL_SECRET")
+        return _with_key_file(found)
     if is_short(secret):
         return warn(_NAME, f"{found}, with a secret of {len(secret)} characters, which is too short", GENERATE_SECRET)
     return ok(_NAME, f"{found}, with PYCOLL_SECRET")
+
+
+def _with_key_file(found: str) -> Check:
+    try:
+        secret = read_secret()
+    except Error as error:
+        return warn(_NAME, f"{found}, but {str(error).partition(': ')[2]}", GENERATE_SECRET)
+    if is_short(secret):
+        return warn(_NAME, f"{found}, but the key in {key_file()} is too short", f"rm {key_file()}")
+    return ok(_NAME, f"{found}, with the key of `pycoll run` or of {key_file()}")

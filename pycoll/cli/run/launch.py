@@ -20,6 +20,7 @@ from ...runtime.environment.hostlist import Host, place
 from ...runtime.environment.job_key import is_secure
 from ...runtime.environment.mpi_library import built_for, find_mpirun
 from ...runtime.environment.mpi_network import fast_adapters
+from ...runtime.security.user_key import key_file
 from .. import host_options, machine
 from ..addresses import first_address, preferred
 from ..error import CommandError
@@ -36,7 +37,7 @@ from .processes import rank_environment, signal_by_remote_shell, start_mpi, star
 from .relay import Relay
 from .roster import Roster
 from .standard_input import IN_CHUNKS, NO_INPUT, has_data, terminal_restored
-from .variables import adopt, makes_secure, ranks_keep_gloo, sites_of, transport_of, variables_of
+from .variables import adopt, makes_secure, ranks_encrypt, ranks_keep_gloo, sites_of, transport_of, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
 HISTORY_IS_LOCAL = "--history works on one machine only; run `pycoll status` on each host instead"
@@ -72,8 +73,7 @@ def _run(args: argparse.Namespace) -> int:
         entries = allocation.hosts_for(args.ranks or allocation.tasks)
         if args.ssh == host_options.SSH and shutil.which("srun"):
             args.ssh = slurm.REMOTE_SHELL
-        # mpirun would pass a secure job's key in plaintext.
-        if not asks_for_mpi(args) and (args.secure or not choose("auto")):
+        if not asks_for_mpi(args) and (ranks_encrypt(args) or not choose("auto")):
             return on_nodes(args, entries)
     elif entries and not asks_for_mpi(args):
         return on_hosts(args, entries)
@@ -96,17 +96,20 @@ def _run(args: argparse.Namespace) -> int:
         env["PYCOLL_SITES"] = sites
     if mpi:
         warn_of_mpirun(args, entries, mpi, env)
+    spreads = bool(mpi and (entries or may_spread(args)))
+    # mpirun passes variables in plaintext, so it gets a key only if the data are in plaintext too.
+    uses_tls = ranks_encrypt(args) and (args.secure or transport_of(args) == "tcp" or not asks_for_mpi(args))
     # The hosts of a job have the key that they are sent, and an unknown mpirun may not pass the environment on.
-    if args.part or (entries and mpi and mpi.vendor == "unknown"):
+    if args.part or (mpi and spreads and (uses_tls or mpi.vendor == "unknown")):
         del private["PYCOLL_RUN_KEY"]
+    if spreads and uses_tls and not asks_for_mpi(args):
+        env["PYCOLL_RUN_NO_MPI"] = "1"
     if "OMP_NUM_THREADS" not in os.environ:  # else every rank would start a thread for every core
         env = {"OMP_NUM_THREADS": str(max(1, at.cores // at.here))} | env
     if args.bind == "auto" and at.bound:  # A rank that keeps JAX's Gloo takes these back.
         env["PYCOLL_RUN_CPUS"] = f"{sum(1 << cpu for cpu in os.sched_getaffinity(0)):x}"
-    if args.secure and entries and not os.environ.get("PYCOLL_IDENTITY"):
-        say(
-            "mpirun may pass the job's key to other hosts in plaintext; `--launcher env` or PYCOLL_IDENTITY avoids that"
-        )
+    if spreads and uses_tls and "PYCOLL_SECRET" in private:
+        say(f"mpirun may pass PYCOLL_SECRET to other hosts in plaintext; the same {key_file()} on all avoids that")
     part = part_of(args, entries)
     with job_folder() as folder:
         if mpi:
@@ -206,9 +209,12 @@ def part_of(args: argparse.Namespace, entries: Sequence[Host]) -> Part:
     if entries:
         address = first_address(entries, host_options.remote_shell(args.ssh))
         return Part(0, args.ranks, preferred(entries[0].address, address), 0)
-    # In a job of PBS, LSF or Grid Engine, mpirun starts rank 0 here, and others on the job's other hosts.
-    may_spread = args.launcher != "env" and os.environ.keys() & {"PBS_NODEFILE", "LSB_MCPU_HOSTS", "PE_HOSTFILE"}
-    return Part(0, args.ranks, os.uname().nodename if may_spread else "127.0.0.1", 0)
+    return Part(0, args.ranks, os.uname().nodename if may_spread(args) else "127.0.0.1", 0)
+
+
+def may_spread(args: argparse.Namespace) -> bool:
+    """In a job of PBS, LSF or Grid Engine, mpirun starts rank 0 here, and others on the job's other hosts."""
+    return args.launcher != "env" and bool(os.environ.keys() & {"PBS_NODEFILE", "LSB_MCPU_HOSTS", "PE_HOSTFILE"})
 
 
 def run_command(ranks: int, words: Sequence[str]) -> int:
@@ -267,12 +273,16 @@ def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
         say(f"--ulfm {args.ulfm} has no effect on ranks that ssh starts; add --launcher mpi to use MPI")
     elif args.dry_run and len(hosts) > 1 and transport_of(args) != "tcp" and fast_adapters():  # or rank 0 says it
         say("ranks that ssh starts use TCP and not the fast network; `--launcher mpi --ulfm off` uses MPI")
+    if len(hosts) > 1 and ranks_keep_gloo(args) and ranks_encrypt(args):
+        say("Gloo is kept, and its traffic between the hosts is not encrypted")
     args.tag = True
     options = ["--bind", args.bind, "--grace", f"{args.grace:g}", "--tag"]
     if args.log_dir:
         options += ["--log-dir", str(args.log_dir.resolve())]
     variables = variables_of(args, elsewhere=True)
     env = variables.public | variables.private
+    if args.ssh == slurm.REMOTE_SHELL and ranks_encrypt(args):  # srun's input is plaintext, so the user's key counts.
+        del env["PYCOLL_RUN_KEY"]
     if args.dry_run:  # Nobody sends variables to a command that the user starts by hand.
         options += [word for name, value in variables.public.items() for word in ("--env", f"{name}={value}")]
         if hidden := sorted(variables.private.keys() - {"PYCOLL_RUN_KEY"}):

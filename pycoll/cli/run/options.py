@@ -47,7 +47,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         choices=IMPOSED_CODECS,
         help="compress the gradients of an unchanged DDP, FSDP2 or HSDP script between hosts: sets PYCOLL_CODEC",
     )
-    add("--secure", action="store_true", help="encrypt all traffic between hosts with mTLS: sets PYCOLL_SECURE")
+    add(
+        "--secure", action="store_true", help="use mTLS also within a host, and refuse MPI and Gloo: sets PYCOLL_SECURE"
+    )
     add("--audit", type=Path, metavar="FILE", help="write a secure job's audit log to FILE: sets PYCOLL_AUDIT")
     add(
         "--env",

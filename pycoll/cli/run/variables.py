@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from _pycoll_startup.state import keeps_gloo, secured_by
+from _pycoll_startup.state import allows_plaintext, keeps_gloo, secured_by
 
 from ...runtime.control.sockets import free_port
 from ...runtime.environment.hostlist import Host, is_local
@@ -88,6 +88,11 @@ def sites_of(hosts: Iterable[Host]) -> str:
 def makes_secure(settings: list[str]) -> bool:
     """Whether these values of --env do."""
     return bool(secured_by(_settings(settings)[1]))
+
+
+def ranks_encrypt(args: argparse.Namespace) -> bool:
+    """Between machines: unless the user has opted out."""
+    return args.secure or not allows_plaintext(os.environ | _settings(args.env)[1])
 
 
 def ranks_keep_gloo(args: argparse.Namespace) -> bool:

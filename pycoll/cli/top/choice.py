@@ -1,4 +1,4 @@
-"""Which running job a command means: one that has a rank on this machine, or a secure one at an address."""
+"""Which running job a command means: one that has a rank on this machine, or one at an address."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from ...errors import Error
 from ...runtime.control.dial import dial
 from ...runtime.environment import variables
 from ...runtime.security.key import Key, split_address
+from ...runtime.security.user_key import user_secret
 from ..error import CommandError
 from .job import RunningJob, running_jobs
 
@@ -27,7 +28,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--at",
         metavar="ADDRESS",
-        help="connect to a secure job at its comm.join_address; needs PYCOLL_IDENTITY or PYCOLL_SECRET",
+        help="connect to a job at its comm.join_address; needs its key, or PYCOLL_IDENTITY",
     )
 
 
@@ -65,10 +66,9 @@ def _job_at(address: str, command: str) -> RunningJob:
 def _own_guard(command: str, drawn: str = "") -> Any:
     from ...runtime.security.rank_guard import Sources, guard_of_caller  # It imports cryptography.
 
-    secret = drawn or os.environ.get("PYCOLL_SECRET", "")
-    sources = Sources(secret, variables.path("PYCOLL_IDENTITY"), variables.path("PYCOLL_POLICY"))
-    if not (sources.secret or sources.folder):
-        raise CommandError("a secure job requires a client certificate; wanted PYCOLL_IDENTITY or PYCOLL_SECRET")
+    folder = variables.path("PYCOLL_IDENTITY")
+    secret = "" if folder else drawn or os.environ.get("PYCOLL_SECRET") or user_secret()
+    sources = Sources(secret, folder, variables.path("PYCOLL_POLICY"))
     try:
         return guard_of_caller(command, sources)
     except Error as error:

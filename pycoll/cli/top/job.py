@@ -13,6 +13,7 @@ from ...runtime.monitor.monitor import Address, on_this_machine
 from ...runtime.monitor.relay import FEW, survey
 from ...runtime.monitor.report import Report
 from ...runtime.monitor.silences import Missed, Silence
+from ...runtime.security.key import Key
 
 _FIRST = 1.0  # seconds for connections and a first answer
 _LATER = 0.15  # seconds for an answer, beyond twice what all of them took last
@@ -20,12 +21,13 @@ _BY_TREE, _LOOKS = 3.0, 100  # seconds for the answers of more than FEW ranks; a
 
 
 class RunningJob:
-    """guard: with which a secure job is asked; by default one of the credentials that a rank of this machine gives."""
+    """guard: with which a job is asked in TLS; by default one of the credentials that a rank of this machine gives."""
 
     def __init__(self, about: dict[str, Any], guard: Any = None) -> None:
         self.id, self.program, self.run_dir = about["id"], about["program"], about["run_dir"]
-        self._secret = about["secret"]  # Only a rank of this machine tells it.
-        self._by_port, self._guard = bool(guard), guard or _guard_of(about.get("credentials"))
+        self._by_port, guard = bool(guard), guard or _guard_of(about.get("credentials"))
+        # Only a rank of this machine tells the secret and the credentials.
+        self._access = Key(about["secret"], "given", guard, encrypts=bool(guard))
         self.ranks = self._addresses(about)
         self._patience, self._generation = _FIRST, 0
         self.missed: Missed = {}  # as of the last look
@@ -77,9 +79,7 @@ class RunningJob:
         return self._client.denial
 
     def _addresses(self, about: dict[str, Any]) -> dict[int, Address]:
-        return {
-            rank: Address(*at)._replace(secret=self._secret, guard=self._guard) for rank, at in sorted(about["ranks"])
-        }
+        return {rank: Address(*at)._replace(access=self._access) for rank, at in sorted(about["ranks"])}
 
     def _look(self, seconds: float) -> dict[int, Report]:
         reports: dict[int, Report] = {}

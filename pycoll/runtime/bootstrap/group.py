@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 import os
 import re
@@ -26,13 +25,14 @@ from ..environment.settings import Settings
 from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched, warn_of_unnamed
 from ..monitor.journal import journal
 from ..monitor.observer import observer
-from ..security.key import Key, draw
+from ..security.user_key import key_file
 from .codec_threads import Allowance, set_codec_threads
+from .key_agreement import KeyAgreement
 from .link_extension import Extension
-from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
+from .rendezvous import CheckedRendezvous, MpiRendezvous, Rendezvous, allgather_records
 from .roster import Peer, Roster, found_site, found_speed
 from .segment import SharedSegment
-from .tcp_link import Processes, boot_id, join, known_links, network_namespace
+from .tcp_link import Processes, boot_id, is_encrypted, join, known_links, network_namespace
 
 _MOST_OVERFLOW = 1 << 30  # bytes of a rank's messages that wait in shared memory for busy neighbours
 _FAST_MPI = 400e6  # From so many bytes a second on, only MPI's own probe can tell which protocol is the fastest.
@@ -48,7 +48,7 @@ class Group:
     roster: Roster
     settings: Settings
     id: str  # the same on all its ranks
-    transcript: bytes = b""  # of a secure job's rendezvous in clear, which its ranks have yet to compare
+    transcript: bytes = b""  # of an encrypted job's rendezvous in clear, which its ranks have yet to compare
     offload: Any | None = None  # _mpi.Collectives, if algo="mpi" can run
     site_search: str = ""  # The communicator is to find its sites, in a search of this name.
     has_crowded_node: bool = False  # Some node has more ranks than cores. All ranks find the same.
@@ -109,14 +109,12 @@ def make_group(
 def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, extension: Extension | None) -> Group:
     if settings.warning and rendezvous.rank == 0:
         log.warning("%s", settings.warning)
-    if settings.key.kind == "given" and rendezvous.world_rank(rendezvous.rank) == 0:
-        warn_of_short_secret(settings.key.secret)
-    guard, checked = settings.key.guard, None
-    if guard and rendezvous.size > 1 and not rendezvous.proves_key:
+    guard, agreement, checked = settings.key.guard, KeyAgreement(settings.key), None
+    if rendezvous.size > 1 and not rendezvous.proves_key:
         rendezvous = checked = CheckedRendezvous(rendezvous)
     watching = None if settings.refusal else observer(settings.trace)
     tcp_links = known_links(settings.key)  # This keeps them open until join() has chosen one.
-    facts, processes = _gather_facts(rendezvous, settings, link, tcp_links, watching and watching.card())
+    facts, processes = _gather_facts(rendezvous, settings, link, tcp_links, agreement, watching and watching.card())
     numbers = list(map(rendezvous.world_rank, range(rendezvous.size)))
     sites, must_search = _sites_of(facts, is_admission=extension is not None)
     must_search = must_search and not settings.speed
@@ -130,13 +128,16 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     peers = list(map(_peer, numbers, facts, processes, sites))
     if link and not all(fact["mpi_threads"] for fact in facts):
         link.forbid_threads()
-    roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard), found_speedup=_speedup_of(facts, sites))
+    avoids_mpi = bool(guard) or settings.avoids_mpi
+    roster = Roster(
+        peers, facts[0]["first_group"], link, avoids_mpi=avoids_mpi, found_speedup=_speedup_of(facts, sites)
+    )
     roster = replace(roster, speed=speed)
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
-    if link and not guard and transport == "tcp" and settings.transport == "auto" and rendezvous.rank == 0:
+    if link and not avoids_mpi and transport == "tcp" and settings.transport == "auto" and rendezvous.rank == 0:
         _warn_of_tcp(roster.why_not_mpi())
-    if not guard and (settings.key.kind == "unknown" or not rendezvous.proves_key):
-        _agree_on_key(settings, facts, len({fact["node"] for fact in facts}) == 1)
+    if not (extension or settings.join):  # Newcomers have the members' key.
+        _agree_on_key(rendezvous, agreement, settings, facts, link if transport == "mpi" else None)
     if watching:
         cards = {
             number: (process.monitor[0], fact["hosts"], *process.monitor[1:], fact["clock"])
@@ -169,7 +170,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     group = connect(rendezvous, settings, roster, roster.shares_memory())
     group = replace(group, site_search=group.id) if must_search else group
     group = group if must_search or speed else replace(group, pair_to_probe=_pair_to_probe(facts, roster))
-    return replace(group, transcript=checked.transcript.digest()) if checked else group
+    is_checked = guard or is_encrypted(roster.tcp_link)
+    return replace(group, transcript=checked.transcript.digest()) if checked and is_checked else group
 
 
 def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[str], bool]:
@@ -206,6 +208,14 @@ def _pair_to_probe(facts: list[dict[str, Any]], roster: Roster) -> tuple[int, ..
     networks, sites = [fact["network"] or fact["node"] for fact in facts], roster.site_of()
     others = [rank for rank, network in enumerate(networks) if network != networks[0]]
     return (0, min(others, key=lambda rank: sites[rank] == 0)) if others and len(roster.nodes()) > 1 else ()
+
+
+@cache
+def _warn_of_mpi() -> None:
+    log.warning(
+        "init: MPI carries data between machines without encryption; PYCOLL_TRANSPORT=tcp encrypts them, and "
+        "PYCOLL_SECURE=0 accepts plaintext"
+    )
 
 
 @cache
@@ -256,7 +266,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     if is_throttled:
         memory.set_throttled()
     # Encryption does not hide compressed lengths, which depend on the data.
-    lossless = settings.lossless or ("off" if roster.secure else "auto")
+    lossless = settings.lossless or ("off" if is_encrypted(roster.tcp_link) else "auto")
     round_trip = 0.0
     if link and transport == "mpi":
         takes_devices = all(peer.mpi_devices for peer in roster.peers)
@@ -300,7 +310,12 @@ def _cores_of(ranks: Sequence[int], core_masks: Sequence[str], roster: Roster) -
 
 
 def _gather_facts(
-    rendezvous: Rendezvous, settings: Settings, link: Any | None, tcp_links: dict[str, Any], card: Any
+    rendezvous: Rendezvous,
+    settings: Settings,
+    link: Any | None,
+    tcp_links: dict[str, Any],
+    agreement: KeyAgreement,
+    card: Any,
 ) -> tuple[list[dict[str, Any]], list[_Process]]:
     """What each rank says of itself. Most ranks of a node have one dictionary. card: of this rank's observer."""
     node, trouble, guard = "", "", settings.key.guard
@@ -326,6 +341,7 @@ def _gather_facts(
             "PYCOLL_ROUND_ONCE": settings.round_once,
             "PYCOLL_MESSAGE_BUFFER": settings.message_buffer,  # A sender derives its credit from its own value.
             "PYCOLL_LINK": settings.speed,
+            "PYCOLL_SECURE": settings.key.encrypts,
         },
         "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),
         "site_entries": own_entries(settings.sites),
@@ -333,8 +349,8 @@ def _gather_facts(
         "found_speed": dict(found_speed),
         "refusal": settings.refusal,
         "trouble": trouble,
-        "key": hashlib.sha256(settings.key.secret.encode()).hexdigest() if settings.key.is_drawn and not guard else "",
-        "new_key": draw().secret if rendezvous.rank == 0 and not guard else "",
+        "key": agreement.claim,
+        "user": os.geteuid(),
         "authority": guard.credentials.fingerprints if guard else [],
         "revocations": guard.credentials.revocations.digest if guard else "",
         "hosts": hosts,
@@ -355,13 +371,20 @@ def _gather_facts(
     return facts, list(map(_Process._make, processes))
 
 
-def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: bool) -> None:
-    """Ranks that have no key in common take rank 0's new one, unless that has crossed a network."""
-    key = settings.key
-    if key.kind == "unknown" and settings.join:  # The members will tell.
-        return
-    if key.kind == "unknown" or (key.is_drawn and len({fact["key"] for fact in facts}) > 1):
-        key.adopt(Key(facts[0]["new_key"], "drawn") if on_one_node else Key("", "open"))
+def _agree_on_key(
+    rendezvous: Rendezvous, agreement: KeyAgreement, settings: Settings, facts: list[dict[str, Any]], mpi: Any | None
+) -> None:
+    """Collective. mpi: the _mpi.Link, if that carries the data."""
+    key, machines = settings.key, {fact["network"] or fact["node"] for fact in facts}
+    plaintext = None if key.encrypts else rendezvous
+    if mpi and mpi.size == rendezvous.size:  # A store would show the key to whoever asks.
+        plaintext = MpiRendezvous(launcher.load_mpi(), mpi.handle, settings.timeout)
+    is_local = len(machines) == len({fact["user"] for fact in facts}) == 1
+    agreement.settle(rendezvous, [fact["key"] for fact in facts], is_local=is_local, plaintext=plaintext)
+    if rendezvous.world_rank(rendezvous.rank) == 0 and not key.is_drawn:
+        warn_of_short_secret(key.secret, str(key_file()) if key.kind == "user" else "PYCOLL_SECRET")
+    if rendezvous.rank == 0 and mpi and key.encrypts and len(machines) > 1:
+        _warn_of_mpi()
 
 
 def _peer(number: int, fact: dict[str, Any], process: _Process, site: str) -> Peer:
@@ -384,8 +407,8 @@ def _want_same_authority(authorities: list[list[list[str]]]) -> None:
         (above, known), (above_first, known_to_first) = authority, authorities[0]
         if set(above).isdisjoint(known_to_first) or set(above_first).isdisjoint(known):
             raise MismatchError(
-                f"init: rank {other} has a different secret or CA than rank 0; PYCOLL_SECRET, or the ca.pem in "
-                "PYCOLL_IDENTITY, must be the same on all ranks"
+                f"init: rank {other} has a different secret or CA than rank 0; PYCOLL_SECRET, or else {key_file()}, "
+                "or the ca.pem in PYCOLL_IDENTITY, must be the same on all ranks"
             )
 
 

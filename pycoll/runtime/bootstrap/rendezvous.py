@@ -60,7 +60,7 @@ class MpiRendezvous(Rendezvous):
 
 
 class TorchRendezvous(Rendezvous):
-    """The ranks of torch.distributed's default group."""
+    """The ranks of torch.distributed's default group, by its own collectives. These load pickles."""
 
     def __init__(self, dist: Any) -> None:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()

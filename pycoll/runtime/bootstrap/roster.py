@@ -39,13 +39,13 @@ class Roster:
     job: str  # the id of the job's first group; "" until that is made
     link: Any | None  # _mpi.Link, if MPI has started the ranks
     tcp_link: Any | None = None  # _core.TcpLink, if they need one
-    secure: bool = False  # Then MPI, which is in clear, carries none of their messages.
+    avoids_mpi: bool = False  # It does not encrypt, and the job is secure or its user has not chosen MPI.
     found_speedup: float = math.inf  # The search for sites has measured it.
     speed: LinkSpeed | None = None  # None until it is measured, and where no link divides the ranks.
 
     def why_not_mpi(self) -> str:
         """Why the MPI that started the ranks cannot carry their data, and the remedy; "" if it can."""
-        if self.secure:
+        if self.avoids_mpi:
             return "MPI would send a secure job's data in plaintext; leave the transport at auto"
         if self.link and not self.link.has_threads:
             return (

@@ -11,7 +11,7 @@ import socket
 import time
 import weakref
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ... import _core, errors
 from ...base.logger import log
@@ -21,8 +21,12 @@ from ..control.sockets import allow_descriptors, is_loopback
 from ..environment.patience import limits_of
 from ..environment.settings import Settings
 from ..security.key import Key
+from ..security.user_key import keys_differ
 from .link_extension import Extension, Layout
 from .rendezvous import FEW, Rendezvous, allgather_records
+
+if TYPE_CHECKING:
+    from ..security.guard import Guard
 
 _LOOPBACK = "127.0.0.1"
 _PINGS, _NEAR, _FAR = 4, 200e-6, 0.03  # A round trip between these seconds is timed again, up to so often.
@@ -48,6 +52,7 @@ class _Endpoint(NamedTuple):
     setup: tuple[object, ...]
     sites: list[Any]  # Its addresses for ranks that are far, and for those that are near.
     doors: list[Any]  # Its port and prefix for each of the two.
+    is_encrypted: bool
 
 
 #: Those of this process, by name. Groups that are made without a parent find theirs here.
@@ -61,6 +66,10 @@ def known_links(key: Key) -> dict[str, Any]:
     Whoever tells other ranks of them must keep the result, since a link's last group may close on another thread.
     """
     return {name: link for name, link in _links.items() if not key.guard or key.guard.has_link(link)}
+
+
+def is_encrypted(link: Any | None) -> bool:
+    return link is not None and _endpoints[link].is_encrypted
 
 
 def join(
@@ -102,13 +111,25 @@ def keep(link: Any | None, extension: Extension) -> None:
 
 def _setup(settings: Settings, space: str) -> tuple[object, ...]:
     """What a link is made with and cannot change later, although a running job can."""
-    return space, settings.key.guard or settings.key.secret, limits_of(settings, "tcp")
+    return space, settings.key.guard or (settings.key.secret, settings.key.encrypts), limits_of(settings, "tcp")
 
 
-def _key(settings: Settings, job: str) -> bytes:
-    """In a secure job, nothing that follows from the secret goes into a store."""
-    secret = b"" if settings.key.guard else os.fsencode(settings.key.secret)
-    return hmac.digest(secret, b"pycoll link " + bytes.fromhex(job), "sha256")
+def _guard(key: Key, layout: Layout) -> Guard | None:
+    """Whose credentials the link has, if it uses TLS. Raises TransportError."""
+    return key.with_guard().guard if key.encrypts and not layout.is_local else key.guard
+
+
+def _key(key: Key, layout: Layout) -> bytes:
+    """With TLS it does not follow from the secret, which could be guessed from it faster than from a certificate."""
+    secret = b"" if _guard(key, layout) else os.fsencode(key.secret)
+    return hmac.digest(secret, b"pycoll link " + bytes.fromhex(layout.job), "sha256")
+
+
+def _key_check(key: Key, layout: Layout) -> str:
+    """Equal for ranks that will accept each other. Those of a secure job have compared their CAs already."""
+    if not key.guard and (guard := _guard(key, layout)):
+        return guard.authority
+    return hmac.digest(_key(key, layout), b"pycoll key check", "sha256")[:8].hex()
 
 
 def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
@@ -116,14 +137,14 @@ def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
     hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
     if layout.is_local or settings.ports:
         hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
-    tls = settings.key.guard.context if settings.key.guard else None
-    link = _core.TcpLink(_key(settings, layout.job), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls)
+    tls = guard.context if (guard := _guard(settings.key, layout)) else None
+    link = _core.TcpLink(_key(settings.key, layout), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls)
     link.lingers = not settings.tentative
     unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
     sites, doors = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, ""]
     if shared := None if layout.is_local else share(settings.ports, link.adopt):
         sites[0], doors[:2] = [socket.gethostname(), shared.hosts, [], []], [shared.port, shared.prefix.decode()]
-    _endpoints[link] = _Endpoint(layout, _setup(settings, space), sites, doors)
+    _endpoints[link] = _Endpoint(layout, _setup(settings, space), sites, doors, tls is not None)
     return link
 
 
@@ -135,8 +156,9 @@ def _gather_places(
     Returns it, the places of its ranks, and the interfaces by which this rank's data leave at the same time.
     What is wrong on one rank, such as an interface that it does not have, all raise.
     """
-    space, wrong = spaces[rendezvous.rank], ["", ""]
+    space, wrong, check = spaces[rendezvous.rank], ["", ""], ""
     try:
+        check = _key_check(settings.key, layout)
         if rendezvous.size > FEW:
             _want_descriptors(rendezvous.size)
         link = link or _listen(settings, layout, layout.ranks[rendezvous.rank], space)
@@ -144,7 +166,6 @@ def _gather_places(
     except errors.Error as error:
         wrong = [type(error).__name__, str(error) + f"; {THREAD_LIMITS}" * ("start the thread" in str(error))]
     sites, doors = (_endpoints[link].sites, _endpoints[link].doors) if link else ([], [])
-    check = hmac.digest(_key(settings, layout.job), b"pycoll key check", "sha256")[:8].hex()
     facts, all_doors = allgather_records(rendezvous, {"check": check, "wrong": wrong, "sites": sites}, doors)
     _want_all_well(facts)
     places: list[Any] = [("", [], 0, [], [], "")] * layout.size  # Former members have none.
@@ -218,7 +239,7 @@ def _await_joined(
     Between two rounds the ranks meet. That takes as long as an outage does, and shows that all are running, so what is
     left after a few rounds is a fault of the network's set-up. ranks: in the link, of those of the rendezvous.
     """
-    sentence, crowd = "", _SECURE_CROWD if settings.key.guard else _CROWD
+    sentence, crowd = "", _SECURE_CROWD if is_encrypted(link) else _CROWD
     for attempt in range(_ROUNDS):
         missing = link.await_joined(min(_ROUND * max(1, rendezvous.size / crowd), settings.timeout / (_ROUNDS + 1)))
         missing = [(ranks.index(rank), trouble) for rank, trouble in missing if rank in ranks]
@@ -241,14 +262,12 @@ def _await_joined(
 
 def _want_all_well(facts: list[dict[str, Any]]) -> None:
     for rank, fact in enumerate(facts):
-        if fact["check"] != facts[0]["check"]:
-            raise errors.MismatchError(
-                f"init: rank {rank} has a different secret than rank 0; PYCOLL_SECRET must be the same on all ranks"
-            )
-    for rank, fact in enumerate(facts):
         name, sentence = fact["wrong"]
         if name:
             raise getattr(errors, name)(f"{sentence} (on rank {rank})")
+    for rank, fact in enumerate(facts):
+        if fact["check"] != facts[0]["check"]:
+            raise errors.MismatchError(f"init: rank {rank} and rank 0 do not accept each other: {keys_differ()}")
 
 
 def boot_id() -> str:

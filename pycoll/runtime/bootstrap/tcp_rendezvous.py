@@ -29,7 +29,7 @@ from ..control.sockets import bind, is_loopback
 from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..environment.rank_state import State, note
-from ..security.key import Key, draw
+from ..security.key import Key, draw, user_key
 from .answers import AGAIN, HEARD, PARENT, error_in, has_ended, pack_all, pack_error, send_to, unpack_all
 from .applicants import DOUBT, Applicants, Identity
 from .placement import Offer, Parent, Placement
@@ -43,6 +43,7 @@ _QUEUE = 0.05  # seconds that a caller may have to wait for each rank before it,
 _PAUSE = 0.02  # seconds between two attempts at the port
 _LOOK = 0.1  # seconds after which a wait looks at the time
 _RIVAL = 1.0  # seconds for whoever has the port to answer a greeting, and between two attempts
+_OTHER_KEY = 10.0  # seconds without an arrival after which a refused rank is taken to be one of the missing
 _MOVING = 32  # ranks on the way to their parents, at which rank 0 accepts no more
 
 
@@ -62,7 +63,8 @@ def listen_at(
 class TcpRendezvous(Rendezvous):
     """Rank `job.rank` of `job.size`. timeout: seconds that a round may take.
 
-    key: if it is unknown and the address is a loopback one, rank 0 draws it, and the ranks of its user learn it.
+    key: if it is unknown, rank 0 draws it for a loopback address, and else takes the user's, or none if it does not
+    encrypt. The ranks of its user on its machine learn it.
     linger: seconds for which rank 0 listens at least, so that members on other machines can redirect it.
     """
 
@@ -139,7 +141,9 @@ class TcpRendezvous(Rendezvous):
         if key.guard and (objection := key.guard.objection()):  # The others would leave, and it would wait in vain.
             raise TransportError(f"init: rank {self.rank} cannot be a member: {objection}")
         # The key counts only once all have come: a rank that was started again needs that of the job under way.
-        own = draw("local") if key.kind == "unknown" and is_loopback(self._job.host) else key
+        own = key
+        if key.kind == "unknown" and (key.encrypts or is_loopback(self._job.host)):
+            own = key.with_secret_of(draw("local") if is_loopback(self._job.host) else user_key())
         put = self._heard.put  # The listener must not keep this object alive.
         greeting, warning = 0.0, self._begin + _PATIENCE
         while True:
@@ -177,11 +181,13 @@ class TcpRendezvous(Rendezvous):
     def _gather(self, mine: bytes) -> list[bytes]:
         assert self._listener
         bodies: dict[Connection, bytes] = {}
-        warning = self._begin + _PATIENCE
+        warning, heard = self._begin + _PATIENCE, self._begin
         try:
             while not self._is_complete(bodies):
                 with suppress(queue.Empty):
                     self._hear(*self._heard.get(timeout=_LOOK), bodies)
+                    heard = time.monotonic()
+                self._want_no_refused_rank(bodies, heard)
                 self._listener.set_accepting(len(self._placement.moving) < _MOVING)
                 # Strangers have been dropped by then.
                 starves = min(self._listener.starved, time.monotonic() - self._progress) > PATIENCE + 1
@@ -199,7 +205,7 @@ class TcpRendezvous(Rendezvous):
             self._connections = self._applicants.ranks
             send_to(self._applicants.waiting.keys() - self._connections.values() - self._gone, AGAIN)
             self._applicants = None
-        self._key.adopt(self._listener.key)
+            self._key.adopt(self._listener.key)
         everything = [mine if rank == self.rank else bodies[self._connections[rank]] for rank in range(self.size)]
         answer = pack_all(everything)
         if self.size > FEW:
@@ -212,6 +218,15 @@ class TcpRendezvous(Rendezvous):
             for connection in self._connections.values():
                 connection.send(answer, self._left())
         return everything
+
+    def _want_no_refused_rank(self, bodies: dict[Connection, bytes], heard: float) -> None:
+        """A refused rank has ended, so its job cannot begin. With identities, callers of other jobs are expected."""
+        assert self._listener
+        if not (self._applicants and self._listener.refused_rank) or (self._key.guard and self._key.guard.folder):
+            return
+        when, why = self._listener.refused_rank
+        if time.monotonic() > max(when, heard) + _OTHER_KEY and (missing := self._missing(bodies)):
+            raise TransportError(f"init: rank {missing} did not arrive, and a caller was refused: {why}")
 
     def _is_complete(self, bodies: dict[Connection, bytes]) -> bool:
         if not self._applicants:
@@ -335,7 +350,7 @@ class TcpRendezvous(Rendezvous):
                 )
             except OSError as error:
                 raise TransportError(f"init: rank {self.rank} cannot connect to {root} at {place}: {error}") from None
-        if connection.key is key and key.kind == "unknown" and is_loopback(self._job.host):
+        if connection.key is key and key.kind == "unknown" and is_loopback(self._job.host):  # It has no key.
             connection.close()
             raise TransportError(
                 f"init: rank {self.rank} found a job of another user at {place}, wanted one of its own user, or the "

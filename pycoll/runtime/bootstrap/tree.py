@@ -63,7 +63,7 @@ class Tree:
             host = root.socket.getsockname()[0]
             shared = shared_port(ports) if ports else None
             bound: socket.socket | Inner = shared.inner() if shared else bind(host)
-            self._listener = Listener(bound, "rendezvous", root.key.of_listener(self.token), self._take)
+            self._listener = Listener(bound, "rendezvous", root.key.derived(self.token), self._take)
         except (OSError, Error) as error:  # If the job needs what is lacking here, a later step says so on all ranks.
             log.debug("init: rank %d cannot relay the rendezvous for other ranks: %s", self._job.rank, error)
             return Offer(node, "", self.token, False)
@@ -76,7 +76,7 @@ class Tree:
         seconds, job = min(seconds / 4, _NEAR if parent.is_near else _FAR), self._job
         try:
             with ExitStack() as failure:
-                own = key.of_listener(parent.token)
+                own = key.derived(parent.token)
                 connection = dial([parent.address], own, seconds, caller=(job.rank, job.size), once=True)
                 failure.callback(connection.close)
                 connection.request("attach", b"", seconds)

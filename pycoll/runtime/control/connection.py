@@ -6,6 +6,8 @@
 
 The session is the greeting with the callee's random bytes, so neither proof is good for another connection. A message
 is its length, an HMAC and its payload. That HMAC also covers the session, the direction and the message's number.
+
+It is not encrypted, so it serves within a machine, and for keys that do not encrypt. Others use secure_connection.py.
 """
 
 from __future__ import annotations
@@ -20,10 +22,13 @@ from typing import Any
 
 from ...base.arguments import wait_limit
 from ..security.key import Key
+from ..security.user_key import keys_differ
 from . import requests
+from .sockets import is_near
 
 _GREETING = struct.Struct("!6sHII16s")
 _MAGIC, _VERSION = b"pycoll", 2
+_ENCRYPTS = 0x100  # in a greeting's version: the caller will call again in TLS if the callee wants that
 _NONCE, _MAC = 16, 32  # bytes
 _HEAD = struct.Struct("!I32s")
 _CALLER, _CALLEE = b"caller", b"callee"
@@ -41,6 +46,14 @@ class Refused(ConnectionError):
 
 class Denied(Refused):
     """A secure end does not accept the other, and another attempt would end alike."""
+
+
+class NeedsTls(Denied):
+    """Of a connection without TLS. An end whose key encrypts goes on with a SecureConnection. head: read already."""
+
+    def __init__(self, head: bytes = b"") -> None:
+        super().__init__("it encrypts, and this process does not; PYCOLL_SECURE must be the same on all ranks")
+        self.head = head
 
 
 def prefix_of(inner: str) -> bytes:
@@ -62,9 +75,16 @@ def inner_named(prefix: bytearray) -> str:
     return prefix[len(_PREFIX) :].decode("latin-1").rstrip()
 
 
-def size_claimed(head: bytearray) -> int:
+def is_rank(head: bytes | bytearray) -> bool:
+    """By a caller's first bytes. Ranks at a rendezvous say how many they are, and other callers do not."""
+    if is_prefix(head) or not head.startswith(_MAGIC):
+        return head == RENDEZVOUS_PREFIX
+    return _GREETING.unpack(head.ljust(_GREETING.size))[3] > 0
+
+
+def will_encrypt(head: bytes) -> bool:
     """By the first bytes of a greeting."""
-    return _GREETING.unpack(head.ljust(_GREETING.size))[3]
+    return _GREETING.unpack(head.ljust(_GREETING.size))[:2] == (_MAGIC, _VERSION | _ENCRYPTS)
 
 
 def may_begin(head: bytes | bytearray) -> bool:
@@ -91,6 +111,7 @@ class Connection:
         self.rank, self.size = -1, 0  # what the caller says of itself
         self.most_bytes = requests.MOST_BYTES  # of a message that comes
         self.service = ""  # at the callee
+        self.claims_rank = False  # at the callee: the caller's first bytes are those of a rank at a rendezvous
         self._own, self._other = _CALLEE, _CALLER
         self._secret = key.secret  # A job may draw its key while its ranks are connected.
         self._session, self._sent, self._got = b"", 0, 0
@@ -117,20 +138,21 @@ class Connection:
 
     # ---- The handshake. It reads only what it needs, and is called when the socket is readable.
 
-    def greet(self, rank: int, size: int, prefix: bytes = b"") -> None:
+    def greet(self, rank: int, size: int) -> None:
         self._secret = self.key.secret
         self._own, self._other = _CALLER, _CALLEE
-        self._session = _GREETING.pack(_MAGIC, _VERSION, rank, size, secrets.token_bytes(_NONCE))
-        self.socket.sendall(prefix + self._session + self._mac(b"greeting"))
+        version = _VERSION | _ENCRYPTS * self.key.encrypts
+        self._session = _GREETING.pack(_MAGIC, version, rank, size, secrets.token_bytes(_NONCE))
+        self.socket.sendall(self._session + self._mac(b"greeting"))
 
     def hear_callee(self) -> bool:
         """True once the callee has proven itself, and has been sent the caller's proof."""
         if (answer := self._read(_NONCE + _MAC)) is None:
             return False
         if answer == IS_SECURE:
-            raise Denied("it is secure, and this process is not; PYCOLL_SECURE must be the same on all ranks")
+            raise NeedsTls
         if not any(answer):
-            raise Refused("it has another key; PYCOLL_SECRET must be the same on all ranks")
+            raise Refused(keys_differ())
         self._session += answer[:_NONCE]
         self._check(answer[_NONCE:], _CALLEE)
         self.socket.sendall(self._mac(_CALLER))
@@ -147,21 +169,31 @@ class Connection:
             if (proof := self._read(_MAC)) is not None:
                 self._check(proof, _CALLER)
             return proof is not None
-        if (greeting := self._read(_GREETING.size + _MAC)) is not None:
+        if self._hear_head() and (greeting := self._read(_GREETING.size + _MAC)) is not None:
             if is_tls(greeting) or is_tls(greeting.removeprefix(RENDEZVOUS_PREFIX)):
                 self.socket.sendall(_IS_CLEAR)
-                raise Denied("it is secure, and this job is not; PYCOLL_SECURE must be the same on all ranks")
+                raise Denied("it encrypts, and this job does not; PYCOLL_SECURE must be the same on all ranks")
             self._session = greeting[: _GREETING.size]
             magic, version, rank, size, _ = _GREETING.unpack(self._session)
-            if (magic, version) != (_MAGIC, _VERSION):
+            if (magic, version & ~_ENCRYPTS) != (_MAGIC, _VERSION):
                 raise ValueError("it sent no greeting")
             if not hmac.compare_digest(greeting[_GREETING.size :], self._mac(b"greeting")):
                 self.socket.sendall(bytes(_NONCE + _MAC))
-                raise Refused(f"it says that it is rank {rank}, and has another key")
+                raise Refused(f"it says that it is rank {rank}, and {keys_differ()}")
             self._session += secrets.token_bytes(_NONCE)
             self.socket.sendall(self._session[-_NONCE:] + self._mac(_CALLEE))
             self.rank, self.size = rank, size
         return False
+
+    def _hear_head(self) -> bool:
+        """True if it was complete before, so that the socket is still readable. Raises NeedsTls."""
+        if not (was_complete := len(self._buffer) >= HEAD_BYTES):
+            self.fill(HEAD_BYTES - len(self._buffer))
+        if len(head := bytes(self._buffer)) == HEAD_BYTES:
+            self.claims_rank = is_rank(head)
+            if self.key.encrypts and (is_tls(head) or is_prefix(head) or not is_near(self.socket)):
+                raise NeedsTls(head)
+        return was_complete
 
     def _read(self, count: int) -> bytes | None:
         self.fill(count - len(self._buffer))

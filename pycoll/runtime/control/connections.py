@@ -1,4 +1,4 @@
-"""Chooses the kind of a control connection. The key alone decides, so a secure process has none in clear."""
+"""Chooses the kind of a control connection. A key with a guard has none in clear."""
 
 from __future__ import annotations
 

@@ -9,15 +9,15 @@ import selectors
 import socket
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 from ...base.threads import start_thread
 from ...errors import TransportError
-from ..security.key import Key, split_address
-from .connection import Connection, Denied, Refused, prefix_of
+from ..security.key import Key, Kind, split_address, user_key
+from .connection import RENDEZVOUS_PREFIX, Connection, Denied, NeedsTls, Refused, prefix_of
 from .connections import connection_over
 from .shared_port import shortcut
-from .sockets import call_local, is_loopback, key_socket_of, user_of
+from .sockets import call_local, is_near, key_socket_of, user_of
 
 _AT_ONCE = 8  # addresses
 _ROUND = 2.0  # seconds after which a connection that is not made yet is tried anew; TCP repeats its SYN after one
@@ -35,8 +35,8 @@ class Call:
     """One attempt. It belongs in a selector, with itself as the data, until advance() is true.
 
     place: as connect() takes it. If `key` is unknown, a callee on this machine gets a second to tell it, which is the
-    only wait. caller: the rank and size that it says it has. inner: the listener, if the port is a shared one.
-    Raises OSError and ValueError.
+    only wait; else it is the user's. caller: the rank and size that it says it has. inner: the listener, if the port is
+    a shared one. Raises OSError and ValueError.
     """
 
     def __init__(self, family: int, place: Any, key: Key, caller: tuple[int, int] = (0, 0), inner: str = "") -> None:
@@ -44,6 +44,11 @@ class Call:
         self.tunnel: Tunnel | None = None  # if the place is a proxy's
         if family != socket.AF_UNIX:
             family, place = shortcut(family, place)
+        self._family, self._place = family, place
+        self._connect(key)
+
+    def _connect(self, key: Key) -> None:
+        family, place = self._family, self._place
         connecting = socket.socket(family)
         connecting.setblocking(False)
         self.connection, self.events = connection_over(connecting, key), selectors.EVENT_WRITE
@@ -56,33 +61,57 @@ class Call:
         """When the selector says so. True once both ends are proven. Raises OSError and ValueError."""
         connection = self.connection
         if self.events == selectors.EVENT_READ:
-            return connection.hear_callee()
+            return self._hear(selector)
         if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(code, os.strerror(code))
-        if connection.key.kind == "unknown":
-            connection.key = _key_of_callee(connection.socket, self._inner) or connection.key
+        key, opened = self._key_for(connection), connection.socket
         if self.tunnel and (opened := self.tunnel(connection.socket)) is not connection.socket:
             selector.register(opened, self.events, selector.unregister(connection.socket).data)
             connection.close()
-            self.connection = connection = connection_over(opened, connection.key)
-        connection.greet(*self._caller, self._prefix)
+            self.connection = connection_over(opened, key)
+        uses_tls = bool(key.guard) or (key.encrypts and not is_near(opened))
+        # The prefix leaves first, so that both ends make their credentials at the same time.
+        if prefix := self._prefix or RENDEZVOUS_PREFIX * (uses_tls and self._caller[1] > 0):
+            opened.sendall(prefix)
+        self.connection = connection_over(opened, key.with_guard() if uses_tls else key)
+        self.connection.greet(*self._caller)
         self.events = selectors.EVENT_READ
-        selector.modify(connection.socket, self.events, selector.get_key(connection.socket).data)
+        selector.modify(opened, self.events, selector.get_key(opened).data)
+        return False
+
+    def _key_for(self, connection: Connection) -> Key:
+        if (key := connection.key).kind != "unknown":
+            return key
+        if told := _key_of_callee(connection.socket, self._inner):
+            return key.with_secret_of(told)
+        is_rank = self._caller[1] > 0  # Ranks that do not encrypt meet without a key.
+        return key if is_rank and not key.encrypts else key.with_secret_of(user_key())
+
+    def _hear(self, selector: selectors.BaseSelector) -> bool:
+        """Calls again in TLS if the callee wants that: a port of this machine may be forwarded to another."""
+        former = self.connection
+        try:
+            return former.hear_callee()
+        except NeedsTls:
+            if not former.key.encrypts:
+                raise
+        self._connect(former.key.with_guard())
+        selector.register(self.connection.socket, self.events, selector.unregister(former.socket).data)
+        former.close()
         return False
 
 
 def _key_of_callee(connected: socket.socket, inner: str) -> Key | None:
     """None unless it is a process of this user on this machine."""
-    host, port = connected.getpeername()[:2]
-    if host != connected.getsockname()[0] and not is_loopback(host):
+    if not is_near(connected):
         return None
     try:
-        local = call_local(key_socket_of(port, inner), _KEY_SECONDS)
+        local = call_local(key_socket_of(connected.getpeername()[1], inner), _KEY_SECONDS)
     except (ConnectionRefusedError, BlockingIOError):
         return None
     with local:
         kind, _, secret = local.recv(256).decode().partition(" ")
-    return Key(secret, "local" if kind == "local" else "drawn") if secret else Key()
+    return Key(secret, cast(Kind, kind))
 
 
 def dial(
@@ -216,7 +245,7 @@ class _Calls:
                 self.why = ConnectionError(str(error))
 
     def _begin(self, address: str, lookup: _Lookup, found: Sequence[Any]) -> None:
-        key = self._key if self._key.guard else lookup.key or self._key
+        key = self._key.with_secret_of(lookup.key) if lookup.key and not self._key.guard else self._key
         for family, _, _, _, place in found:
             try:
                 call = Call(family, place, key, self._caller, lookup.inner)

@@ -20,8 +20,9 @@ from ...base.arguments import wait_limit
 from ..security.certificates import identity_in
 from ..security.guard import Denial, facts_of
 from ..security.key import Key
+from ..security.user_key import keys_differ
 from . import requests
-from .connection import HEAD_BYTES, IS_SECURE, RENDEZVOUS_PREFIX, Connection, Denied, is_prefix, is_tls
+from .connection import HEAD_BYTES, IS_SECURE, Connection, Denied, is_prefix, is_rank, is_tls, will_encrypt
 from .tls_stream import TlsFailed, TlsStream
 
 _INTRODUCTION = struct.Struct("!II32s")
@@ -61,9 +62,8 @@ class SecureConnection(Connection):
 
     # ---- The handshake
 
-    def greet(self, rank: int, size: int, prefix: bytes = b"") -> None:
+    def greet(self, rank: int, size: int) -> None:
         self._introduction = _INTRODUCTION.pack(rank, size, self._audience)
-        self.socket.sendall(prefix or RENDEZVOUS_PREFIX * bool(size))
         self._tls = TlsStream(self.socket, self._guard.context, "caller")
         self._shake_hands()
 
@@ -107,9 +107,12 @@ class SecureConnection(Connection):
             if len(self._buffer) < HEAD_BYTES:
                 return False
             head = self._take(HEAD_BYTES)
+            self.claims_rank = is_rank(head)
             if not (is_tls(head) or is_prefix(head)):
                 self.socket.sendall(IS_SECURE)
-                self._refuse(Denial("clear", "it is not secure; PYCOLL_SECURE must be the same on all ranks"))
+                if will_encrypt(head):
+                    raise ConnectionError("it will call again in TLS")
+                self._refuse(Denial("clear", "it does not encrypt; PYCOLL_SECURE must be the same on all ranks"))
             self._tls = TlsStream(self.socket, self._guard.context, "callee", head * is_tls(head))
         return self.peer is not None or self._shake_hands()
 
@@ -168,7 +171,8 @@ class SecureConnection(Connection):
         try:
             yield
         except TlsFailed as failure:
-            self._refuse(Denial(failure.reason, str(failure)))
+            has_other_key = failure.reason == "foreign" and not self._guard.folder
+            self._refuse(Denial(failure.reason, keys_differ() if has_other_key else str(failure)))
 
     # ---- Messages
 

@@ -22,7 +22,7 @@ from ...base.threads import PerProcess, start_thread
 from ...errors import Error
 from ..security.key import Key
 from . import requests
-from .connection import Connection, Refused, may_greet
+from .connection import Connection, NeedsTls, Refused, may_greet
 from .connections import connection_over
 from .sockets import bind_local, key_socket_of, receive_socket, user_of
 
@@ -101,6 +101,7 @@ class Listener:
     ) -> None:
         self.service, self.key, self.handler, self.ended, self.is_brief = service, key, handler, ended, is_brief
         self.refusal = ""  # why the first caller was refused
+        self.refused_rank: tuple[float, str] | None = None  # when and why, of the first that claimed to be a rank
         if isinstance(bound, Inner):
             self.socket, self.port, self.inner = bound
         else:
@@ -108,9 +109,7 @@ class Listener:
             self.port = 0 if bound.family == socket.AF_UNIX else bound.getsockname()[1]
         with ExitStack() as failure:
             self._sockets = [failure.enter_context(each) for each in (*also, self.socket)]
-            if (
-                shares_key and key.kind != "given" and not key.guard
-            ):  # First, so that whoever finds the port finds this, too.
+            if shares_key and key.kind != "given" and not key.guard:  # First, so that who finds the port finds this.
                 self._sockets.insert(0, failure.enter_context(bind_local(key_socket_of(self.port, self.inner))))
             self._server = _server.get(_Server)
             own = self._sockets[:-1] if isinstance(bound, Inner) else self._sockets
@@ -336,7 +335,7 @@ class _Server:
             return False
         if not (may_greet(connected) if listener.port else user_of(connected) in (os.geteuid(), 0)):
             return False
-        self._begin(listener, connected)
+        self._begin(listener, listener.key, connected)
         return True
 
     def take_passed(self, listener: Listener, connected: socket.socket, head: bytes) -> None:
@@ -344,15 +343,16 @@ class _Server:
         with ExitStack() as failure:
             failure.enter_context(connected)
             if listener.socket.fileno() >= 0:
-                self._begin(listener, connected, head)
+                self._begin(listener, listener.key, connected, head)
                 failure.pop_all()
 
-    def _begin(self, listener: Listener, connected: socket.socket, head: bytes = b"") -> None:
+    def _begin(self, listener: Listener, key: Key, connected: socket.socket, head: bytes = b"") -> Connection:
         connected.setblocking(False)
-        connection = connection_over(connected, listener.key, listener.service, head)
+        connection = connection_over(connected, key, listener.service, head)
         connection.most_bytes = requests.most_bytes(listener.service)
         self._selector.register(connected, selectors.EVENT_READ, connection)
         self._listener_of[connection], self._silent[connection] = listener, None
+        return connection
 
     def _hear_arrival(self, arrival: _Arrival) -> None:
         with self._lock:
@@ -380,7 +380,11 @@ class _Server:
                     return
             while connection in self._listener_of and (message := connection.message()) is not None:
                 listener.handler(connection, *connection.parse(message))
+        except NeedsTls as upgrade:
+            self._upgrade(connection, listener, upgrade.head)
         except Exception as error:  # Whatever one caller has sent, the others are served.
+            if isinstance(error, Refused) and connection.claims_rank:
+                listener.refused_rank = listener.refused_rank or (time.monotonic(), str(error))
             if isinstance(error, Refused | requests.TooLong) and not listener.refusal:
                 listener.refusal = str(error)
                 log.warning(
@@ -390,6 +394,21 @@ class _Server:
                     error,
                 )
             self._end(connection, error)
+
+    def _upgrade(self, connection: Connection, listener: Listener, head: bytes) -> None:
+        """Hears the caller's socket in TLS from now on."""
+        try:
+            key = listener.key.with_guard()
+            with self._lock:
+                if connection not in self._listener_of:  # The listener has closed meanwhile.
+                    return
+                self.forget(connection)
+                connection = self._begin(listener, key, connection.socket, head)
+        except Exception as error:  # The other services need this thread.
+            listener.refusal = listener.refusal or str(error)
+            self._end(connection, error)
+        else:
+            self._hear(connection)
 
     def _authenticate(self, connection: Connection) -> bool:
         """True once the caller has proven itself."""

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 from ... import _core
 from ...base.threads import PerProcess
 from ...errors import TransportError
-from .connection import HEAD_BYTES, inner_named, is_prefix, is_tls, may_begin, prefix_of, size_claimed
+from .connection import HEAD_BYTES, inner_named, is_prefix, is_rank, may_begin, prefix_of
 from .server import Acceptor, Inner
 from .sockets import LOOPBACK, bind, bind_local, call_local, inner_socket_of, receive_socket, send_socket
 
@@ -72,10 +72,12 @@ class SharedPort:
             head += (more := caller.recv(HEAD_BYTES - len(head)))
             if not more or not may_begin(head):
                 return
-        if is_prefix(head):
+        if is_rank(head):
+            names = [""]
+        elif is_prefix(head):
             names, head = [inner_named(head)], bytearray()
-        else:  # Ranks say how many they are, and newcomers do not.
-            names = [""] if size_claimed(head) and not is_tls(head) else [join_name(number) for number in range(_JOINS)]
+        else:
+            names = [join_name(number) for number in range(_JOINS)]
         for name in names:
             with suppress(ConnectionError), call_local(inner_socket_of(self._inner_port, name), 0) as inner:
                 send_socket(inner, caller, bytes(head))

@@ -25,6 +25,14 @@ def is_loopback(host: str) -> bool:
         return False
 
 
+def is_near(connected: socket.socket) -> bool:
+    """Whether its packets stay on this machine. Raises OSError."""
+    if connected.family == socket.AF_UNIX:
+        return True
+    host = connected.getpeername()[0]
+    return host == connected.getsockname()[0] or is_loopback(host.removeprefix("::ffff:"))
+
+
 def bind(host: str = "", port: int = 0) -> socket.socket:
     """A TCP socket that does not listen yet. host: a numeric address; "" is all interfaces. Raises OSError."""
     dual = not host and socket.has_dualstack_ipv6()

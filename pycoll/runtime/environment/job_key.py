@@ -5,10 +5,12 @@ from __future__ import annotations
 import functools
 import os
 
+from _pycoll_startup.state import allows_plaintext, secured_by
+
 from ...base.files import trimmed
 from ...base.logger import log
 from ...errors import InvalidArgument
-from ..security.key import Key, split_address
+from ..security.key import Key, split_address, user_key
 from . import variables
 
 GENERATE_SECRET = "export PYCOLL_SECRET=$(openssl rand -hex 16)"
@@ -20,12 +22,13 @@ def is_short(secret: str) -> bool:
 
 
 @functools.cache
-def warn_of_short_secret(secret: str) -> None:
+def warn_of_short_secret(secret: str, source: str = "PYCOLL_SECRET") -> None:
     """Warns once. A handshake or a certificate is enough to test guesses offline."""
     if is_short(secret):
         log.warning(
-            "PYCOLL_SECRET is too short (under %d characters), and whoever guesses it can join the job and run code "
-            "in it; generate one for all ranks with `%s`",
+            "%s is too short (under %d characters), and whoever guesses it can join the job and run code in it; "
+            "generate one for all ranks with `%s`",
+            source,
             _SHORTEST_SECRET,
             GENERATE_SECRET,
         )
@@ -33,17 +36,17 @@ def warn_of_short_secret(secret: str) -> None:
 
 def is_secure() -> bool:
     """An identity says so by itself. Raises InvalidArgument."""
-    said, has_identity = variables.flag("PYCOLL_SECURE"), bool(variables.text("PYCOLL_IDENTITY"))
-    if said is False and has_identity:
+    if variables.flag("PYCOLL_SECURE") is False and secured_by():
         raise InvalidArgument("init: PYCOLL_SECURE is off and PYCOLL_IDENTITY is set, wanted one of the two")
-    return bool(said) or has_identity
+    return bool(secured_by())
 
 
 def clear_key(*, joins: bool) -> Key:
+    encrypts = not allows_plaintext()
     if secret := os.environ.get("PYCOLL_SECRET", ""):
-        return Key(trimmed(secret), "given")
+        return Key(trimmed(secret), "given", encrypts=encrypts)
     drawn = "" if joins else os.environ.get("PYCOLL_RUN_KEY", "")  # The job to be joined may be another launcher's.
-    return Key(drawn, "drawn") if drawn else Key()
+    return Key(drawn, "drawn" if drawn else "unknown", encrypts=encrypts)
 
 
 def job_key() -> Key:
@@ -58,12 +61,7 @@ def job_key() -> Key:
     if folder := variables.path("PYCOLL_IDENTITY"):
         key = Key("", "given")
     elif key.kind == "unknown":
-        key = next(filter(None, (split_address(address)[0] for address in join)), key)
-    if key.kind == "unknown":
-        raise InvalidArgument(
-            "init: PYCOLL_SECURE is set, but the ranks have no credentials to authenticate with; wanted "
-            "PYCOLL_SECRET or PYCOLL_IDENTITY, or a launch with `pycoll run --secure`"
-        )
+        key = next(filter(None, (split_address(address)[0] for address in join)), None) or user_key()
     from ..security.rank_guard import Sources, guard_of_rank  # It imports cryptography.
 
     files = variables.path("PYCOLL_POLICY"), variables.path("PYCOLL_AUDIT")

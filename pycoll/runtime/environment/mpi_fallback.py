@@ -81,7 +81,7 @@ def warn_of_slow_network(settings: Settings, transport: str) -> None:
         return
     adapters = ", ".join(fast_adapters())
     if transport == "tcp":
-        is_chosen = settings.key.guard or _has_address(settings)
+        is_chosen = settings.key.guard or settings.avoids_mpi or _has_address(settings)
         by_mpi = launcher.starting_mpi() or (launcher.mpi_launcher() and _by_srun())
         if (adapters or (by_mpi and not is_chosen)) and (why := _why_tcp(settings)):
             _warn_once(f"using TCP between hosts{f' and not {adapters}' if adapters else ''}, because {why}")
@@ -104,7 +104,9 @@ def _why_tcp(settings: Settings) -> str:
     env = os.environ
     if settings.key.guard:
         return "the job is secure and MPI does not encrypt; PYCOLL_TRANSPORT=tcp accepts that"
-    if _has_address(settings):
+    if settings.avoids_mpi:
+        reason, remedy = "MPI does not encrypt", "pass --launcher mpi --ulfm off"
+    elif _has_address(settings):
         reason, remedy = "init() was given an address", "start the ranks with mpirun and leave the address out"
     elif launcher.by_torchrun():
         reason, remedy = "torchrun started the ranks", "start them with mpirun or srun --mpi=pmix"

@@ -96,6 +96,7 @@ FROM_COMMAND = (
     "PYCOLL_RUN_FEDERATION",
     "PYCOLL_RUN_KEY",
     "PYCOLL_RUN_LOGS",
+    "PYCOLL_RUN_NO_MPI",
     "PYCOLL_RUN_RANK",
     "PYCOLL_RUN_TAG",
     "PYCOLL_RUN_TASK",
@@ -130,6 +131,7 @@ class Settings:
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
     it logs on rank 0, or "". invariant: sums follow one tree. site, sites: see sites.py.
     message_buffer: bytes that a rank holds of messages that have no receive yet. speed: of the link, if pinned.
+    avoids_mpi: an MPI has started the ranks, but the user has not chosen it to carry data between machines.
     """
 
     timeout: float = 300.0
@@ -164,6 +166,7 @@ class Settings:
     sites: Listed = ()
     message_buffer: int = 32 << 20
     speed: LinkSpeed | None = None
+    avoids_mpi: bool = False
 
     @staticmethod
     def from_environment(
@@ -235,6 +238,7 @@ class Settings:
             sites=listed_sites(variables.text("PYCOLL_SITES")),
             message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),
             speed=pinned_speed(variables.text("PYCOLL_LINK")),
+            avoids_mpi=bool(variables.text("PYCOLL_RUN_NO_MPI")),
         )
 
 

@@ -20,7 +20,7 @@ from ..control.dial import dial
 from ..control.shared_port import shared_port
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
-from ..security.key import Key, split_address
+from ..security.key import split_address
 from .join_server import ASK_FIRST, PAUSED, Invitation
 from .prober import UNACKNOWLEDGED, limit_retransmission
 from .reachability import PEERS
@@ -47,7 +47,7 @@ def knock(
     anew. Its time does not count towards the timeout. failure: why the last meeting failed, if there was one.
 
     Raises Timeout; InvalidArgument if the members want newcomers to learn first, and there is no `learn`; JobEnded
-    if `settings.directed`; TransportError if one of the two is secure and does not accept the other.
+    if `settings.directed`; TransportError if the two ends of a connection in TLS do not accept each other.
     """
     if settings.ports:  # If that fails, it is better that the members do not wait for this process.
         shared_port(settings.ports)
@@ -96,7 +96,7 @@ class _JoinClient:
     def join(self, learn: Callable[[Any], object] | None) -> Invitation:
         member, self._active = self._active or self._call(), None
         with closing(member):
-            self._key.adopt(Key("", "open") if member.key.kind == "unknown" else member.key)
+            self._key.adopt(member.key)
             with closing(ReachabilityClient(member, self._settings, self._began)) as probes:
                 try:
                     if learn:

@@ -23,6 +23,7 @@ from ..control.server import Inner, Listener, reply
 from ..control.shared_port import join_name, shared_port
 from ..control.sockets import LOOPBACK, bind, free_port
 from ..environment.settings import Settings
+from ..security.key import draw
 from .backoff import Backoff, Candidate
 from .directory import Directory
 from .prober import answer_probe
@@ -53,6 +54,8 @@ class JoinServer:
 
     def __init__(self, settings: Settings) -> None:
         self.key, interfaces = settings.key, settings.interface or ",".join(settings.interfaces)
+        if self.key.kind == "unknown":  # This process has yet to join its own job.
+            self.key = self.key.with_secret_of(draw())
         self.host = LOOPBACK if self.key.kind == "local" else _core.own_hosts(interfaces)[0]
         #: What this member's listeners bind; "" is all interfaces.
         self.bound = self.host if interfaces or self.key.kind == "local" else ""

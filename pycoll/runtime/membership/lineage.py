@@ -66,8 +66,6 @@ class Lineage:
 
             self.join_server = JoinServer(self.settings)
             publish(self.join_server.address)
-            if self.join_server.key.kind == "open" and self.current.rank == 0:
-                log.warning("grow: anybody who reaches this job can join it and run code in it; set PYCOLL_SECRET")
         return self.join_server
 
     def poll_join_server(self) -> JoinServer:

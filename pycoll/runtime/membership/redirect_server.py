@@ -30,6 +30,8 @@ class RedirectServer:
     """job: the address, and the number of first ranks; its rank is 0 if this process has the place of rank 0."""
 
     def __init__(self, job: Job, ports: PortSettings | None, key: Key, directions: Callable[[], Directions]) -> None:
+        if key.kind == "user" and not key.encrypts:  # Such ranks come without a key, and are told addresses only.
+            key = key.with_secret_of(Key())
         self._job, self._ports, self._key, self._directions = job, ports, key, directions
         self._closed = threading.Event()
         self._listener: Listener | None = None
@@ -66,7 +68,7 @@ class RedirectServer:
 
     def _call(self) -> None:
         # A new rank 0 does not have a key that pycoll drew. It is told addresses only, and asks for the key there.
-        key = Key() if self._key.is_drawn and not self._key.guard else self._key
+        key = self._key.with_secret_of(Key()) if self._key.is_drawn and not self._key.guard else self._key
         address, size = f"{self._job.host}:{self._job.port}", self._job.size
         with suppress(OSError), closing(dial([address], key, _PATIENCE, caller=(size, size), once=True)) as rank_0:
             rank_0.request("redirect", self._directions().pack(), _PATIENCE)

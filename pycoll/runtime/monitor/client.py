@@ -13,7 +13,7 @@ from ..control.connection import Denied
 from ..control.dial import Call
 from ..security.key import Key
 from . import clock
-from .monitor import Address
+from .monitor import LOCAL_KEY, Address
 
 _AT_ONCE = 64  # monitors
 
@@ -101,7 +101,7 @@ class Client:
         self._parted.discard(address.name)
         with suppress(OSError):
             if not self._by_port:
-                self._connect(address.name, socket.AF_UNIX, address.path, Key("", "open"))
+                self._connect(address.name, socket.AF_UNIX, address.path, LOCAL_KEY)
                 return
         for host in address.hosts:
             with suppress(OSError):

@@ -27,19 +27,20 @@ from ..security.key import Key
 from . import clock
 
 _PREFIX = "pycoll-monitor-"
+#: Of the Unix socket, which admits callers by their user.
+LOCAL_KEY = Key("", "given", encrypts=False)
 _SHARED = "m"  # begins the name of a monitor that is behind a shared port; others are hexadecimal
 
 
 class Address(NamedTuple):
-    """Of a monitor. name: of its Unix socket. token: public. secret: the same for all monitors of the job. guard: the
-    caller's own, in place of that in a secure job."""
+    """Of a monitor. name: of its Unix socket. token: public. access: the same key for all monitors of the job, with
+    the caller's own guard if it has one."""
 
     name: str
     hosts: list[str]
     port: int
     token: str
-    secret: str = ""
-    guard: Any = None
+    access: Key = LOCAL_KEY
 
     @property
     def path(self) -> str:
@@ -53,7 +54,7 @@ class Address(NamedTuple):
     @property
     def key(self) -> Key:
         """Of its TCP port."""
-        return Key(self.secret, "given", self.guard).of_listener(self.token)
+        return self.access.derived(self.token)
 
 
 def on_this_machine() -> list[Address]:
@@ -84,11 +85,11 @@ class Monitor:
         self._remote: Listener | None = None
         self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
         start_thread("pycoll monitor", self._serve)
-        self._local = Listener(bind_local(self.address.path[1:]), "monitor", Key("", "open"), self._take)
+        self._local = Listener(bind_local(self.address.path[1:]), "monitor", LOCAL_KEY, self._take)
 
-    def open_port(self, secret: str, guard: Any = None) -> None:
-        """For other machines, which have the secret of the latest call, or are accepted by its guard."""
-        self.address = self.address._replace(secret=secret, guard=guard)
+    def open_port(self, access: Key) -> None:
+        """For other machines, which have the key of the latest call, or are accepted by its guard."""
+        self.address = self.address._replace(access=access)
         if self._remote:
             self._remote.key = self.address.key
         else:

@@ -6,7 +6,6 @@ None of this may fail a job: where the system gives no socket, thread or file, l
 from __future__ import annotations
 
 import errno
-import hmac
 import json
 import os
 import queue
@@ -99,21 +98,20 @@ class Observer:
 
     def introduce(self, cards: Mapping[int, Sequence[Any]], spans_nodes: bool, key: Key) -> None:
         """cards: of a new group's members, by their numbers. key: the job's."""
-        secret = hmac.new(key.secret.encode(), b"monitor", "sha256").hexdigest()  # Who may watch may not join.
-        secret, guard = "" if key.guard else secret, key.guard
+        access, guard = key.derived("monitor"), key.guard  # Who may watch may not join.
         has_port = spans_nodes or bool(guard)  # An admin or an observer shows a certificate, also on this machine.
         if has_port:
-            self._monitor.open_port(secret, guard)
-            self._peers = {rank: address._replace(secret=secret, guard=guard) for rank, address in self._peers.items()}
+            self._monitor.open_port(access)
+            self._peers = {rank: address._replace(access=access) for rank, address in self._peers.items()}
             if self._reference:
-                self._reference = self._reference[0], self._reference[1]._replace(secret=secret, guard=guard)
+                self._reference = self._reference[0], self._reference[1]._replace(access=access)
         if guard:
             guard.spread = self._spread_revocations
         known = {address.name for address in self._peers.values()}
         if len(cards) < 2 or all(card[0] in known for card in cards.values()):
             return
         new = {
-            rank: Address(name, hosts if has_port else [], port, token, secret, guard)
+            rank: Address(name, hosts if has_port else [], port, token, access)
             for rank, (name, hosts, port, token, _) in cards.items()
         }
         self._lost = self._lost.difference(new)  # a later job of this process has the same numbers
@@ -184,14 +182,15 @@ class Observer:
 
     def describe_job(self, is_local: bool) -> bytes:
         """Only a caller of this user on this machine is told how to be let in by the other monitors."""
-        own, address = self._journal, self._monitor.address
+        own, access = self._journal, self._monitor.address.access
+        guard = access.with_guard().guard if is_local and access.encrypts else None
         about = {
             "id": own.job,
             "program": " ".join(sys.argv),
             "seconds": (clock.now() - own.began) / 1e9,
             "run_dir": str(self._settings.run_dir or ""),
-            "secret": address.secret if is_local else "",
-            "credentials": address.guard.for_observer() if is_local and address.guard else None,
+            "secret": access.secret if is_local else "",
+            "credentials": guard.for_observer() if guard else None,
             "ranks": [(rank, each[:4]) for rank, each in self._everybody().items()],
         }
         return json.dumps(about).encode()

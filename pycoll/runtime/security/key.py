@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import hmac
 import secrets
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Literal
+
+from .user_key import user_secret
 
 if TYPE_CHECKING:
     from .guard import Guard
 
-#: given: by the user, in PYCOLL_SECRET. drawn: by pycoll. local: drawn for a job that met at a loopback address, which
-#: stays on its machine. open: the job has no key. unknown: this process has yet to learn it.
-Kind = Literal["given", "drawn", "local", "open", "unknown"]
+#: given: by the user, in PYCOLL_SECRET. user: from the user's key file. drawn: by pycoll. local: drawn for a job that
+#: met at a loopback address, which stays on its machine. unknown: this process has yet to learn it.
+Kind = Literal["given", "user", "drawn", "local", "unknown"]
 
 
 @dataclass(eq=False)
 class Key:
     """Copies of a process's settings share one Key, so that all have it once it is learned.
 
-    guard: of a secure job, whose connections are in TLS. audience: tells apart listeners that have the same guard.
+    guard: all connections use TLS with its credentials, as in a secure job. audience: tells apart listeners that have
+    the same credentials. encrypts: connections that leave the machine use TLS in any case.
+    job_secret: of a derived key.
     """
 
     secret: str = field(default="", repr=False)
     kind: Kind = "unknown"
     guard: Guard | None = field(default=None, repr=False)
     audience: str = ""
+    encrypts: bool = True
+    job_secret: str = field(default="", repr=False)
 
     @property
     def is_drawn(self) -> bool:
@@ -35,15 +41,29 @@ class Key:
     def adopt(self, other: Key) -> None:
         self.secret, self.kind = other.secret, other.kind
 
-    def of_listener(self, token: str) -> Key:
-        """The token keeps out who has not seen it: other jobs with the same key, and all in a job without one."""
+    def with_secret_of(self, other: Key) -> Key:
+        return replace(self, secret=other.secret, kind=other.kind)
+
+    def with_guard(self) -> Key:
+        """For a connection in TLS. Raises TransportError if there is no OpenSSL."""
         if self.guard:
-            return Key("", "given", self.guard, token)
-        return Key(hmac.new(self.secret.encode(), token.encode(), "sha256").hexdigest(), "given")
+            return self
+        from .rank_guard import guard_of_secret  # It imports cryptography, which a job on one machine does not need.
+
+        return replace(self, guard=guard_of_secret(self.job_secret or self.secret))
+
+    def derived(self, audience: str) -> Key:
+        """For some listeners only. A random audience keeps out who has not seen it, such as this user's other jobs."""
+        secret = "" if self.guard else hmac.new(self.secret.encode(), audience.encode(), "sha256").hexdigest()
+        return replace(self, secret=secret, kind="given", audience=audience, job_secret=self.job_secret or self.secret)
 
 
 def draw(kind: Kind = "drawn") -> Key:
     return Key(secrets.token_hex(16), kind)
+
+
+def user_key() -> Key:
+    return Key(user_secret(), "user")
 
 
 def split_address(address: str) -> tuple[Key | None, str]:

@@ -62,8 +62,8 @@ def is_closed(connected):
 
 
 def test_another_key_is_refused_and_named_once(echo, caplog):
-    for key in (Key("theirs", "given"), Key("", "open"), Key()):
-        with pytest.raises(Refused, match="another key"):
+    for key in (Key("theirs", "given"), Key("", "given"), Key()):
+        with pytest.raises(Refused, match="the keys differ"):
             echo.echoes(key)
     assert echo.echoes() and len(echo.heard) == 1
     assert len([record for record in caplog.records if "refused a connection" in record.message]) == 1
@@ -234,7 +234,7 @@ def test_a_service_that_fails_at_a_connections_end_ends_no_other(echo, error, ca
 @contextmanager
 def monitor_with(answer):
     monitor = Monitor(answer, ["127.0.0.1"], "127.0.0.1")
-    monitor.open_port("first")
+    monitor.open_port(Key("first", "given"))
     with closing(monitor._local), closing(monitor._remote):
         yield monitor
 
@@ -272,7 +272,7 @@ def test_monitors_are_reached_after_a_second_key():
             watching.introduce(cards, True, Key(secret, "given"))
             own = watching._peers[0]
             dial([f"127.0.0.1:{own.port}"], own.key, 30, once=True).close()
-            assert watching._peers[1].secret == watching._reference[1].secret == own.secret
+            assert watching._peers[1].access is watching._reference[1].access is own.access
 
     run_group(1, body)
 

@@ -92,7 +92,7 @@ def test_every_listener_is_documented_and_guarded(kind, tmp_path):
                     continue
                 with nullcontext() if rank["rank"] else strangers_at(port, port in found["udp"]):
                     with pytest.raises(ConnectionError if name == "data" else Refused):
-                        dial([f"127.0.0.1:{port}"], Key("", "open"), 60, once=True)
+                        dial([f"127.0.0.1:{port}"], Key("", "given"), 60, once=True)
                     assert resident_bytes(rank["pid"]) - memory <= 10e6
         more = {"handover": ["state"], "traced": ["monitor"], "vacant": ["rendezvous"]}.get(kind, [])
         assert seen - {"metrics"} == {"data", *["join"] * (kind != "plain"), *more}
@@ -159,7 +159,7 @@ def test_a_wrong_setting_of_rank_0_is_named_by_all():
     program = "import os, pycoll\nos.environ['PYCOLL_ALGO'] = '' if int(os.environ['RANK']) else 'x'\npycoll.init(60)"
     line = [*RUN, "--launcher", "env", "-n", "2", sys.executable, "-c", program]
     done = run_command(line, 90)
-    assert done.stderr.count('InvalidArgument: algo is "x"') >= 2 and "another key" not in done.stderr, done
+    assert done.stderr.count('InvalidArgument: algo is "x"') >= 2 and "keys differ" not in done.stderr, done
 
 
 KEYS = """
@@ -200,26 +200,6 @@ def test_ranks_of_one_machine_draw_a_key_while_they_meet():
     address = f"0.0.0.0:{free_port()}"
     ranks = [subprocess.Popen([sys.executable, "-c", ONE_MACHINE, str(rank), address]) for rank in range(3)]
     assert [rank.wait(90) for rank in ranks] == [0, 0, 0]
-
-
-OPEN = """
-import os, sys, pycoll
-from pycoll.runtime.bootstrap import group
-group.node_key = lambda: str(os.getpid())
-comm = pycoll.init(60, rank=int(sys.argv[1]), size=2, address=sys.argv[2])
-print("began", file=sys.stderr)
-for _ in range(3):
-    comm.grow()
-"""
-
-
-def test_a_job_without_a_key_warns_once_when_it_opens():
-    address = f"0.0.0.0:{free_port()}"  # It is reached over loopback, without being a loopback address.
-    lines = [[sys.executable, "-c", OPEN, str(rank), address] for rank in range(2)]
-    ranks = [subprocess.Popen(line, stderr=subprocess.PIPE, text=True) for line in lines]
-    first, second = (rank.communicate(timeout=90)[1] for rank in ranks)
-    assert [rank.returncode for rank in ranks] == [0, 0], (first, second)
-    assert first.startswith("began") and (first + second).count("set PYCOLL_SECRET") == 1
 
 
 def test_a_join_address_is_not_written_to_a_folder_of_another_user(tmp_path, monkeypatch):

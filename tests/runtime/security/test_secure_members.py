@@ -80,8 +80,9 @@ def running(tmp_path_factory):
         ("elsewhere/fred", "its certificate is from another authority", "foreign", None),
         ("olga", "party 'olga' with the role observer may not be a member", "role", "olga"),
         ("cleo", "client may not be a member; wanted a certificate that is signed with --role member", "role", "cleo"),
-        ({"SECURE": 1, "SECRET": "a guess"}, "or it has another PYCOLL_SECRET", "foreign", None),
-        ({"SECRET": "a guess"}, "it is secure, and this process is not", "clear", None),
+        ({"SECURE": 1, "SECRET": "a guess"}, "the keys differ", "foreign", None),
+        ({"SECRET": "a guess"}, "the keys differ", "foreign", None),
+        ({"SECURE": 0, "SECRET": "a guess"}, "it encrypts, and this process does not", "clear", None),
     ],
 )
 def test_a_newcomer_is_refused(running, identity, sentence, reason, party):
@@ -102,7 +103,7 @@ def test_an_observer_watches_and_only_an_admin_evicts(running, monkeypatch):
         code, said = as_party(monkeypatch, folder / party, "evict", "bob", *at)
         assert code == 2 and said.endswith("may not evict\n")
     code, said = command("evict", "bob", *at)
-    assert code == 2 and "wanted PYCOLL_IDENTITY" in said
+    assert code == 2 and "the keys differ" in said
 
 
 def test_an_observer_gets_no_state(running):

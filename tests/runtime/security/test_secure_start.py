@@ -75,9 +75,9 @@ def test_ranks_that_disagree_at_a_store(tmp_path, settings, sentence):
 @pytest.mark.parametrize(
     ("settings", "callers", "callees"),
     [
-        ([SECURE, {"SECRET": SECRET}], "it is secure, and this process is not", "it is not secure"),
-        ([{"SECRET": SECRET}, SECURE], "it does not speak TLS", "it is secure, and this job is not"),
-        ([SECURE, SECURE | {"SECRET": "another"}], "or it has another PYCOLL_SECRET", "another PYCOLL_SECRET"),
+        ([SECURE, SECURE | {"SECURE": 0}], "it encrypts, and this process does not", "it does not encrypt"),
+        ([SECURE | {"SECURE": 0}, SECURE], "it does not speak TLS", "it encrypts, and this job does not"),
+        ([SECURE, SECURE | {"SECRET": "another"}], "the keys differ", "the keys differ"),
     ],
 )
 def test_ranks_that_disagree_at_rank_0(settings, callers, callees):
@@ -93,6 +93,12 @@ def test_ranks_that_disagree_at_rank_0(settings, callers, callees):
     assert "init: rank 1 did not arrive" in last_words(first) and callees in last_words(first)
 
 
+@pytest.mark.parametrize("secure", [0, 1])
+def test_ranks_of_which_one_is_secure_disagree_at_rank_0(secure):
+    settings = [SECURE if rank == secure else {"SECRET": SECRET} for rank in range(2)]
+    assert all(f"rank {secure} is secure and" in last_words(end) for end in ends(settings, lambda _: pycoll.init()))
+
+
 def test_a_store_gets_nothing_secret(tmp_path, monkeypatch):
     parties(tmp_path, alice="member", bob="member")
     for name, settings in {
@@ -102,7 +108,7 @@ def test_a_store_gets_nothing_secret(tmp_path, monkeypatch):
         (store := tmp_path / name).mkdir()
         well(ends(settings, at_store(store)))
         said = "".join(path.read_text() for path in store.iterdir())
-        assert said.count('"key": "", "new_key": ""') == 2 and not any(word in said for word in (SECRET, "alice"))
+        assert said.count('"key": "given"') == 2 and not any(word in said for word in (SECRET, "alice"))
 
 
 @pytest.mark.parametrize(
@@ -131,7 +137,6 @@ def test_a_first_rank_that_may_not_be_a_member(tmp_path, flaw, sentence):
 @pytest.mark.parametrize(
     ("settings", "sentence"),
     [
-        ({"SECURE": "1"}, "wanted PYCOLL_SECRET or PYCOLL_IDENTITY"),
         ({"SECURE": "ture", "SECRET": SECRET}, "PYCOLL_SECURE"),
         ({"SECURE": "0", "IDENTITY": "."}, "wanted one of the two"),
         ({"AUDIT": "audit.jsonl"}, "PYCOLL_AUDIT is set in a job that is not secure"),

@@ -104,13 +104,14 @@ def train(folder, rank):
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing())
-@pytest.mark.parametrize("how", ["clear", "secret", "certificates"])
+@pytest.mark.parametrize("how", ["clear", "default", "secret", "certificates"])
 def test_a_capture_shows_nothing(tmp_path, how):
     pytest.importorskip("support.growing_training")
     names = [f"party-number-{rank}" for rank in range(3)]
     parties(tmp_path, **dict.fromkeys(names, "member"))
     settings = {
-        "clear": [{"SECRET": SECRET}] * 3,
+        "clear": [{"SECRET": SECRET, "SECURE": 0}] * 3,
+        "default": [{}] * 3,
         "secret": [{"SECRET": SECRET, "SECURE": 1}] * 3,
         "certificates": [{"IDENTITY": tmp_path / name, "AUDIT": tmp_path / "audit.jsonl"} for name in names],
     }[how]

@@ -1,0 +1,87 @@
+"""How the ranks of a new group come to one key, if neither the user nor a launcher has given them one."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import socket
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+
+from ...base.threads import PerProcess
+from ...errors import TransportError
+from ..control.server import PATIENCE, Acceptor
+from ..control.sockets import bind_local, call_local
+from ..security.key import Key, draw, user_key
+from .rendezvous import Rendezvous
+
+_GIVEN = "given"  # in place of a fingerprint, which would let a weak secret be guessed
+
+#: The last key that this process agreed on. Its later groups keep it, since they share its monitor.
+_agreed: PerProcess[list[Key]] = PerProcess(lambda _: None)
+
+
+class KeyAgreement:
+    """One rank's part. Its `claim` goes into the group's first round, after which settle() changes `key`."""
+
+    def __init__(self, key: Key) -> None:
+        self._key = key
+        self._candidate = key if key.is_drawn else next(iter(_agreed.get(list)), Key())
+        self.claim = _GIVEN if key.guard or key.kind == "given" else _fingerprint(self._candidate)
+
+    def settle(
+        self, rendezvous: Rendezvous, claims: Sequence[str], *, is_local: bool, plaintext: Rendezvous | None
+    ) -> None:
+        """Collective. Raises TransportError. If the ranks are left with different keys, their link says so.
+
+        is_local: all ranks are of one user on one machine. plaintext: the ranks' channel, if it is their user's choice
+        to send the job's data over it.
+        """
+        if self.claim == _GIVEN:
+            return
+        if self.claim and set(claims) == {self.claim}:
+            agreed = self._candidate
+        elif _GIVEN not in claims and is_local:
+            agreed = _from_rank_0(rendezvous)
+        elif _GIVEN not in claims and plaintext:
+            agreed = _over(plaintext)
+        else:
+            agreed = self._key if self._key.kind == "user" else user_key()
+        self._key.adopt(agreed)
+        _agreed.get(list)[:] = [Key(agreed.secret, agreed.kind)]
+
+
+def _fingerprint(key: Key) -> str:
+    return key.secret and hashlib.sha256(key.secret.encode()).hexdigest()
+
+
+def _from_rank_0(rendezvous: Rendezvous) -> Key:
+    """A new key, over a Unix socket that admits only its user. Other users may be able to read the rendezvous."""
+    key, name, trouble = draw(), f"pycoll-key-{secrets.token_hex(8)}", ""
+    if rendezvous.size == 1:
+        return key
+    with ExitStack() as stack:
+        try:
+            if rendezvous.rank == 0:
+                offer = Acceptor(bind_local(name), lambda rank, _: rank.send(key.secret.encode(), socket.MSG_DONTWAIT))
+                stack.callback(offer.close)
+        except (OSError, TransportError) as error:
+            trouble = f"cannot offer the job's key: {error}"
+        name = rendezvous.allgather(name.encode())[0].decode()
+        if rendezvous.rank:
+            key.secret, trouble = "", "got no key from rank 0, wanted one user or the same PYCOLL_SECRET on all ranks"
+            with suppress(OSError), call_local(name, 4 * PATIENCE) as local:
+                key.secret = local.recv(256).decode()
+                trouble = "" if key.secret else trouble
+        for rank, said in enumerate(rendezvous.allgather(trouble.encode())):
+            if sentence := trouble if rank == rendezvous.rank else said.decode():
+                raise TransportError(f"init: rank {rendezvous.world_rank(rank)} {sentence}")
+    return key
+
+
+def _over(plaintext: Rendezvous) -> Key:
+    """The user's key if all have the same, since that need not be sent, and else a new one of rank 0."""
+    own = user_key()
+    if len(set(plaintext.allgather(_fingerprint(own).encode()))) == 1:
+        return own
+    return Key(plaintext.allgather(b"" if plaintext.rank else draw().secret.encode())[0].decode(), "drawn")

@@ -1,0 +1,366 @@
+"""Without any setting, a job between machines has a key and uses TLS, or does not start."""
+
+import os
+import socket
+import stat
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from support.capture import Capture, readable
+from support.launch import available, run_command
+from support.namespaces import LAUNCHER, Hosts, missing, run_on_hosts
+from support.waiting import DEADLINE, until
+
+import pycoll
+from pycoll.runtime.bootstrap import tcp_rendezvous
+from pycoll.runtime.control import dial as dialing
+from pycoll.runtime.control.secure_connection import SecureConnection
+from pycoll.runtime.control.server import Listener, reply
+from pycoll.runtime.control.sockets import bind, free_port
+from pycoll.runtime.security import user_key
+from pycoll.runtime.security.key import Key, draw, split_address
+
+CAPTURED = str(Path(__file__).parents[2] / "support" / "capture.py")
+on_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+RUN = [sys.executable, "-m", "pycoll.cli", "run", "--quiet"]
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
+
+
+@pytest.fixture(autouse=True)
+def key_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    for name in "PYCOLL_SECURE", "PYCOLL_SECRET":
+        monkeypatch.delenv(name, raising=False)
+    return tmp_path / "pycoll" / "secret"
+
+
+def use_own_home(name):
+    os.environ["XDG_CONFIG_HOME"] += f"/{name}"
+
+
+# ---- Ways to start, for forks that have the variables of a start by hand
+
+
+def by_hand():
+    return pycoll.init(DEADLINE)
+
+
+def by_address():
+    rank, size, host, port = (os.environ.pop(name) for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"))
+    return pycoll.init(DEADLINE, rank=int(rank), size=int(size), address=f"{host}:{port}")
+
+
+def by_kubernetes():
+    os.environ["JOB_COMPLETION_INDEX"] = os.environ.pop("RANK")
+    return pycoll.init(DEADLINE)
+
+
+def by_srun():
+    env = os.environ
+    env.update(SLURM_PROCID=env.pop("RANK"), SLURM_STEP_NUM_TASKS=env.pop("WORLD_SIZE"))
+    env.update(SLURM_STEP_NODELIST=env.pop("MASTER_ADDR"))
+    return pycoll.init(DEADLINE)
+
+
+def through_one_port():
+    os.environ["PYCOLL_PORT"] = os.environ["MASTER_PORT"]
+    return pycoll.init(DEADLINE)
+
+
+def by_torch(backend="pycoll"):
+    import torch.distributed
+
+    os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
+    torch.distributed.init_process_group(backend)
+    return pycoll.init(DEADLINE)
+
+
+def beside_gloo():
+    return by_torch("gloo")
+
+
+STARTS = [by_hand, by_address, by_kubernetes, by_srun, through_one_port, by_torch, beside_gloo]
+
+
+def prepare(start):
+    if start in (by_torch, beside_gloo):
+        pytest.importorskip("pycoll.torch")
+
+
+@on_hosts
+@pytest.mark.parametrize("start", STARTS)
+def test_packets_show_nothing(start, key_file):
+    def body(rank):
+        assert readable(start) == []
+
+    prepare(start)
+    run_on_hosts((0, 0, 1), body)
+    assert stat.S_IMODE(key_file.stat().st_mode) == 0o600
+
+
+@on_hosts
+@pytest.mark.parametrize("start", [by_hand, by_torch])
+def test_a_secret_replaces_the_file(start, key_file):
+    def body(rank):
+        use_own_home(rank)
+        if rank:
+            os.environ["PYCOLL_SECRET"] = secret
+        else:
+            user_key.key_file().parent.mkdir(parents=True)
+            user_key.key_file().write_text(secret)
+        assert readable(start) == []
+
+    prepare(start)
+    secret = draw().secret
+    run_on_hosts((0, 1), body)
+
+
+@on_hosts
+@pytest.mark.parametrize("start", [by_hand, by_torch])
+@pytest.mark.parametrize("shares_home", [True, False])
+def test_one_setting_allows_plaintext_and_joins_still_need_a_key(start, shares_home):
+    def body(rank):
+        os.environ["PYCOLL_SECURE"] = "0"
+        use_own_home("all" if shares_home else rank)
+        assert {"array", "object"} <= set(readable(start))
+        comm = pycoll.init()
+        key, address = split_address(comm.allgather_object(comm.join_address)[1 - rank])
+        assert bool(key) != shares_home
+        own = comm._settings.key
+        dialing.dial([address], own, DEADLINE).close()
+        for other in own.with_secret_of(draw()), own.with_secret_of(Key("", "given")):
+            with pytest.raises(ConnectionError, match="the keys differ"):
+                dialing.dial([address], other, DEADLINE)
+        comm.barrier()
+
+    prepare(start)
+    run_on_hosts((0, 1), body)
+
+
+@on_hosts
+@pytest.mark.parametrize("start", [by_hand, through_one_port, by_torch])
+def test_all_ranks_hear_that_their_keys_differ(start, monkeypatch):
+    def body(rank):
+        use_own_home(rank == 2)
+        with pytest.raises(pycoll.Error, match=r"keys differ; copy \S+/pycoll/secret .* the same PYCOLL_SECRET") as it:
+            start()
+        assert not isinstance(it.value, pycoll.Timeout)
+
+    def want_no_refused_rank(self, bodies, heard):  # Rank 1 has all the time to arrive.
+        return bodies and original(self, bodies, heard)
+
+    prepare(start)
+    original = tcp_rendezvous.TcpRendezvous._want_no_refused_rank
+    monkeypatch.setattr(tcp_rendezvous.TcpRendezvous, "_want_no_refused_rank", want_no_refused_rank)
+    monkeypatch.setattr(tcp_rendezvous, "_OTHER_KEY", 0.1)
+    run_on_hosts((0, 1, 2), body)
+
+
+@on_hosts
+@pytest.mark.parametrize("start", [by_hand, by_torch])
+@pytest.mark.parametrize("allows_plaintext", [0, 1])
+def test_one_rank_cannot_turn_encryption_off(start, allows_plaintext, monkeypatch):
+    def body(rank):
+        if rank == allows_plaintext:
+            os.environ["PYCOLL_SECURE"] = "0"
+        with pytest.raises((pycoll.TransportError, pycoll.MismatchError), match="PYCOLL_SECURE"):
+            start()
+
+    prepare(start)
+    monkeypatch.setattr(tcp_rendezvous, "_OTHER_KEY", 0.1)
+    run_on_hosts((0, 1), body)
+
+
+@on_hosts
+@pytest.mark.parametrize("places", [(0, 0, 1), (0, 1, 2), (0, 1, 0)], ids=["one machine", "far", "near"])
+def test_a_rank_joins_with_the_address_alone_and_gets_the_state_encrypted(places, tmp_path):
+    torch = pytest.importorskip("torch")
+    from support.growing_training import Program
+
+    def body(rank):
+        capture, os.environ["WORLD_SIZE"] = Capture(), "2"
+        if rank == 2:
+            until(address.exists)
+            os.environ["PYCOLL_JOIN"] = address.read_text()
+            if places[0] == places[1]:  # The address has the key.
+                use_own_home("newcomer")
+        comm = pycoll.init(DEADLINE, wait=False)
+        if rank == 0:
+            address.with_suffix(".new").write_text(comm.join_address)
+            address.with_suffix(".new").rename(address)
+        program = Program(comm, pycoll.DistributedOptimizer, width=8)
+        if rank < 2:
+            program.model.statistics.copy_(values)
+        program.train(3, more=1)
+        assert program.model.statistics.equal(values)
+        seen = capture.stop()
+        assert seen and values[:8].numpy().tobytes() not in seen and b"torch" not in seen
+
+    address, values = tmp_path / "address", torch.randn(100)
+    run_on_hosts(places, body)
+
+
+@on_hosts
+@pytest.mark.parametrize("plaintext", [False, True])
+def test_a_restarted_rank_finds_its_job_with_the_users_key(plaintext, tmp_path):
+    def body(rank):
+        os.environ.update({"PYCOLL_SECURE": "0"} if plaintext else {}, WORLD_SIZE="3", RANK=str(min(rank, 2)))
+        os.environ["XDG_CACHE_HOME"] = str(tmp_path / str(rank))
+        if rank == 3:
+            until(is_lost.exists)
+        comm = pycoll.init(DEADLINE, on_failure="continue")
+        if rank < 3:
+            comm.grow()
+        if rank == 2:
+            os._exit(0)
+        while comm.members != [0, 1, 3]:
+            comm.grow()
+            if comm.size == 2:
+                is_lost.touch()
+        comm.barrier()
+
+    is_lost = tmp_path / "lost"
+    run_on_hosts((0, 1, 2, 2), body)
+
+
+@on_hosts
+def test_top_sees_all_hosts_and_prometheus_needs_no_certificate():
+    pytest.importorskip("prometheus_client")
+    from urllib.request import ProxyHandler, build_opener
+
+    from pycoll.cli.top.job import running_jobs
+
+    def body(rank):
+        os.environ["PYCOLL_METRICS"] = ":9500"
+        comm = pycoll.init(DEADLINE)
+        comm.barrier()
+        if rank == 0:
+            capture = Capture()
+            until(running_jobs)
+            with closing(running_jobs()[0]) as job:
+                until(lambda: sorted(job.look()) == [0, 1])
+            assert b"barrier" not in capture.stop()
+            with build_opener(ProxyHandler({})).open(
+                f"http://{Hosts.address(1)}:9500/metrics", timeout=DEADLINE
+            ) as page:
+                assert b"pycoll_" in page.read()
+        comm.barrier()
+
+    run_on_hosts((0, 1), body)
+
+
+# ---- Launchers
+
+
+@on_hosts
+def test_pycoll_run_hands_out_the_key(key_file):
+    with Hosts(2) as hosts:
+        line = [*RUN, "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), CAPTURED]
+        result = hosts.run(hosts.on(0, line), 2 * DEADLINE)
+    assert "over tcp, readable: []" in result.stdout and not key_file.exists(), result
+
+
+@on_hosts
+@pytest.mark.slow
+def test_torchrun():
+    pytest.importorskip("torch")
+
+    def body(rank):
+        line = [*TORCHRUN, "--nnodes", "2", "--node-rank", str(rank), "--master-addr", os.environ["MASTER_ADDR"]]
+        done = subprocess.run([*line, CAPTURED], capture_output=True, text=True, timeout=2 * DEADLINE, check=False)
+        assert done.returncode == 0 and (rank or "over tcp, readable: []" in done.stdout), done
+
+    run_on_hosts((0, 1), body)
+
+
+@on_hosts
+@pytest.mark.mpi
+@pytest.mark.sweep
+@pytest.mark.skipif(not available("mpi"), reason="no mpirun here")
+@pytest.mark.parametrize(
+    ("setting", "outcome"),
+    [
+        ("PYCOLL_TRANSPORT=auto", "over mpi, readable: ['array', 'object']"),
+        ("XDG_CONFIG_HOME=/dev/shm", "over mpi, readable: ['array',"),  # Each host has its own.
+        ("PYCOLL_TRANSPORT=tcp", "over tcp, readable: []"),
+    ],
+)
+def test_mpirun_chooses_mpi_and_gets_one_line(setting, outcome):
+    with Hosts(2) as hosts:
+        line = hosts.ranks(Path(sys.prefix), 1, ["env", setting, sys.executable, CAPTURED])
+        result = hosts.run(line, 2 * DEADLINE)
+    assert outcome in result.stdout, result
+    assert result.stderr.count("MPI carries data between machines without encryption") == ("over mpi" in outcome)
+
+
+ONE_MACHINE = """
+import sys, torch.distributed as dist, pycoll, pycoll.torch
+rank, path = int(sys.argv[1]), sys.argv[2]
+dist.init_process_group("pycoll", f"file://{path}", rank=rank, world_size=2)
+comm = pycoll.init()
+key = comm.join_address.rpartition("@")[0]
+assert key and set(comm.allgather_object(key)) == {key} and "cryptography" not in sys.modules
+assert key.encode() not in open(path, "rb").read()
+comm.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_one_machine_keeps_its_key_out_of_the_store_and_needs_no_file(tmp_path, key_file):
+    pytest.importorskip("torch")
+    lines = [[sys.executable, "-c", ONE_MACHINE, str(rank), str(tmp_path / "store")] for rank in range(2)]
+    with ThreadPoolExecutor(2) as pool:
+        for done in pool.map(lambda line: run_command(line, 2 * DEADLINE), lines):
+            assert done.returncode == 0, done
+    assert not key_file.exists()
+
+
+# ---- Control connections and the file
+
+
+def test_a_caller_of_a_forwarded_port_calls_again_in_tls(monkeypatch):
+    key = draw()
+    monkeypatch.setattr("pycoll.runtime.control.connection.is_near", lambda _: False)
+    listener = Listener(bind("127.0.0.1"), "probe", key, lambda caller, _, body: reply(caller, body))
+    with closing(listener), closing(dialing.dial([f"127.0.0.1:{listener.port}"], key, DEADLINE, once=True)) as caller:
+        caller.request("probe", b"hello", DEADLINE)
+        assert caller.receive(DEADLINE) == b"hello" and isinstance(caller, SecureConnection) and not listener.refusal
+
+
+def test_a_tls_client_that_is_no_rank_does_not_end_a_rendezvous():
+    import ssl
+
+    listener = Listener(bind("127.0.0.1", free_port()), "rendezvous", draw(), lambda *_: None)
+    with closing(listener), socket.create_connection(("127.0.0.1", listener.port), DEADLINE) as scanner:
+        with pytest.raises(ssl.SSLError):
+            ssl.create_default_context().wrap_socket(scanner, server_hostname="pycoll")
+        until(lambda: listener.refusal)
+        assert not listener.refused_rank
+
+
+def test_ranks_that_start_together_make_one_file(key_file):
+    with ThreadPoolExecutor(8) as pool:
+        assert set(pool.map(lambda _: user_key.read_secret(), range(8))) == {key_file.read_text().strip()}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_copied_file_is_read_and_hidden_from_other_users(key_file, encoding):
+    key_file.parent.mkdir()
+    key_file.write_bytes("0123456789abcdef \r\n".encode(encoding))
+    key_file.chmod(0o644)
+    assert user_key.read_secret() == "0123456789abcdef" and stat.S_IMODE(key_file.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize("cause", ["is empty", "cannot be made"])
+def test_without_a_usable_file_the_key_is_random_and_the_refusal_says_why(key_file, cause, monkeypatch):
+    monkeypatch.setattr(user_key, "_WRITING", 0)
+    monkeypatch.setattr(user_key, "_trouble", "")
+    if cause == "is empty":
+        key_file.parent.mkdir()
+    (key_file if cause == "is empty" else key_file.parent).write_text("\n")
+    assert "" != user_key.user_secret() != user_key.user_secret()
+    assert f"{key_file} {cause}" in user_key.keys_differ()
