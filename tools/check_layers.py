@@ -78,7 +78,7 @@ def complaint(name: str, header: str, quoted: bool) -> str | None:
     folder, other_folder = name.rpartition("/")[0], header.rpartition("/")[0]
     if folder in TCP_FOLDERS and other_folder in TCP_FOLDERS[TCP_FOLDERS.index(folder) + 1 :]:
         return f"{folder} is below {other_folder}"
-    # Transports know no element types, and the lossless coder needs none.
+    # Transports compute nothing on elements, but compress them.
     if other == layer or (layer, header) == ("transport", "kernels/lossless.h"):
         return None
     if other not in LAYERS[layer]:

@@ -107,7 +107,7 @@ void AllPairsHandshake::start(Net& net, const Signature& signature, ConstBuffer 
   for (int hop = 1; hop < size; ++hop) {  // each begins with another
     const int peer = rotation.to(hop);
     const bool leads = begun < ahead.size() && ahead[begun].to == peer;
-    const ConstBytes part = chunks ? input[(*chunks)[size_t(peer)]].span() : input.span();
+    const TypedBytes part = chunks ? input[(*chunks)[size_t(peer)]] : input;
     const bool follows = part.size() > sizeof Handshake::payload;
     sent_[size_t(peer)].bytes = uint32_t(part.size());
     if (!follows) std::ranges::copy(part, sent_[size_t(peer)].payload);

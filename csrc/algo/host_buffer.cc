@@ -148,7 +148,7 @@ void HostBuffer::distribute(const Block& block) {
 // Does this rank's part, if it has one, in a copy between two ranks.
 void HostBuffer::move(ConstBuffer from, int source, Buffer to, int target) {
   if (source == rank_ && target == rank_) return copy_into(to, from);
-  if (source == rank_) tickets_.push_back(o_.net.post_send(target, from.span()));
+  if (source == rank_) tickets_.push_back(o_.net.post_send(target, from));
   if (target == rank_) tickets_.push_back(o_.net.post_recv(source, to.span()));
 }
 

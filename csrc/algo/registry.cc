@@ -98,7 +98,7 @@ void first_to_others(On o, EarlySends& first, const auto& part_for) {
   if (o.in.bytes() > kMostSentFirst) return;
   for (int hop = 1; hop < o.net.size(); ++hop) {
     const int peer = (o.net.rank() + hop) % o.net.size();
-    first.plan(peer, part_for(peer).span());
+    first.plan(peer, part_for(peer));
   }
 }
 void first_of_pair(On o, EarlySends& first) {
@@ -114,7 +114,7 @@ void first_segment(On o, EarlySends& first) {
   first_to_others(o, first, [&](int) { return first_segment_shown(o.net, o.in); });
 }
 void first_to_root(On o, EarlySends& first) {
-  if (o.net.rank() != o.root && o.in.bytes() <= kMostSentFirst) first.plan(o.root, o.in.span());
+  if (o.net.rank() != o.root && o.in.bytes() <= kMostSentFirst) first.plan(o.root, o.in);
 }
 void first_to_owners(On o, EarlySends& first) {
   plan_pairwise(o.net, o.in, layout_of(Partition{o.in.count, size_t(o.net.size())}), first);

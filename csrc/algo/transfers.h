@@ -37,7 +37,7 @@ class Transfers {
   void send(ConstBuffer x, Range own, const Holdings& to) {
     for (const auto& [rank, range] : to)
       if (const Range part = overlap_of(own, range); part.count && rank != net_.rank())
-        tickets_.push_back(net_.post_send(rank, x[{part.begin - own.begin, part.count}].span()));
+        tickets_.push_back(net_.post_send(rank, x[{part.begin - own.begin, part.count}]));
   }
   void receive(Buffer x, Range own, const Holdings& from) {
     for (const auto& [rank, range] : from)

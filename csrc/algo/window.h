@@ -16,7 +16,7 @@ class Window {
     if (begun_ - finished_ == flights_.size()) finish();
     return finished_;
   }
-  void exchange(int to, ConstBytes out, int from, Bytes in) {
+  void exchange(int to, TypedBytes out, int from, Bytes in) {
     Flight& flight = flights_[begun_++ % flights_.size()];
     flight = {!in.empty(), !out.empty(), 0, 0};
     if (flight.receiving) flight.received = net_.post_recv(from, in);

@@ -38,20 +38,21 @@ Pipeline Staging::pipeline() const {
   return {2 * kSegmentBytes, kDepth};
 }
 
-Transport::Ticket Staging::post_send(int peer, ConstBytes bytes, Traffic traffic) {
+Transport::Ticket Staging::post_typed(int peer, TypedBytes bytes, Traffic traffic) {
   to_host_.follow(stream_);  // which may still compute what is sent
-  return post(peer, const_cast<std::byte*>(bytes.data()), bytes.size(), traffic, true);
+  return post({const_cast<std::byte*>(bytes.data()), bytes.size(), peer, traffic, true, bytes.dtype});
 }
 
 Transport::Ticket Staging::post_recv(int peer, Bytes bytes, Traffic traffic) {
   to_device_.follow(stream_);  // which may still read what was there
-  return post(peer, bytes.data(), bytes.size(), traffic, false);
+  return post({bytes.data(), bytes.size(), peer, traffic, false});
 }
 
-Transport::Ticket Staging::post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool sending) {
-  inner_.account(sending ? bytes : 0);
-  transfers_.emplace(++last_, Transfer{data, bytes, peer, traffic, sending});
-  if (bytes) lines_[{peer, traffic, sending}].push_back(last_);
+Transport::Ticket Staging::post(Transfer transfer) {
+  inner_.account(transfer.sending ? transfer.bytes : 0);
+  ++last_;
+  if (transfer.bytes) lines_[{transfer.peer, transfer.traffic, transfer.sending}].push_back(last_);
+  transfers_.emplace(last_, std::move(transfer));
   progress();
   return last_;
 }
@@ -122,7 +123,7 @@ void Staging::post_copied(Transfer& transfer) {
     }
     const Bytes bytes(segment.memory, segment.bytes);
     const Traffic traffic = passes_on(inner_, stream_) ? DeviceMemory::kDeviceTraffic : transfer.traffic;
-    segment.ticket = transfer.sending ? inner_.post_send(transfer.peer, bytes, traffic)
+    segment.ticket = transfer.sending ? inner_.post_typed(transfer.peer, {bytes, transfer.dtype}, traffic)
                                       : inner_.post_recv(transfer.peer, bytes, traffic);
     segment.posted = true;
   }

@@ -30,7 +30,8 @@ class Staging final : public Transport {
   bool takes(Device device) const override { return device == stream_.device(); }
   Transport& of_host() override { return inner_; }
 
-  Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override { return post_typed(peer, bytes, traffic); }
+  Ticket post_typed(int peer, TypedBytes bytes, Traffic traffic) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
   void wait(Ticket ticket, Deadline deadline) override;
   bool test(Ticket ticket) override;
@@ -67,6 +68,7 @@ class Staging final : public Transport {
     int peer;
     Traffic traffic;
     bool sending;
+    DType dtype = DType::u8;            // of what is sent
     size_t begun = 0, ended = 0;        // bytes
     std::deque<Segment> segments = {};  // begun and not ended, in order
   };
@@ -78,7 +80,7 @@ class Staging final : public Transport {
     auto operator<=>(const Line&) const = default;
   };
 
-  Ticket post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool sending);
+  Ticket post(Transfer transfer);
   void progress();
   void advance(std::deque<Ticket>& line);
   bool may_begin(const Transfer& transfer, bool first) const;

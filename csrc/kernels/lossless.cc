@@ -2,10 +2,12 @@
 
 #include <algorithm>
 #include <bit>
+#include <cassert>
 #include <cstring>
 #include <memory>
 
 #include "kernels/checksum.h"
+#include "kernels/lossless_exponents.h"
 #include "kernels/lossless_plane.h"
 
 namespace pycoll::kernels::lossless {
@@ -13,6 +15,8 @@ namespace {
 
 constexpr size_t kWidest = 8;
 constexpr size_t kShortest = 256;  // Headers outweigh the saving of a shorter block.
+
+constexpr uint8_t kPadded = 128;  // It is added to the width of a block that has a fixed length.
 
 // A block's header. The bytes before the first element and behind the last whole group are stored.
 struct BlockLayout {
@@ -142,6 +146,22 @@ void decode_sparse(Reader& in, size_t width, size_t groups, uint8_t* elements) {
   restore(space.nonzero, mask, groups, elements);
 }
 
+// Returns null if the exponents do not fit. The other planes are stored.
+uint8_t* encode_padded(const uint8_t* elements, size_t width, size_t groups, uint8_t* out) {
+  uint8_t* planes[kWidest]{};
+  for (size_t i = 0; i + 1 < width; ++i, out += groups * kGroup) planes[i] = out;
+  planes[width - 1] = Workspace::of_thread().planes;
+  table().split(elements, width, groups, planes);
+  return encode_exponents(planes[width - 1], groups, out);
+}
+
+void decode_padded(Reader& in, size_t width, size_t groups, uint8_t* elements) {
+  const uint8_t* planes[kWidest]{};
+  for (size_t i = 0; i + 1 < width; ++i) planes[i] = in.take(groups * kGroup);
+  planes[width - 1] = decode_exponents(in, groups, Workspace::of_thread().planes);
+  table().merge(planes, width, groups, elements);
+}
+
 // Writes what follows the header and returns its end, or null if the block is better stored.
 uint8_t* encode_block(const uint8_t* block, size_t bytes, BlockLayout layout, uint8_t* out) {
   if (!layout.width) return nullptr;
@@ -154,13 +174,14 @@ uint8_t* encode_block(const uint8_t* block, size_t bytes, BlockLayout layout, ui
 }
 
 void decode_block(Reader& in, uint8_t* block, size_t bytes) {
-  const BlockLayout layout{*in.take(1), *in.take(1), *in.take(1)};
+  const uint8_t first = *in.take(1);
+  const BlockLayout layout{uint8_t(first & ~kPadded), *in.take(1), *in.take(1)};
   size_t done = 0;
   if (const size_t width = layout.width) {
     if ((width != 2 && width != 4 && width != 8) || layout.offset >= std::min(width, bytes)) throw Damaged();
     const size_t groups = layout.groups_in(bytes);
     uint8_t* const elements = std::copy_n(in.take(layout.offset), layout.offset, block);
-    (layout.sparse ? decode_sparse : decode_dense)(in, width, groups, elements);
+    (first & kPadded ? decode_padded : layout.sparse ? decode_sparse : decode_dense)(in, width, groups, elements);
     done = layout.offset + groups * kGroup * width;
   }
   std::copy_n(in.take(bytes - done), bytes - done, block + done);
@@ -169,6 +190,14 @@ void decode_block(Reader& in, uint8_t* block, size_t bytes) {
 // It covers the original size too, which a block of zeros would not otherwise show.
 uint32_t checksum_of(ConstBytes blocks, size_t original_size) {
   return checksum(blocks) + uint32_t(original_size);
+}
+
+// Puts the checksum in front of the blocks, and returns the size of both.
+size_t seal(std::byte* out, const uint8_t* end, size_t original_size) {
+  const ConstBytes blocks(out + sizeof(uint32_t), reinterpret_cast<const std::byte*>(end));
+  const uint32_t sum = checksum_of(blocks, original_size);
+  std::memcpy(out, &sum, sizeof sum);
+  return sizeof sum + blocks.size();
 }
 
 }  // namespace
@@ -187,10 +216,23 @@ size_t compress(ConstBytes in, std::byte* out) {
     end = coded ? coded : std::copy_n(block, bytes, end + sizeof layout);
   }
   const size_t size = sizeof(uint32_t) + size_t(end - begin);
-  if (size >= in.size() - in.size() / 32) return 0;
-  const uint32_t sum = checksum_of(std::as_bytes(std::span(begin, end)), in.size());
-  std::memcpy(out, &sum, sizeof sum);
-  return size;
+  return size < in.size() - in.size() / 32 ? seal(out, end, in.size()) : 0;
+}
+
+size_t padded_size(size_t bytes, DType dtype) {
+  const size_t groups = bytes / size_of(dtype) / kGroup;
+  return sizeof(uint32_t) + sizeof(BlockLayout) + bytes - groups * kGroup + exponents_size(groups);
+}
+
+size_t compress_padded(ConstBytes in, DType dtype, std::byte* out) {
+  assert(can_pad(dtype) && in.size() <= kBlock);
+  const auto* const block = reinterpret_cast<const uint8_t*>(in.data());
+  const size_t width = size_of(dtype), groups = in.size() / width / kGroup;
+  const BlockLayout layout{uint8_t(width | kPadded)};
+  uint8_t* const begin = reinterpret_cast<uint8_t*>(out) + sizeof(uint32_t);
+  std::memcpy(begin, &layout, sizeof layout);
+  uint8_t* const end = encode_padded(block, width, groups, begin + sizeof layout);
+  return end ? seal(out, std::copy(block + groups * kGroup * width, block + in.size(), end), in.size()) : 0;
 }
 
 bool decompress(ConstBytes in, Bytes out) try {

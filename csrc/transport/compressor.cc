@@ -8,6 +8,11 @@
 #include "kernels/lossless.h"
 
 namespace pycoll {
+namespace {
+
+thread_local std::vector<std::byte> compressed_chunk;
+
+}  // namespace
 
 bool Compressor::should_compress(size_t bytes, double link_rate) {
   if (mode() == Mode::always || policy_.should_compress(bytes, link_rate, program_computes())) return true;
@@ -16,7 +21,7 @@ bool Compressor::should_compress(size_t bytes, double link_rate) {
 }
 
 ConstBytes Compressor::compress(ConstBytes chunk) {
-  thread_local std::vector<std::byte> output;
+  std::vector<std::byte>& output = compressed_chunk;
   const bool is_warm = !output.empty();  // The time of a thread's first call is mostly page faults.
   output.resize(std::max(output.size(), kernels::lossless::bound(chunk.size())));
   const double begin = Deadline::now();
@@ -24,6 +29,16 @@ ConstBytes Compressor::compress(ConstBytes chunk) {
   if (is_warm) policy_.record_attempt(chunk.size(), saved, Deadline::now() - begin);
   saved_.store(saved_bytes() + saved, std::memory_order_relaxed);
   count_sent(chunk.size() - saved);
+  return {output.data(), size};
+}
+
+ConstBytes Compressor::compress_padded(ConstBytes chunk, DType dtype) {
+  if (kernels::lossless::padded_size(chunk.size(), dtype) >= chunk.size()) return {};
+  std::vector<std::byte>& output = compressed_chunk;
+  output.resize(std::max(output.size(), kernels::lossless::bound(chunk.size())));
+  const size_t size = kernels::lossless::compress_padded(chunk, dtype, output.data());
+  pads_ &= size > 0;
+  if (size) saved_.store(saved_bytes() + chunk.size() - size, std::memory_order_relaxed);
   return {output.data(), size};
 }
 

@@ -5,6 +5,7 @@
 #include <cstdint>
 
 #include "core/bytes.h"
+#include "core/dtype.h"
 #include "transport/compression_policy.h"
 
 namespace pycoll {
@@ -29,6 +30,12 @@ class Compressor {
   // The result is empty if the chunk does not shrink. It is valid until this thread's next call.
   ConstBytes compress(ConstBytes chunk);
 
+  // False for good once a chunk has not fitted its fixed length. If each chunk were tried anew, the lengths of such
+  // data would show which chunks are zero.
+  bool pads() const { return pads_; }
+  // As compress(), but to a fixed length, for a chunk of at most one block.
+  ConstBytes compress_padded(ConstBytes chunk, DType dtype);
+
  private:
   // Latency decides the time of shorter messages.
   static constexpr size_t kShortest = 256, kShortestAutomatic = 16 << 10;
@@ -39,6 +46,7 @@ class Compressor {
   std::atomic<Mode> mode_{Mode::off};
   std::atomic<uint64_t> saved_{0};
   CompressionPolicy policy_;
+  bool pads_ = true;
   size_t window_bytes_ = 0;
   double window_begin_ = 0;
 };

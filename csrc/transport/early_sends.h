@@ -11,10 +11,10 @@ class EarlySends {
  public:
   struct Message {
     int to;
-    ConstBytes bytes;
+    TypedBytes bytes;
   };
 
-  void plan(int to, ConstBytes bytes) {
+  void plan(int to, TypedBytes bytes) {
     if (!bytes.empty()) messages_.push_back({to, bytes});
   }
   void drop_if_above(size_t bytes) {

@@ -38,6 +38,10 @@ Transport::Ticket HybridTransport::post_send(int peer, ConstBytes bytes, Traffic
   return post(&Transport::post_send, peer, bytes, traffic);
 }
 
+Transport::Ticket HybridTransport::post_typed(int peer, TypedBytes bytes, Traffic traffic) {
+  return post(&Transport::post_typed, peer, bytes, traffic);
+}
+
 Transport::Ticket HybridTransport::post_header(int peer, ConstBytes bytes, Traffic traffic) {
   return post(&Transport::post_header, peer, bytes, traffic);
 }

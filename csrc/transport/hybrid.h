@@ -23,6 +23,7 @@ class HybridTransport final : public Transport {
   Peers& peers() override { return network_.peers(); }
 
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_typed(int peer, TypedBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_batched(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;

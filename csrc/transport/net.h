@@ -49,14 +49,14 @@ class Net {
 
   // If one of these fails, nothing of the operation is under way any more: what it receives into may be on the caller's
   // stack.
-  Transport::Ticket post_send(int to, ConstBytes out) {
+  Transport::Ticket post_send(int to, TypedBytes out) {
     if (early_sends_ && early_sends_->waits()) {
       assert(early_sends_->next().to == to && early_sends_->next().bytes.size() == out.size());
       return early_sends_->take();
     }
     transport_.account(out.size());
     const Transport::Ticket label = note_post(to, 0, out.size());
-    return label | or_abandon([&] { return transport_.post_send(global(to), out, Traffic::collective); });
+    return label | or_abandon([&] { return transport_.post_typed(global(to), out, Traffic::collective); });
   }
   // As Transport::post_header.
   Transport::Ticket post_header(int to, ConstBytes out) {
@@ -87,9 +87,9 @@ class Net {
   // To be called before an exception while messages are under way.
   void abandon() { transport_.abandon(); }
 
-  void send(int to, ConstBytes out) { wait(post_send(to, out)); }
+  void send(int to, TypedBytes out) { wait(post_send(to, out)); }
   void recv(int from, Bytes in) { wait(post_recv(from, in)); }
-  void exchange(int to, ConstBytes out, int from, Bytes in) {
+  void exchange(int to, TypedBytes out, int from, Bytes in) {
     const auto receiving = post_recv(from, in);
     const auto sending = post_send(to, out);
     wait(receiving);

@@ -2,6 +2,7 @@
 #pragma once
 #include <algorithm>
 #include <atomic>
+#include <concepts>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -49,6 +50,17 @@ struct Pipeline {
   size_t least = 16 << 10;  // To cut a message finer than this costs more than the overlap saves.
 };
 
+// A message, with the type of its elements where the sender knows it.
+struct TypedBytes : ConstBytes {
+  DType dtype = DType::u8;
+
+  TypedBytes() = default;
+  TypedBytes(const std::convertible_to<ConstBytes> auto& bytes, DType type = DType::u8)
+      : ConstBytes(bytes), dtype(type) {}
+  template <class Byte>
+  TypedBytes(BasicBuffer<Byte> array) : TypedBytes(array.span(), array.dtype) {}
+};
+
 // Messages between two ranks arrive in the order posted, per traffic class and tag; sender and receiver agree on the
 // byte count. A message for which no receive is posted does not hold up those of other tags.
 class Transport {
@@ -90,6 +102,8 @@ class Transport {
 
   // The memory must stay valid until wait() returns for the ticket, or test() says true. Each ticket is completed once.
   virtual Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) = 0;
+  // The same for a message whose type may let an encrypted link compress it.
+  virtual Ticket post_typed(int peer, TypedBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
   // The same for a short message, where the next call sends another to the same peer: the two may travel together.
   virtual Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
   // The same for one of many short messages: it may stay here until the next test() or wait, and travel with others.

@@ -7,7 +7,7 @@
 #include "kernels/checksum.h"
 #include "kernels/lossless.h"
 #include "levels.h"
-#include "transport/compression_policy.h"
+#include "transport/compressor.h"
 #include "transport/tcp/data/link_rate.h"
 
 using namespace pycoll;
@@ -65,6 +65,20 @@ Data compressed(const Data& data) {
   return Data(room.begin(), room.begin() + ptrdiff_t(lossless::compress(data, room.data())));
 }
 
+Data padded(const Data& data, DType dtype) {
+  Data room(lossless::bound(data.size()), std::byte{0x55});
+  return Data(room.begin(), room.begin() + ptrdiff_t(lossless::compress_padded(data, dtype, room.data())));
+}
+
+// One block at most. Some elements are random bits, so that about half of the blocks fit.
+Data drawn_floats(Random& random, DType dtype) {
+  const size_t bytes = 1 + random.below(random.one_in(10) ? lossless::kBlock : 5000), width = size_of(dtype);
+  Data data = numbers(random, dtype == DType::f32 ? Numbers::f32 : Numbers::bf16, bytes);
+  for (size_t i = random.below(1 + bytes / width / 40); i > 0; --i)
+    std::ranges::copy(random.bytes(width), &data[random.below(bytes / width) * width]);
+  return data;
+}
+
 // The share of 4,000 chunks that the policy compresses, if the coder has this speed and saves this share.
 double share_compressed(CompressionPolicy& policy, double link, double speed, double saving, bool overlapped = false) {
   double count = 0;
@@ -108,11 +122,48 @@ TEST("every type shrinks, at any offset, and noise is left alone") {
   CHECK(compressed(random.bytes(lossless::kBlock)).empty() && compressed(random.bytes(200000)).empty());
 }
 
+TEST("a padded block comes back the same, and keeps its length whichever elements become zero") {
+  const auto levels = available();
+  fuzz::run([&](Random& random) {
+    const DType dtype = random.one_in(2) ? DType::f32 : DType::bf16;
+    Data data = drawn_floats(random, dtype);
+    if (padded(data, dtype).empty()) return false;
+    for (const size_t zeros : {0, 1, 30, 90, 100}) {
+      const size_t run = size_of(dtype) * (random.one_in(2) ? 1 : 1 + random.below(200));
+      for (size_t at = 0; at < data.size(); at += run)
+        if (random.below(100) < zeros) std::fill_n(&data[at], std::min(run, data.size() - at), std::byte{});
+      const Data coded = padded(data, dtype);
+      kernels::select_simd(levels[random.below(levels.size())]);
+      Data back(data.size(), std::byte{0x55});
+      CHECK(coded.size() == lossless::padded_size(data.size(), dtype), zeros, " % zeros: ", coded.size());
+      CHECK(lossless::decompress(coded, back) && back == data);
+    }
+    return true;
+  });
+}
+
+TEST("padding takes gradients with NaNs, and stops for good at the first block that does not fit") {
+  Random random(1);
+  for (const auto& [kind, dtype, least] :
+       {std::tuple(Numbers::f32, DType::f32, 1.12), {Numbers::bf16, DType::bf16, 1.28}}) {
+    Compressor compressor;
+    Data data = numbers(random, kind, lossless::kBlock);
+    for (size_t at = 0; at < data.size(); at += 12) std::fill_n(&data[at], 4, std::byte{0xff});
+    const ConstBytes coded = compressor.compress_padded(data, dtype);
+    Data back(data.size());
+    CHECK(lossless::decompress(coded, back) && back == data && double(data.size()) > least * double(coded.size()));
+    CHECK(compressor.compress_padded(random.bytes(100), dtype).empty() && compressor.pads());
+    CHECK(compressor.compress_padded(random.bytes(lossless::kBlock), dtype).empty() && !compressor.pads());
+  }
+}
+
 TEST("a damaged block is refused, and with a forged checksum it stays inside its array") {
   const auto levels = available();
   fuzz::run([&](Random& random) {
     kernels::select_simd(levels[random.below(levels.size())]);
-    const Data data = drawn(random), coded = compressed(data);
+    const bool pads = random.one_in(3);
+    const Data data = pads ? drawn_floats(random, DType::bf16) : drawn(random);
+    const Data coded = pads ? padded(data, DType::bf16) : compressed(data);
     Data damaged = coded, out(random.one_in(8) ? random.below(2 * data.size()) : data.size());
     if (coded.empty() || random.one_in(2))
       random.mutate(damaged);

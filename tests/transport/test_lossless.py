@@ -1,14 +1,16 @@
 """Lossless compression between hosts: the same bits, fewer bytes, and only where it is wanted."""
 
 import sys
+from functools import partial
 from pathlib import Path
 
+import ml_dtypes
 import numpy as np
 import pytest
 from support.federations import NAMES, Deployment, Waves, identities, simulated
 from support.launch import available, run_ranks
 from support.namespaces import Hosts, missing
-from support.secure_jobs import SECRET, forks, well
+from support.secure_jobs import SECRET, ends, forks, well
 from support.waiting import DEADLINE
 from workers.federated_ranks import Sines
 
@@ -18,7 +20,7 @@ from pycoll.cli.top import terminal, view
 from pycoll.runtime.environment.settings import Settings
 
 WORKER = Path(__file__).parents[1] / "workers" / "lossless_calls.py"
-SECURE = {"SECURE": 1, "SECRET": SECRET}
+SECURE = {"SECURE": 1, "SECRET": SECRET, "LOSSLESS": "auto"}
 needs_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 needs_mpi = pytest.mark.skipif(not available("mpi"), reason="no mpirun here")
 
@@ -59,7 +61,7 @@ def on_slow_link(settings, body, delay=""):
     [
         ([{}, {"LOSSLESS": "0"}], ""),
         ([{}, {"LOSSLESS": "off"}], "3ms"),
-        ([SECURE | {"LOSSLESS": "auto"}, SECURE], ""),
+        ([SECURE, SECURE | {"LOSSLESS": "off"}], ""),
     ],
     ids=["near", "far", "secure"],
 )
@@ -71,6 +73,97 @@ def test_each_sender_follows_its_setting_and_shows_the_saving(settings, delay):
         assert ("% saved" in terminal._cells(view._row(report, report, None))["bandwidth"]) == (rank == 0)
 
     on_slow_link(settings, body, delay)
+
+
+def embedding_gradient(dtype, zeros):
+    """This share of its rows is zero. Rows differ in scale, as those of frequent and rare words do."""
+    rng = np.random.default_rng(0)
+    rows = rng.normal(size=(1024, 300)) * 10 ** rng.uniform(-1, 1, (1024, 1))
+    return np.where(rng.random((1024, 1)) < zeros, 0, rows).astype(dtype)
+
+
+def bytes_sent(comm, call, x):
+    """What the transport hands to TLS, apart from the headers of frames."""
+    before = comm.stats()
+    call(x)
+    after = comm.stats()
+    return after["wire_bytes"] - before["wire_bytes"] - (after["saved_bytes"] - before["saved_bytes"])
+
+
+SLOW = SECURE | {"LINK": "100Mbit/s,0ms"}
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_encrypted_lengths_do_not_show_zeros(size):
+    def body(rank):
+        comm = pycoll.init()
+
+        def summed(x, **options):
+            result = comm.allreduce(x * (rank == 0), **options)
+            assert np.array_equal(result.result() if "wait" in options else result, x)
+
+        def gathered(x):
+            assert comm.allgather(x).tobytes() == size * x.tobytes()
+
+        def passed_on(x):
+            sent = comm.send(x, (rank + 1) % size, wait=False)
+            comm.recv(np.empty_like(x), (rank - 1) % size)
+            sent.wait()
+
+        exact = [summed, gathered, partial(summed, wait=False)]
+        exact += [partial(summed, algo=algo) for algo in ("ring", "tree")]
+        others = [passed_on, lambda x: comm.broadcast_object(x.tobytes())]
+        codecs = [partial(comm.allreduce, codec=codec) for codec in ("int8", "int4", "elias:2")]
+        for dtype, calls in {
+            np.float32: exact + others + codecs,
+            ml_dtypes.bfloat16: exact,
+            np.float16: exact[:1],
+            np.int32: exact[:1],
+        }.items():
+            for call in calls:
+                saved = comm.stats()["saved_bytes"]
+                sent = {bytes_sent(comm, call, embedding_gradient(dtype, zeros)) for zeros in (0, 0.5, 0.99, 1)}
+                share = (comm.stats()["saved_bytes"] - saved) / 4 / max(*sent, 1)
+                assert len(sent) == 1, (dtype, call, sent)
+                is_padded = call in exact and dtype in (np.float32, ml_dtypes.bfloat16)
+                assert share > 0.11 if is_padded else share == 0, (dtype, call, share)
+
+    well(ends([SLOW] * size, body))
+
+
+def test_values_that_do_not_fit_end_the_padding():
+    def body(rank):
+        comm = pycoll.init()
+        noise = np.random.default_rng(0).integers(1 << 32, size=100_000, dtype=np.uint32).view(np.float32)
+        assert comm.allgather(noise).tobytes() == 2 * noise.tobytes()
+        comm.allgather(np.zeros_like(noise))
+        assert comm.stats()["saved_bytes"] == 0
+
+    well(ends([SLOW] * 2, body))
+
+
+def test_only_on_lets_encrypted_lengths_vary():
+    def body(rank):
+        comm, zeros = pycoll.init(), np.zeros(100_000, np.float32)
+        assert (bytes_sent(comm, comm.allgather, zeros) < zeros.nbytes / 2) == (rank == 0)
+
+    well(ends([SLOW | {"LOSSLESS": "on"}, SLOW | {"LOSSLESS": "auto"}], body))
+
+
+@needs_hosts
+def test_an_encrypted_slow_link_carries_zeros_padded_too():
+    """Retransmissions can only add to an interface's count."""
+
+    def body(rank):
+        comm, sent = pycoll.init(), []
+        for zeros in (0, 0.9, 1):
+            x, before = embedding_gradient(ml_dtypes.bfloat16, zeros), interface_bytes()
+            comm.allgather(x)
+            comm.barrier()
+            sent.append((interface_bytes() - before) / x.nbytes)
+        assert min(sent) > 0.77 and comm.stats()["saved_bytes"] > 3 * 0.2 * x.nbytes, sent
+
+    on_slow_link([SECURE] * 2, body)
 
 
 @needs_hosts

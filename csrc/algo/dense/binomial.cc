@@ -67,11 +67,11 @@ void pass_pieces(Net& net, const Subtree& subtree, Direction direction, Scratch&
   size_t most = 0;
   for (const auto& piece : pieces) most = std::max(most, count_of(piece.arc));
   const Buffer slots = borrow(scratch, 2 * most, subtree.dtype);
-  const auto slot = [&](size_t i) { return slots[{i % 2 * most, count_of(pieces[i].arc)}].span(); };
+  const auto slot = [&](size_t i) { return slots[{i % 2 * most, count_of(pieces[i].arc)}]; };
   const auto from = [&](size_t i) { return direction == Direction::up ? pieces[i].child : subtree.tree.parent(); };
   const auto to = [&](size_t i) { return direction == Direction::up ? subtree.tree.parent() : pieces[i].child; };
-  net.recv(from(0), slot(0));
-  for (size_t i = 1; i < pieces.size(); ++i) net.exchange(to(i - 1), slot(i - 1), from(i), slot(i));
+  net.recv(from(0), slot(0).span());
+  for (size_t i = 1; i < pieces.size(); ++i) net.exchange(to(i - 1), slot(i - 1), from(i), slot(i).span());
   net.send(to(pieces.size() - 1), slot(pieces.size() - 1));
 }
 
@@ -90,9 +90,9 @@ void tree_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& l
     for (const auto& [child, arc] : pieces) unpack(out, arc, landing(out, arc, spare));
     return;
   }
-  if (tree.children() == 0) return net.send(tree.parent(), in.span());
+  if (tree.children() == 0) return net.send(tree.parent(), in);
   if (!subtree.is_one_piece()) {
-    net.send(tree.parent(), in.span());
+    net.send(tree.parent(), in);
     return pass_pieces(net, subtree, Direction::up, scratch);
   }
   const Buffer all = borrow(scratch, subtree.elements(tree.children()), in.dtype);
@@ -100,7 +100,7 @@ void tree_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& l
     tickets.push_back(net.post_recv(tree.child(c), all[subtree.range(c)].span()));
   copy_into(all[{0, in.count}], in, result_stores(net, out.bytes()));
   for (const auto ticket : tickets) net.wait(ticket);
-  net.send(tree.parent(), all.span());
+  net.send(tree.parent(), all);
 }
 
 // The largest subtree is sent to first: it has the longest way to go.
@@ -114,7 +114,7 @@ void tree_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& 
     const Buffer spare = spare_for(pieces, out.dtype, scratch);
     for (int c = tree.children() - 1; c >= 0; --c)
       for (const auto& [child, arc] : pieces)
-        if (child == tree.child(c)) tickets.push_back(net.post_send(child, packed(in, arc, spare).span()));
+        if (child == tree.child(c)) tickets.push_back(net.post_send(child, packed(in, arc, spare)));
     own = in[layout[size_t(root)]];
   } else if (tree.children() == 0) {
     return net.recv(tree.parent(), out.span());
@@ -125,7 +125,7 @@ void tree_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& 
     const Buffer all = borrow(scratch, subtree.elements(tree.children()), out.dtype);
     net.recv(tree.parent(), all.span());
     for (int c = tree.children() - 1; c >= 0; --c)
-      tickets.push_back(net.post_send(tree.child(c), all[subtree.range(c)].span()));
+      tickets.push_back(net.post_send(tree.child(c), all[subtree.range(c)]));
     own = all[{0, out.count}];
   }
   copy_into(out, own, result_stores(net, out.bytes()));

@@ -50,8 +50,7 @@ class Transit {
       coming(round, moving, counts);
       for (size_t i = 0; i < moving.size(); ++i) counts_[size_t(moving[i])] = counts[i];
       const size_t landing = for_runs(moving, [](Buffer, Range) {});
-      window.exchange(graph.above(round), outgoing_[{0, leaving}].span(), graph.below(round),
-                      landed_[{0, landing}].span());
+      window.exchange(graph.above(round), outgoing_[{0, leaving}], graph.below(round), landed_[{0, landing}].span());
       window.finish();
       for_runs(moving, [&](Buffer run, Range packed) { copy_into(run, landed_[packed]); });
     }

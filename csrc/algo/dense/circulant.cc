@@ -29,7 +29,7 @@ void circulant_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout
   const Buffer sums = memory[{0, held}], spare = memory[{held, memory.count - held}];
 
   // Step 0 sends from `in`; the last blocks kept get no partner if fewer leave than stay.
-  net.exchange(graph.above(0), packed(in, away, spare).span(), graph.below(0), sums[{0, landed}].span());
+  net.exchange(graph.above(0), packed(in, away, spare), graph.below(0), sums[{0, landed}].span());
   if (graph.rounds() == 1) {
     kernels::reduce_into(out, sums, in[layout[size_t(graph.rank)]], reduction.op);
     return complete(out, reduction.divisor);
@@ -49,7 +49,7 @@ void circulant_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout
   for (int round = 1; round < graph.rounds(); ++round) {
     const size_t kept = elements(graph.skip(round + 1)), sent = elements(graph.skip(round)) - kept;
     const Buffer received = spare[{0, elements(graph.blocks(round))}];
-    net.exchange(graph.above(round), sums[{kept, sent}].span(), graph.below(round), received.span());
+    net.exchange(graph.above(round), sums[{kept, sent}], graph.below(round), received.span());
     kernels::add_into(sums[{0, received.count}], received, reduction.op);
   }
   copy_into(out, sums[{0, out.count}]);
@@ -66,7 +66,7 @@ void circulant_allgather(Net& net, Buffer x, const Layout& layout, Scratch& scra
     // The two do not overlap, so at most one of them goes around the end and needs the spare memory.
     const Buffer spare = borrow(scratch, std::max(count_of(sent), count_of(received)), x.dtype);
     const Buffer landed = landing(x, received, spare);
-    net.exchange(graph.below(round), packed(x, sent, spare).span(), graph.above(round), landed.span());
+    net.exchange(graph.below(round), packed(x, sent, spare), graph.above(round), landed.span());
     unpack(x, received, landed);
   }
 }

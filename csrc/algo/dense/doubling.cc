@@ -15,7 +15,7 @@ namespace pycoll::algo {
 void doubling_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
   const auto cube = pattern::Hypercube::of(net.rank(), net.size());
   if (cube.is_extra()) {
-    net.send(cube.fold_partner(), in.span());
+    net.send(cube.fold_partner(), in);
     net.recv(cube.fold_partner(), out.span());
     return;
   }
@@ -29,7 +29,7 @@ void doubling_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reductio
 
   // Before dimension d, `sum` is over the ranks of the 2^d corners that differ from this one in lower dimensions only.
   for (int d = 0; d < cube.dimensions(); ++d) {
-    net.exchange(cube.neighbour(d), sum.span(), cube.neighbour(d), landed.span());
+    net.exchange(cube.neighbour(d), sum, cube.neighbour(d), landed.span());
     if (cube.is_upper(d))
       kernels::reduce_into(out, landed, sum, reduction.op);
     else
@@ -38,7 +38,7 @@ void doubling_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reductio
   }
   copy_into(out, sum);  // of one rank
   complete(out, reduction.divisor);
-  if (cube.folds()) net.send(cube.fold_partner(), out.span());
+  if (cube.folds()) net.send(cube.fold_partner(), out);
 }
 
 }  // namespace pycoll::algo

@@ -19,7 +19,7 @@ using pattern::half_of;
 void halving_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
   const pattern::Hypercube cube{net.rank(), net.size()};
   if (cube.is_extra()) {
-    net.send(cube.fold_partner(), in.span());
+    net.send(cube.fold_partner(), in);
     net.recv(cube.fold_partner(), out.span());
     return;
   }
@@ -36,7 +36,7 @@ void halving_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction
   for (int d = 0; d < cube.dimensions(); ++d) {
     const Range kept = half_of(windows.back(), cube.is_upper(d)), given = half_of(windows.back(), !cube.is_upper(d));
     const Buffer landed = spare[{0, kept.count}];
-    net.exchange(cube.neighbour(d), sum[given].span(), cube.neighbour(d), landed.span());
+    net.exchange(cube.neighbour(d), sum[given], cube.neighbour(d), landed.span());
     if (cube.is_upper(d))
       kernels::reduce_into(out[kept], landed, sum[kept], reduction.op);
     else
@@ -50,9 +50,9 @@ void halving_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction
   // After dimension d, windows[d] is complete.
   for (int d = cube.dimensions() - 1; d >= 0; --d) {
     const Range missing = half_of(windows[size_t(d)], !cube.is_upper(d));
-    net.exchange(cube.neighbour(d), out[windows[size_t(d) + 1]].span(), cube.neighbour(d), out[missing].span());
+    net.exchange(cube.neighbour(d), out[windows[size_t(d) + 1]], cube.neighbour(d), out[missing].span());
   }
-  if (cube.folds()) net.send(cube.fold_partner(), out.span());
+  if (cube.folds()) net.send(cube.fold_partner(), out);
 }
 
 }  // namespace pycoll::algo

@@ -168,7 +168,7 @@ class SiteRing {
       const size_t row = tick - kLag * (step + 1), in = sent_by(behind(), step), out = sent_by(site_, step);
       if (row >= rows_ || row + kLag >= rows_) continue;
       for (const auto& [rank, range] : holders(behind(), block(row, in)))
-        if (overlap_of(range, piece(row, in)).count) tickets.push_back(net.post_send(rank, {&sent, 1}));
+        if (overlap_of(range, piece(row, in)).count) tickets.push_back(net.post_send(rank, ConstBytes(&sent, 1)));
       for (size_t i = 0; const auto& [rank, range] : holders(ahead(), block(row, out)))
         if (overlap_of(range, piece(row, out)).count) tickets.push_back(net.post_recv(rank, {&received[i++], 1}));
     }

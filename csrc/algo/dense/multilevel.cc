@@ -203,7 +203,7 @@ class BlockPipeline {
         if (!data.count || sends != (hop.is_outgoing != sums)) continue;
         if (sums && !sends) data = slot.landing[{std::exchange(landed, landed + data.count), data.count}];
         const int peer = peer_of(hop);
-        slot.tickets.push_back(sends ? o_.net.post_send(peer, data.span()) : o_.net.post_recv(peer, data.span()));
+        slot.tickets.push_back(sends ? o_.net.post_send(peer, data) : o_.net.post_recv(peer, data.span()));
       }
   }
 

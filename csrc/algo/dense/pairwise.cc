@@ -45,11 +45,11 @@ size_t depth_of(const Net& net) {
 // Sends a segment of this rank's chunk to all others, and receives theirs.
 void show_segment(Net& net, Window& window, Buffer x, const Layout& layout, size_t segment, size_t count) {
   const pattern::Rotation rotation{net.rank(), net.size()};
-  const auto part = [&](int owner) { return x[segment_of(layout[size_t(owner)], segment, count)].span(); };
+  const auto part = [&](int owner) { return x[segment_of(layout[size_t(owner)], segment, count)]; };
   for (int distance = 1; distance < net.size(); ++distance) {
     window.make_room();
     const int from = rotation.from(distance);
-    window.exchange(rotation.to(distance), part(net.rank()), from, part(from));
+    window.exchange(rotation.to(distance), part(net.rank()), from, part(from).span());
   }
 }
 
@@ -111,7 +111,7 @@ void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout,
     for (const size_t whole = window.make_room() / peers; done < whole; ++done) sum(done);
     const size_t segment = i / peers, peer = i % peers;
     const int to = rotation.to(1 + int(peer)), from = rotation.from(1 + int(peer));
-    window.exchange(to, in[segment_of(layout[size_t(to)], segment, count)].span(), from, slot(segment, peer).span());
+    window.exchange(to, in[segment_of(layout[size_t(to)], segment, count)], from, slot(segment, peer).span());
   }
   for (; done < segments; ++done) {
     while (window.finished() < (done + 1) * peers) window.finish();
@@ -154,7 +154,7 @@ void plan_pairwise(const Net& net, ConstBuffer in, const Layout& layout, EarlySe
   const SegmentCut cut = segment_cut_of(net, layout, in.dtype);
   for (size_t i = 0, depth = depth_for_sums(net, layout, in); i < std::min(depth, cut.segments * peers); ++i) {
     const int to = rotation.to(1 + int(i % peers));
-    early_sends.plan(to, in[segment_of(layout[size_t(to)], i / peers, cut.count)].span());
+    early_sends.plan(to, in[segment_of(layout[size_t(to)], i / peers, cut.count)]);
   }
 }
 
@@ -166,7 +166,7 @@ void pairwise_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out,
   for (int distance = 1; distance < size; ++distance) {
     window.make_room();
     const int to = rotation.to(distance), from = rotation.from(distance);
-    window.exchange(to, in[sent[size_t(to)]].span(), from, out[received[size_t(from)]].span());
+    window.exchange(to, in[sent[size_t(to)]], from, out[received[size_t(from)]].span());
   }
   window.finish_all();
 }
@@ -175,7 +175,7 @@ void pairwise_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layou
   const int size = net.size();
   Window window(net, std::max<size_t>(1, window_of(net)));
   if (net.rank() != root) {
-    window.exchange(root, in.span(), root, {});
+    window.exchange(root, in, root, {});
   } else {
     copy_into(out[layout[size_t(root)]], in, result_stores(net, out.bytes()));
     for (int distance = 1; distance < size; ++distance) {
@@ -196,7 +196,7 @@ void pairwise_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layo
     for (int distance = 1; distance < size; ++distance) {
       window.make_room();
       const int to = pattern::Rotation{root, size}.to(distance);
-      window.exchange(to, in[layout[size_t(to)]].span(), to, {});
+      window.exchange(to, in[layout[size_t(to)]], to, {});
     }
     // This comes last, so that the others receive meanwhile.
     copy_into(out, in[layout[size_t(root)]], result_stores(net, out.bytes()));

@@ -33,7 +33,7 @@ void rail_alltoall(const Operands& o) {
   for (size_t distance = 1; distance < hosts; ++distance) {
     const size_t to = (own + distance) % hosts, from = (own + hosts - distance) % hosts;
     exchange_inside(to, message(to), side_by_side);
-    window.exchange(rank_at(to, place), message(to).span(), rank_at(from, place), message(hosts + from).span());
+    window.exchange(rank_at(to, place), message(to), rank_at(from, place), message(hosts + from).span());
   }
   exchange_inside(own, o.out, chunks_of(own));
   window.finish_all();

@@ -91,7 +91,7 @@ class Relay {
     const Range sent = part(round, segment), received = part(round + 1, segment);
     Flight& flight = flights_[i % cut_.depth];
     if (received.count) flight.received = net_.post_recv(ring_.prev(), landing(i, round, received).span());
-    if (sent.count) flight.sent = net_.post_send(ring_.next(), source(i, round, segment).span());
+    if (sent.count) flight.sent = net_.post_send(ring_.next(), source(i, round, segment));
   }
 
   void finish(size_t i) {
@@ -189,7 +189,7 @@ void plan_ring(const Net& net, ConstBuffer in, EarlySends& early_sends) {
   const Layout layout = layout_of(Partition{in.count, size_t(net.size())});
   const Cut cut = cut_of(layout, in, net.pipeline());
   for (size_t segment = 0; segment < cut.depth; ++segment)
-    early_sends.plan(ring.next(), in[segment_of(layout[size_t(ring.chunk(0))], segment, cut.count)].span());
+    early_sends.plan(ring.next(), in[segment_of(layout[size_t(ring.chunk(0))], segment, cut.count)]);
 }
 
 void ring_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {

@@ -71,7 +71,7 @@ Part part_of(const Net& net, Kind kind, ConstBuffer x, int tree) {
 class Tickets {
  public:
   explicit Tickets(Net& net) : net_(net) {}
-  void send(int to, ConstBytes out) { tickets_.push_back(net_.post_send(to, out)); }
+  void send(int to, TypedBytes out) { tickets_.push_back(net_.post_send(to, out)); }
   void receive(int from, Bytes in) { tickets_.push_back(net_.post_recv(from, in)); }
   void wait_through(ptrdiff_t s) {
     for (; ptrdiff_t(done_) <= s && done_ < tickets_.size(); ++done_) net_.wait(tickets_[done_]);
@@ -113,7 +113,7 @@ class TreeReduce {
  private:
   void pass_on(ptrdiff_t s, const Arrays& arrays) {
     const ConstBuffer own = arrays.in[part_[s]];
-    if (place_.is_leaf()) return sent_.send(place_.parent, own.span());
+    if (place_.is_leaf()) return sent_.send(place_.parent, own);
     const std::byte* sources[3];
     size_t count = 0;
     const auto add_child = [&](int c) {
@@ -128,7 +128,7 @@ class TreeReduce {
       return kernels::reduce_all(arrays.out[part_[s]], {sources, count}, reduction_.op, reduction_.divisor);
     const Buffer sum = slot(arrays, 0, s);
     kernels::reduce_all(sum, {sources, count}, reduction_.op);
-    sent_.send(place_.parent, sum.span());
+    sent_.send(place_.parent, sum);
   }
   bool has(int c) const { return place_.children[size_t(c)] != none; }
   Buffer slot(const Arrays& arrays, int c, ptrdiff_t s) const {
@@ -153,7 +153,7 @@ class TreeBroadcast {
     if (s >= 0 && s < part_.segments) {
       received_.wait_through(s - lag_);
       for (size_t c = 0; c < 2; ++c)
-        if (place_.children[c] != none) sent_[c].send(place_.children[c], x[part_[s]].span());
+        if (place_.children[c] != none) sent_[c].send(place_.children[c], x[part_[s]]);
     }
     for (Tickets& sent : sent_) sent.wait_through(s - 2);
     if (!place_.is_root() && s + 1 >= 0 && s + 1 < part_.segments)
@@ -215,7 +215,7 @@ void tree_reduce(Net& net, ConstBuffer in, Buffer out, int root, Reduction reduc
 
 void tree_broadcast(Net& net, Buffer x, int root) {
   if (net.size() == 1 || x.count == 0) return;
-  if (net.size() == 2) return net.rank() == root ? net.send(1 - root, x.span()) : net.recv(root, x.span());
+  if (net.size() == 2) return net.rank() == root ? net.send(1 - root, x) : net.recv(root, x.span());
   const pattern::RootedDoubleTree tree{net.rank(), net.size(), root};
   const Place place[2] = {tree.place(0), tree.place(1)};
   const Part part[2] = {part_of(net, Kind::broadcast, x, 0), part_of(net, Kind::broadcast, x, 1)};

@@ -46,6 +46,10 @@ Transport::Ticket FiberCall::Proxy::post_send(int peer, ConstBytes bytes, Traffi
   return post(&Transport::post_send, peer, bytes, traffic);
 }
 
+Transport::Ticket FiberCall::Proxy::post_typed(int peer, TypedBytes bytes, Traffic traffic) {
+  return post(&Transport::post_typed, peer, bytes, traffic);
+}
+
 Transport::Ticket FiberCall::Proxy::post_header(int peer, ConstBytes bytes, Traffic traffic) {
   return post(&Transport::post_header, peer, bytes, traffic);
 }

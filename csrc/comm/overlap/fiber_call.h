@@ -59,6 +59,7 @@ class FiberCall {
     Peers& peers() override { return peers_; }
 
     Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+    Ticket post_typed(int peer, TypedBytes bytes, Traffic traffic) override;
     Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
     Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
     void wait(Ticket ticket, Deadline deadline) override;

@@ -26,8 +26,8 @@ static_assert(kernels::lossless::kBlock <= 1 << 16, "a compressed block is short
 
 }  // namespace
 
-void Outgoing::send(ConstBytes bytes, bool& done, Compressor* compression, uint32_t tag) {
-  sending_.push_back({tag, next_[tag]++, bytes, &done, compression});
+void Outgoing::send(ConstBytes bytes, bool& done, Coding coding, uint32_t tag) {
+  sending_.push_back({tag, next_[tag]++, bytes, &done, coding});
 }
 
 void Outgoing::reclaim(ConstBytes bytes) {
@@ -179,9 +179,9 @@ bool Outgoing::begin_chunk(Stream& stream) {
   most -= most % kAligned;
   ConstBytes bytes = next->bytes.subspan(next->given, std::min(most, next->bytes.size() - next->given)), compressed;
   if (window_ && next->bytes.size() >= kShort && !window_->admit(*this, bytes.size(), Deadline::now())) return false;
-  if (next->compression && should_compress(*next->compression, bytes.size())) {
+  if (const auto [compressor, padded] = next->coding; compressor && should_compress(next->coding, bytes.size())) {
     bytes = bytes.first(std::min(bytes.size(), kernels::lossless::kBlock));
-    compressed = next->compression->compress(bytes);
+    compressed = padded ? compressor->compress_padded(bytes, *padded) : compressor->compress(bytes);
   }
   const Frame frame{next->number, uint32_t(bytes.size()), next->tag,        0,
                     next->given,  next->bytes.size(),     compressed.size()};
@@ -198,8 +198,9 @@ bool Outgoing::begin_chunk(Stream& stream) {
   return true;
 }
 
-bool Outgoing::should_compress(Compressor& compressor, size_t bytes) {
-  const bool before = std::exchange(compresses_, compressor.should_compress(bytes, link_rate()));
+bool Outgoing::should_compress(Coding coding, size_t bytes) {
+  const bool before = compresses_;
+  compresses_ = coding.padded ? coding.compressor->pads() : coding.compressor->should_compress(bytes, link_rate());
   if (compresses_ != before && !keeps_ && spread_ == 1) spread(1);  // This sets the limit of unsent bytes.
   return compresses_;
 }

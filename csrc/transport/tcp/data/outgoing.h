@@ -4,6 +4,7 @@
 #include <array>
 #include <deque>
 #include <memory>
+#include <optional>
 #include <vector>
 
 #include "core/bytes.h"
@@ -18,10 +19,16 @@
 
 namespace pycoll::tcp {
 
+// How the chunks of a message are compressed.
+struct Coding {
+  Compressor* compressor = nullptr;  // null: not at all
+  std::optional<DType> padded = {};  // They have elements of this type, and get a fixed length.
+};
+
 class Outgoing final : public SharedWindow::Sender {
  public:
-  // done is set to true when the system has taken all of it. Its chunks are offered to `compression`, if any.
-  void send(ConstBytes bytes, bool& done, Compressor* compression = nullptr, uint32_t tag = 0);
+  // done is set to true when the system has taken all of it.
+  void send(ConstBytes bytes, bool& done, Coding coding = {}, uint32_t tag = 0);
   // From now on the memory of long messages stays in use when they are done, until it is reclaimed. The later that is,
   // the less of it has to be copied.
   void lend() { lends_ = true; }
@@ -69,7 +76,7 @@ class Outgoing final : public SharedWindow::Sender {
     uint32_t tag, number;
     ConstBytes bytes;
     bool* done;
-    Compressor* compression;
+    Coding coding;
     size_t given = 0;    // to streams
     size_t open = 0;     // chunks that streams have not written yet
     bool begun = false;  // one without bytes has a chunk, too
@@ -101,7 +108,7 @@ class Outgoing final : public SharedWindow::Sender {
   bool begin_batch(Stream& stream);
   bool begin_chunk(Stream& stream);
   void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
-  bool should_compress(Compressor& compressor, size_t bytes);
+  bool should_compress(Coding coding, size_t bytes);
   double link_rate();
   void look();
   bool begin_late(Stream& stream, double times_patience);

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <utility>
 
+#include "kernels/lossless.h"
 #include "pattern/many_ranks.h"
 #include "transport/tcp/data/name.h"
 
@@ -73,7 +74,16 @@ void TcpTransport::complete(Ticket ticket) {
   free_.push_back(ticket);
 }
 
-Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffic) {
+// Encryption does not hide lengths, so values may decide them only if the user insists. The link's speed is that of
+// init(), since a measured gain would depend on the values too.
+tcp::Coding TcpTransport::coding_of(TypedBytes bytes) const {
+  if (!compression_->considers(bytes.size())) return {};
+  if (!is_secure() || compression_->is_forced()) return {compression_.get()};
+  if (speed().rate >= CompressionPolicy::kFastLink || !kernels::lossless::can_pad(bytes.dtype)) return {};
+  return {compression_.get(), bytes.dtype};
+}
+
+Transport::Ticket TcpTransport::queue(int peer, TypedBytes bytes, Traffic traffic) {
   const Ticket ticket = new_ticket(peer);
   Channel& channel = this->channel(peer, traffic);
   channel.bulk = bytes.size() >= kBulk;
@@ -92,12 +102,11 @@ Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffi
     transfers_[ticket].lent = bytes;
   }
   if (traffic == Traffic::collective) channel.outgoing.limit_compressed();
-  channel.outgoing.send(bytes, transfers_[ticket].done,
-                        compression_->considers(bytes.size()) ? compression_.get() : nullptr, tag_of(traffic));
+  channel.outgoing.send(bytes, transfers_[ticket].done, coding_of(bytes), tag_of(traffic));
   return ticket;
 }
 
-Transport::Ticket TcpTransport::post_send(int peer, ConstBytes bytes, Traffic traffic) {
+Transport::Ticket TcpTransport::post_typed(int peer, TypedBytes bytes, Traffic traffic) {
   const Ticket ticket = queue(peer, bytes, traffic);
   tcp::Outgoing& outgoing = channel(peer, traffic).outgoing;
   std::erase(held_, &outgoing);

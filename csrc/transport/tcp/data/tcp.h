@@ -32,7 +32,8 @@ class TcpTransport final : public Transport, private Wakeup {
   Pipeline pipeline() const override { return pipeline_for(round_trip_); }
   double round_trip() const override { return round_trip_; }
   uint32_t tags() const override { return kTags; }
-  Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override { return post_typed(peer, bytes, traffic); }
+  Ticket post_typed(int peer, TypedBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_batched(int peer, ConstBytes bytes, Traffic traffic) override {
     return post_header(peer, bytes, traffic);
@@ -89,7 +90,8 @@ class TcpTransport final : public Transport, private Wakeup {
   }
   Ticket new_ticket(int peer, tcp::Incoming* from = nullptr);
   void complete(Ticket ticket);
-  Ticket queue(int peer, ConstBytes bytes, Traffic traffic);
+  Ticket queue(int peer, TypedBytes bytes, Traffic traffic);
+  tcp::Coding coding_of(TypedBytes bytes) const;
   void release_headers();
   void take_offer(int peer, Traffic traffic);
   void connect(int peer, Traffic traffic);
