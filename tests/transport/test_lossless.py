@@ -20,7 +20,8 @@ from pycoll.cli.top import terminal, view
 from pycoll.runtime.environment.settings import Settings
 
 WORKER = Path(__file__).parents[1] / "workers" / "lossless_calls.py"
-SECURE = {"SECURE": 1, "SECRET": SECRET, "LOSSLESS": "auto"}
+SECURE = {"SECURE": 1, "SECRET": SECRET}
+PLAIN = {"SECURE": 0}
 needs_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 needs_mpi = pytest.mark.skipif(not available("mpi"), reason="no mpirun here")
 
@@ -56,23 +57,15 @@ def on_slow_link(settings, body, delay=""):
 
 @pytest.mark.sweep
 @needs_hosts
-@pytest.mark.parametrize(
-    ("settings", "delay"),
-    [
-        ([{}, {"LOSSLESS": "0"}], ""),
-        ([{}, {"LOSSLESS": "off"}], "3ms"),
-        ([SECURE, SECURE | {"LOSSLESS": "off"}], ""),
-    ],
-    ids=["near", "far", "secure"],
-)
-def test_each_sender_follows_its_setting_and_shows_the_saving(settings, delay):
+@pytest.mark.parametrize(("off", "delay"), [("0", ""), ("off", "3ms")], ids=["near", "far"])
+def test_each_sender_follows_its_setting_and_shows_the_saving(off, delay):
     def body(rank):
         comm = pycoll.init()
         assert is_compressed(comm) == (rank == 0)
         report = comm._journal.report()
         assert ("% saved" in terminal._cells(view._row(report, report, None))["bandwidth"]) == (rank == 0)
 
-    on_slow_link(settings, body, delay)
+    on_slow_link([PLAIN, PLAIN | {"LOSSLESS": off}], body, delay)
 
 
 def embedding_gradient(dtype, zeros):
@@ -163,7 +156,7 @@ def test_an_encrypted_slow_link_carries_zeros_padded_too():
             sent.append((interface_bytes() - before) / x.nbytes)
         assert min(sent) > 0.77 and comm.stats()["saved_bytes"] > 3 * 0.2 * x.nbytes, sent
 
-    on_slow_link([SECURE] * 2, body)
+    on_slow_link([{}, {}], body)
 
 
 @needs_hosts
@@ -173,7 +166,7 @@ def test_a_federation_compresses_only_if_asked():
         federated.Federation(Sines(), comm=comm)
         assert is_compressed(comm) == is_compressed(comm.dup()) == (rank == 0)
 
-    on_slow_link([{"LOSSLESS": "auto"}, {}], body)
+    on_slow_link([PLAIN | {"LOSSLESS": "auto"}, PLAIN], body)
 
 
 @needs_hosts

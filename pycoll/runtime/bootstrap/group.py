@@ -265,8 +265,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     set_codec_threads(settings.codec_threads, machine[rank], list(machine.values()))
     if is_throttled:
         memory.set_throttled()
-    # Encryption does not hide compressed lengths, which depend on the data.
-    lossless = settings.lossless or ("off" if is_encrypted(roster.tcp_link) else "auto")
+    lossless = settings.lossless or "auto"
     round_trip = 0.0
     if link and transport == "mpi":
         takes_devices = all(peer.mpi_devices for peer in roster.peers)
