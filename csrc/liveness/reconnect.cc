@@ -160,6 +160,7 @@ double Reconnect::advance(ConnectionId id, Peer& peer, Entry& entry, double now)
   const double timeout = std::min(timers::kFirstDial * std::exp2(rounds), timers::kLongestDial);
   actions_.push_back({Action::Kind::dial, id, entry.attempts++, timeout + 2 * peer.round_trips()});
   entry.is_dialing = true;
+  entry.is_securing = false;
   return ask_to_dial_back(id, peer, entry, now);
 }
 
@@ -167,7 +168,8 @@ double Reconnect::advance(ConnectionId id, Peer& peer, Entry& entry, double now)
 double Reconnect::ask_to_dial_back(ConnectionId id, Peer& peer, Entry& entry, double now) {
   const double overdue = entry.since + head_start_ + peer.round_trips();
   if (!id.is_control()) {
-    if (entry.is_requested) return kNever;
+    // A dial back would add a handshake to those that keep this one waiting.
+    if (entry.is_requested || (entry.is_dialing && entry.is_securing && !peer.path.is_undialable)) return kNever;
     if (now < overdue && !(peer.path.is_undialable && now >= entry.due)) return overdue;
     entry.is_requested = true;
     actions_.push_back({Action::Kind::request_dial, id});

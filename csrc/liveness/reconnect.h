@@ -43,6 +43,10 @@ class Reconnect {
     ConnectionId id;
     Dialer dialer;
   };
+  // The dial has got through, and its TLS handshake has begun.
+  struct Securing {
+    ConnectionId id;
+  };
   struct DialFailed {
     ConnectionId id;
     DialError error;
@@ -84,6 +88,7 @@ class Reconnect {
   void handle(const Created& event, double now);
   void handle(const PhaseChanged& event, double now);
   void handle(const Attached& event, double now);
+  void handle(const Securing& event, double) { at(event.id).is_securing = true; }
   void handle(const DialFailed& event, double now);
   void handle(const DialRequested& event, double now);
   void handle(const Sampled& event, double now);
@@ -110,6 +115,7 @@ class Reconnect {
     Need need = Need::none;
     Dialer first = Dialer::self;
     bool is_dialing = false, is_requested = false;  // The latter: one end has asked the other to dial.
+    bool is_securing = false;                       // of the latest dial
     size_t attempts = 0, timeouts = 0;              // Only the latter make the next dial wait longer.
     double since = 0, due = 0;                      // when the need arose, and when the next dial may begin
     double attached = -kNever, progressed = -kNever, probing_since = kNever;

@@ -142,6 +142,19 @@ TEST("queued handshakes postpone a second dial, but not for ever") {
   CHECK(reconnect.take_actions().size() == 1);
 }
 
+TEST("a peer is not asked to dial back during a TLS handshake, but when that has failed") {
+  const ConnectionId data{1, 2};
+  Reconnect reconnect(0);
+  reconnect.handle(Reconnect::Path{1, 1, 0, true}, 0);
+  reconnect.handle(Reconnect::Created{data, Reconnect::Dialer::self}, 0);
+  CHECK(reconnect.take_actions().at(0).kind == Reconnect::Action::Kind::dial);
+  reconnect.handle(Reconnect::Securing{data}, 0);
+  reconnect.handle(Tick{}, 1);
+  CHECK(reconnect.take_actions().empty());
+  reconnect.handle(Reconnect::DialFailed{data, DialError::mute}, 2);
+  CHECK(reconnect.take_actions().at(0).kind == Reconnect::Action::Kind::request_dial);
+}
+
 TEST("a job that grows rank by rank keeps few neighbours for each") {
   std::vector<int> present{0};
   std::vector<size_t> counts(256);

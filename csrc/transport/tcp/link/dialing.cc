@@ -57,6 +57,7 @@ void Connections::advance_dial(Key key, Entry& entry) {
     hello.description = entry.description;
     dial.greet(authenticator_.sign(hello, key.rank));
   }
+  if (found->second.step() == Dial::Step::securing) reconnect_.handle(Reconnect::Securing{key}, Deadline::now());
   if (found->second.step() < Dial::Step::answered) return;
   auto finished = dials_.extract(found);
   Dial& dial = finished.mapped();
