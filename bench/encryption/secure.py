@@ -41,7 +41,7 @@ from pycoll.runtime.environment.settings import Settings
 from pycoll.runtime.security.chains import openssl_version
 
 MIB = 1 << 20
-SIZES = {"1gbit": (8, MIB, 16 * MIB), "none": (8, 64 << 10, MIB, 16 * MIB)}
+SIZES = {"1gbit": (8, MIB, 16 * MIB), "10gbit": (8, MIB, 16 * MIB), "none": (8, 64 << 10, MIB, 16 * MIB)}
 TURNS, TURN_SECONDS = 9, 0.05
 #: Python cannot choose among the ciphers of TLS 1.3, but OpenSSL's configuration can.
 CIPHER = "TLS_AES_128_GCM_SHA256"
@@ -77,7 +77,9 @@ def bare_exchange(comm: pycoll.Communicator, identity: Path) -> Exchange:
 
 
 def run_rank(rate: str, identity: Path, _: int) -> list[dict[str, Any]]:
+    os.environ["PYCOLL_SECURE"] = "0"
     clear = pycoll.init()
+    del os.environ["PYCOLL_SECURE"]
     os.environ["PYCOLL_IDENTITY"] = str(identity)
     secure = pycoll.Communicator(make_group(GroupRendezvous(clear, range(2)), Settings.from_environment()))
     assert any(secure._roster.tcp_link.certificates()) and not any(clear._roster.tcp_link.certificates())
@@ -100,7 +102,7 @@ def check(results: list[dict[str, Any]], targets: Targets) -> None:
         us, name = result["us"], f"{result['rate']}, {result['bytes']} bytes"
         if result["bytes"] == 8:
             targets.check(f"{name}: times as long as in clear", us["secure"] / us["clear"], most=1.3)
-        elif result["bytes"] >= MIB:
+        elif result["bytes"] >= MIB and result["rate"] != "10gbit":  # There, the cipher and the link are about as fast.
             peer, least = ("bare", 85) if result["rate"] == "none" else ("clear", 97)
             targets.check(f"{name}: % of the speed of {peer}", 100 * us[peer] / us["secure"], least=least)
 

@@ -117,6 +117,7 @@ void bind_tcp(py::module_& m) {
       .def_property_readonly("carried", &TcpLink::carried, "A number that changes while data move.")
       .def_property("lingers", &TcpLink::lingers, &TcpLink::set_lingers,
                     "Whether its end waits until what it has sent has arrived.")
+      .def("forbid_plaintext", &TcpLink::forbid_plaintext, "NCCL is not to carry the data of its groups between nodes.")
       .def("connect", &connect, py::arg("places"), py::arg("interfaces"), py::arg("first_new") = 0)
       .def("grow", of_part(&TcpLink::roster, &tcp::Roster::grow), py::arg("size"))
       .def("is_covered_by", of_part(&TcpLink::roster, &tcp::Roster::is_covered_by), py::arg("ranks"))

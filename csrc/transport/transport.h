@@ -80,8 +80,10 @@ class Transport {
   virtual Pipeline pipeline() const { return {256 << 10, 2}; }
   // A longer message is better not sent before the ranks have compared their calls.
   virtual size_t longest_early_send() const { return SIZE_MAX; }
-  // Whether its messages are encrypted, so that nothing else may carry them between machines.
+  // Whether its messages are encrypted.
   virtual bool is_secure() const { return false; }
+  // Whether nothing else may carry them between machines, even if the user names it.
+  virtual bool forbids_plaintext() const { return false; }
   // Whose memory it can send from and receive into.
   virtual bool takes(Device device) const { return device.is_host(); }
   // Seconds that a message takes there and back between the farthest ranks, the same on all; 0: too short to matter.

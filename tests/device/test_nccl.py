@@ -4,6 +4,7 @@ import json
 import os
 import sys
 import time
+from contextlib import nullcontext
 from functools import partial
 
 import cuda_stand_in
@@ -13,8 +14,9 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from support.devices import on_device
 from support.launch import check_command, run_forked, run_group, run_ranks
+from support.namespaces import missing, run_on_hosts
 from support.starts import Start, over_ranks
-from support.waiting import NEVER, Flags
+from support.waiting import DEADLINE, NEVER, Flags
 
 import pycoll
 
@@ -68,6 +70,24 @@ def test_what_cannot_go_together_is_said_on_all_ranks(settings, device, words):
     ranks = run_forked(2, lambda comm: refused(comm, settings, device))
     assert [rank.code for rank in ranks] == [0, 0], [rank.output for rank in ranks]
     assert words in ranks[0].output and ranks[0].output == ranks[1].output
+
+
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+@pytest.mark.parametrize(("secure", "used"), [("", ["named"]), ("0", ["tuned", "named"]), ("1", [])])
+def test_between_hosts_it_runs_only_where_it_is_chosen(tmp_path, caplog, secure, used):
+    def body(rank):
+        os.environ.update(PYCOLL_SECURE=secure, PYCOLL_TUNED=str(table))
+        comm = pycoll.init(DEADLINE)
+        x = begin(comm, PYCOLL_NCCL="/nowhere.so")
+        for how, algo in ("tuned", None), ("named", "nccl"):
+            with pytest.raises(pycoll.InvalidArgument, match="wants NCCL") if how in used else nullcontext():
+                comm.allreduce(x, algo=algo)
+        assert (x.get() == 2 ** (2 - len(used))).all()
+        assert caplog.text.count("NCCL carries data between machines without encryption") == (not rank and not secure)
+
+    entry = {"collective": "allreduce", "transport": "tcp", "ranks": 2, "bytes": 0, "algo": "nccl", "device": "cuda"}
+    (table := tmp_path / "tuned.json").write_text(json.dumps({"version": 1, "entries": [entry]}))
+    run_on_hosts((0, 1), body)
 
 
 def failing(comm, trouble, error):

@@ -1,11 +1,13 @@
 #include "comm/cuda/device_runner.h"
 
 #include <algorithm>
+#include <atomic>
 
 #include "algo/local.h"
 #include "comm/cuda/one_kernel.h"
 #include "comm/cuda/peer_compressed.h"
 #include "comm/paths/direct_bytes.h"
+#include "core/log.h"
 
 namespace pycoll {
 
@@ -17,7 +19,7 @@ DeviceRunner::DeviceRunner(Routes staged, Planning planning, std::vector<int> no
       workspace_(&stream),
       nccl_(world_.of_host(), peers_, stream),
       // NCCL would carry the data between machines in plaintext.
-      nccl_unusable_(dispatcher_.planning().nodes > 1 && world_.of_host().is_secure()) {}
+      nccl_unusable_(dispatcher_.planning().nodes > 1 && world_.of_host().forbids_plaintext()) {}
 
 void DeviceRunner::trim(size_t keep) {
   CollectiveRunner::trim(keep);
@@ -135,6 +137,10 @@ void DeviceRunner::run_codec_kernels(const Call& call, Deadline deadline) {
 
 // All ranks find out together that NCCL is unusable, and fall back to the same algorithm.
 void DeviceRunner::run_nccl(const Call& call, Deadline deadline) {
+  static std::atomic_flag has_warned;
+  const bool leaves_tls = !nccl_unusable_ && planning().nodes > 1 && world_.of_host().is_secure();
+  if (leaves_tls && world_.rank() == 0 && !has_warned.test_and_set())
+    log_warning("NCCL carries data between machines without encryption; PYCOLL_SECURE=0 accepts that");
   try {
     if (!nccl_unusable_) return nccl_.run(call, deadline);
   } catch (const NcclUnusable&) {

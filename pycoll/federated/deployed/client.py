@@ -123,7 +123,7 @@ class Client:
             raise
 
     def _objection(self, connection: SecureConnection) -> str:
-        """Why the other end is not this party's server; "" if it is. A role tells only if parties do not have it too."""
+        """Why the other end is not this party's server; "" if it is. A role tells only if parties lack it."""
         peer = connection.peer
         if denial := self._guard.denial(peer, ["join"]):
             return denial.sentence

@@ -166,7 +166,9 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         guard.record(
             "start", ranks=rendezvous.size, nodes=len(roster.nodes()), parties=guard.parties_in(roster.tcp_link)
         )
-    settings = replace(settings, rules=[tuple(rule) for rule in facts[0]["rules"]], warning="")
+    plaintext = ("nccl", "mpi") if is_encrypted(roster.tcp_link) and len(roster.nodes()) > 1 else ()  # Only by name.
+    rules = [tuple(rule) for rule in facts[0]["rules"] if rule[1] == "shm" or rule[4] not in plaintext]
+    settings = replace(settings, rules=rules, warning="")
     group = connect(rendezvous, settings, roster, roster.shares_memory())
     group = replace(group, site_search=group.id) if must_search else group
     group = group if must_search or speed else replace(group, pair_to_probe=_pair_to_probe(facts, roster))
@@ -348,7 +350,7 @@ def _gather_facts(
         "found_speed": dict(found_speed),
         "refusal": settings.refusal,
         "trouble": trouble,
-        "key": agreement.claim,
+        "key": agreement.fingerprint,
         "user": os.geteuid(),
         "authority": guard.credentials.fingerprints if guard else [],
         "revocations": guard.credentials.revocations.digest if guard else "",
@@ -379,7 +381,7 @@ def _agree_on_key(
     if mpi and mpi.size == rendezvous.size:  # A store would show the key to whoever asks.
         plaintext = MpiRendezvous(launcher.load_mpi(), mpi.handle, settings.timeout)
     is_local = len(machines) == len({fact["user"] for fact in facts}) == 1
-    agreement.settle(rendezvous, [fact["key"] for fact in facts], is_local=is_local, plaintext=plaintext)
+    agreement.finish(rendezvous, [fact["key"] for fact in facts], is_local=is_local, plaintext=plaintext)
     if rendezvous.world_rank(rendezvous.rank) == 0 and not key.is_drawn:
         warn_of_short_secret(key.secret, str(key_file()) if key.kind == "user" else "PYCOLL_SECRET")
     if rendezvous.rank == 0 and mpi and key.encrypts and len(machines) > 1:

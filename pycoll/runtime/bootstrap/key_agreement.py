@@ -22,28 +22,28 @@ _agreed: PerProcess[list[Key]] = PerProcess(lambda _: None)
 
 
 class KeyAgreement:
-    """One rank's part. Its `claim` goes into the group's first round, after which settle() changes `key`."""
+    """One rank's part. Its `fingerprint` goes into the group's first round, after which finish() changes `key`."""
 
     def __init__(self, key: Key) -> None:
         self._key = key
         self._candidate = key if key.is_drawn else next(iter(_agreed.get(list)), Key())
-        self.claim = _GIVEN if key.guard or key.kind == "given" else _fingerprint(self._candidate)
+        self.fingerprint = _GIVEN if key.guard or key.kind == "given" else _fingerprint(self._candidate)
 
-    def settle(
-        self, rendezvous: Rendezvous, claims: Sequence[str], *, is_local: bool, plaintext: Rendezvous | None
+    def finish(
+        self, rendezvous: Rendezvous, fingerprints: Sequence[str], *, is_local: bool, plaintext: Rendezvous | None
     ) -> None:
         """Collective. Raises TransportError. If the ranks are left with different keys, their link says so.
 
         is_local: all ranks are of one user on one machine. plaintext: the ranks' channel, if it is their user's choice
         to send the job's data over it.
         """
-        if self.claim == _GIVEN:
+        if self.fingerprint == _GIVEN:
             return
-        if self.claim and set(claims) == {self.claim}:
+        if self.fingerprint and set(fingerprints) == {self.fingerprint}:
             agreed = self._candidate
-        elif _GIVEN not in claims and is_local:
+        elif _GIVEN not in fingerprints and is_local:
             agreed = _from_rank_0(rendezvous)
-        elif _GIVEN not in claims and plaintext:
+        elif _GIVEN not in fingerprints and plaintext:
             agreed = _over(plaintext)
         else:
             agreed = self._key if self._key.kind == "user" else user_key()

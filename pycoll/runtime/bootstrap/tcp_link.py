@@ -61,11 +61,17 @@ _endpoints: weakref.WeakKeyDictionary[Any, _Endpoint] = weakref.WeakKeyDictionar
 
 
 def known_links(key: Key) -> dict[str, Any]:
-    """This process's links by their names. In a secure job, only those of its guard.
+    """This process's links by their names, as far as they are as private as the key asks.
 
     Whoever tells other ranks of them must keep the result, since a link's last group may close on another thread.
     """
-    return {name: link for name, link in _links.items() if not key.guard or key.guard.has_link(link)}
+    return {name: link for name, link in _links.items() if _suits(link, key)}
+
+
+def _suits(link: Any, key: Key) -> bool:
+    if key.guard:
+        return key.guard.has_link(link)
+    return not key.encrypts or is_encrypted(link) or _endpoints[link].layout.is_local
 
 
 def is_encrypted(link: Any | None) -> bool:
@@ -203,6 +209,7 @@ def _connect(rendezvous: Rendezvous, settings: Settings, processes: Processes, l
         if not rendezvous.proves_key:
             pin_relayed(link, guard, rendezvous, certificate, settings.timeout)
         guard.add_link(link, certificate)
+        link.forbid_plaintext()
     return link
 
 

@@ -82,8 +82,8 @@ class Call:
     def _key_for(self, connection: Connection) -> Key:
         if (key := connection.key).kind != "unknown":
             return key
-        if told := _key_of_callee(connection.socket, self._inner):
-            return key.with_secret_of(told)
+        if its := _key_of_callee(connection.socket, self._inner):
+            return key.with_secret_of(its)
         is_rank = self._caller[1] > 0  # Ranks that do not encrypt meet without a key.
         return key if is_rank and not key.encrypts else key.with_secret_of(user_key())
 

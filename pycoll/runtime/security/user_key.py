@@ -31,7 +31,7 @@ def read_secret() -> str:
         if path.stat().st_mode & 0o077 and path.stat().st_uid == os.geteuid():
             path.chmod(0o600)
     until = time.monotonic() + _WRITING
-    while not (secret := trimmed(read_text("key", path, limit=_MOST_BYTES))):
+    while not (secret := trimmed(read_text("key", path, limit=_MOST_BYTES))).strip():
         if time.monotonic() > until:
             raise InvalidArgument(f"key: {path} is empty")
         time.sleep(0.02)

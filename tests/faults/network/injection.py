@@ -43,13 +43,13 @@ class NetworkInjection:
         draw.shuffle(places)
         count = draw.choice((100, 100, 3000, 60_000 if size <= SMALL else 3000))
         heartbeat = 1.0 if on_failure == "continue" and draw.random() < 0.15 else None
-        secure = draw.random() < 0.2 or is_secure()  # A secure job takes several times the CPU time.
+        secure = draw.random() < 0.2 or is_secure()
         return cls(seed, index, name, Layout(places, count, heartbeat, secure, on_failure))
 
     def __str__(self) -> str:
         layout = self.layout
         heartbeat = f", PYCOLL_HEARTBEAT={layout.heartbeat:g}" if layout.heartbeat else ""
-        settings = f"on_failure={layout.on_failure}, {'secure' if layout.secure else 'plaintext'}{heartbeat}"
+        settings = f"on_failure={layout.on_failure}, {'secure' if layout.secure else 'default'}{heartbeat}"
         return f"{self.seed}:{self.index} ({self.name}, ranks on hosts {layout.places}, {settings})"
 
 

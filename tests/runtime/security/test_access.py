@@ -50,7 +50,7 @@ def strangers_at(port, takes_datagrams):
         resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
         held.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         for i in range(1000):
-            said = os.urandom((0, 3, 300)[i % 3])
+            said = (b"?" + os.urandom(300))[: (0, 3, 300)[i % 3]]  # By chance, it could begin as TLS does.
             held.enter_context(socket.create_connection(("127.0.0.1", port), 30)).sendall(said)
             if takes_datagrams:
                 datagrams.sendto(said, ("127.0.0.1", port))

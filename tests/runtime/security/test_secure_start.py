@@ -175,6 +175,8 @@ def test_signing_with_a_short_secret_warns(tmp_path, monkeypatch, caplog):
 def test_doctor_says_whether_a_job_would_be_in_clear(tmp_path, monkeypatch):
     from pycoll.cli.doctor.check_security import encryption
 
+    assert encryption(between_hosts=True).found.endswith("pycoll/secret")
+    monkeypatch.setenv("PYCOLL_SECURE", "0")
     assert "plaintext" in encryption(between_hosts=False).found and encryption(between_hosts=True).status == "warn"
     monkeypatch.setenv("PYCOLL_SECURE", "1")
     assert encryption(between_hosts=True).found.startswith("TLS 1.3 by OpenSSL")

@@ -28,6 +28,7 @@ class TcpTransport final : public Transport, private Wakeup {
 
   std::string name() const override { return "tcp"; }
   bool is_secure() const override { return link_->is_secure(); }
+  bool forbids_plaintext() const override { return link_->forbids_plaintext(); }
   static Pipeline pipeline_for(double round_trip);
   Pipeline pipeline() const override { return pipeline_for(round_trip_); }
   double round_trip() const override { return round_trip_; }

@@ -73,6 +73,8 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   bool may_deliver(int rank);
 
   bool is_secure() const { return authenticator_.tls(); }
+  bool forbids_plaintext() const { return forbids_plaintext_; }
+  void forbid_plaintext() { forbids_plaintext_ = true; }
   // This process has no file descriptor left for a connection.
   bool starved() const { return starved_; }
   bool in_fork() const { return birth_.in_fork(); }
@@ -133,7 +135,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
   std::condition_variable changed_;  // A rank has joined, or has sent a word.
   double starving_since_ = 0;
-  std::atomic<bool> starved_{false}, stopping_{false}, lingers_{true};
+  std::atomic<bool> starved_{false}, stopping_{false}, lingers_{true}, forbids_plaintext_{false};
   std::thread thread_;  // last: what it uses is there
 };
 
