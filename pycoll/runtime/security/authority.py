@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import os
 import time
 from collections.abc import Iterable
@@ -17,10 +18,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ...base.files import trimmed
 from .certificates import extension, fingerprint, has_pss_key, now
+from .generated_secret import is_generated
 from .revocations import is_removal
 
 #: In every certificate in place of a host's name, for clients that insist on one.
 SERVER_NAME = "pycoll"
+_SALT = b"pycoll authority"
 _EVER = datetime(2000, 1, 1, tzinfo=timezone.utc), datetime(9999, 12, 31, tzinfo=timezone.utc)
 _SKEW = timedelta(days=1)  # by which another machine's clock may be behind
 _SECOND = timedelta(seconds=1)
@@ -59,12 +62,15 @@ class Authority:
         """All who have the secret get the same key.
 
         Stored certificates and audit logs depend on this salt and cost. Both are too weak to protect a password, so
-        the secret must be random.
+        the secret must be random. A generated one has 128 random bits, and needs no slow hash.
 
         They also depend on white space around the secret. So such a secret keeps its own key, and the CA of the
         trimmed secret cross-signs it, which lets the holders of both forms meet.
         """
-        seed = Scrypt(b"pycoll authority", 32, n=1 << 14, r=8, p=1).derive(os.fsencode(secret))
+        if is_generated(secret):
+            seed = hmac.digest(_SALT, secret.encode(), "sha256")
+        else:
+            seed = Scrypt(_SALT, 32, n=1 << 14, r=8, p=1).derive(os.fsencode(secret))
         key = ed25519.Ed25519PrivateKey.from_private_bytes(seed)
         parents: tuple[Any, ...] = ()
         if trimmed(secret) != secret:

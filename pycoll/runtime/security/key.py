@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import hmac
-import secrets
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Literal
 
+from .generated_secret import new_secret
 from .user_key import user_secret
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Key:
 
 
 def draw(kind: Kind = "drawn") -> Key:
-    return Key(secrets.token_hex(16), kind)
+    return Key(new_secret(), kind)
 
 
 def user_key() -> Key:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import secrets
 import time
 from contextlib import suppress
 from pathlib import Path
 
 from ...base.files import read_text, trimmed
 from ...errors import InvalidArgument
+from .generated_secret import new_secret
 
 _MOST_BYTES = 4096
 _WRITING = 2.0  # seconds in which the process that has made the file is taken to fill it
@@ -44,7 +44,7 @@ def user_secret() -> str:
     try:
         secret, _trouble = read_secret(), ""
     except InvalidArgument as error:
-        secret, _trouble = secrets.token_hex(16), str(error).removeprefix("key: ")
+        secret, _trouble = new_secret(), str(error).removeprefix("key: ")
     return secret
 
 
@@ -64,4 +64,4 @@ def _create(path: Path) -> None:
         raise FileNotFoundError(0, "the user has no home folder")
     path.parent.mkdir(parents=True, exist_ok=True)
     with suppress(FileExistsError), os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(secrets.token_hex(16) + "\n")
+        file.write(new_secret() + "\n")

@@ -1,5 +1,7 @@
 """Without any setting, a job between machines has a key and uses TLS, or does not start."""
 
+import hashlib
+import hmac
 import os
 import socket
 import stat
@@ -22,6 +24,7 @@ from pycoll.runtime.control.secure_connection import SecureConnection
 from pycoll.runtime.control.server import Listener, reply
 from pycoll.runtime.control.sockets import bind, free_port
 from pycoll.runtime.security import user_key
+from pycoll.runtime.security.authority import Authority
 from pycoll.runtime.security.key import Key, draw, split_address
 
 CAPTURED = str(Path(__file__).parents[2] / "support" / "capture.py")
@@ -337,6 +340,19 @@ def test_a_tls_client_that_is_no_rank_does_not_end_a_rendezvous():
             ssl.create_default_context().wrap_socket(scanner, server_hostname="pycoll")
         until(lambda: listener.refusal)
         assert not listener.refused_rank
+
+
+def test_only_generated_keys_skip_scrypt():
+    """Stored certificates and audit logs depend on both derivations."""
+
+    def seed(secret):
+        return Authority.of_secret(secret).key.private_bytes_raw()
+
+    salt, digits = b"pycoll authority", "0123456789abcdef" * 2
+    for secret in f"pycoll1_{digits}", draw().secret, user_key.read_secret():
+        assert seed(secret) == hmac.digest(salt, secret.encode(), "sha256")
+    for secret in digits, "pycoll1_hunter2", f"pycoll1_{digits}0":
+        assert seed(secret) == hashlib.scrypt(secret.encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=32)
 
 
 def test_ranks_that_start_together_make_one_file(key_file):
