@@ -37,7 +37,7 @@ class KeyAgreement:
         is_local: all ranks are of one user on one machine. plaintext: the ranks' channel, if it is their user's choice
         to send the job's data over it.
         """
-        if self.fingerprint == _GIVEN:
+        if self.fingerprint == _GIVEN or (rendezvous.proves_key and self._key.is_drawn):  # It may be learned by now.
             return
         if self.fingerprint and set(fingerprints) == {self.fingerprint}:
             agreed = self._candidate

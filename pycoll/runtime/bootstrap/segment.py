@@ -54,7 +54,7 @@ class SharedSegment:
         if self._rank != self._leader and places[self._leader]:
             pid, fd = places[self._leader]
             with self.collecting_errors():
-                self._segment = _core.Segment.open(pid, fd, self._nbytes)
+                self._segment = _open_own(pid, fd, self._nbytes)
         return notes
 
     def open(self, leave: Callable[[Any], object] | None = None) -> Any:
@@ -74,6 +74,14 @@ class SharedSegment:
                 raise TransportError(f"{self._operation}: rank {rank}: {error}")
         self._segment.close_fd()  # from here on it lives exactly as long as its ranks do
         return self._segment
+
+
+def _open_own(pid: int, fd: int, nbytes: int) -> Any:
+    """Root can open anybody's segment, and anybody can write to a store what the leader's is."""
+    segment = _core.Segment.open(pid, fd, nbytes)
+    if (owner := os.fstat(segment.fd).st_uid) != os.geteuid():
+        raise TransportError(f"shared memory: that of process {pid} belongs to user {owner}, wanted this rank's user")
+    return segment
 
 
 def skip_segment(allgather: Callable[[bytes], list[bytes]], shares_memory: bool) -> None:

@@ -34,3 +34,14 @@ def test_nodes_follow_credentials(ids: list[tuple[int, int]], dumpable: int, nod
             assert comm.split(0, -rank).allreduce(np.ones(1))[0] == 3
 
     well(ends([{"TRANSPORT": "auto", "SECRET": SECRET if len(set(ids)) > 1 else ""}] * 3, body))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+def test_root_does_not_enter_the_memory_of_another_user() -> None:
+    def body(rank: int) -> None:
+        if rank == 0:
+            os.setuid(60001)
+        with pytest.raises(pycoll.TransportError, match="belongs to user 60001"):
+            pycoll.init()
+
+    well(ends([{"TRANSPORT": "shm", "SECRET": SECRET}] * 2, body))
