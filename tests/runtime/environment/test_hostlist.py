@@ -219,7 +219,9 @@ def in_slurm(monkeypatch):
         ("--hosts a:4,b:2 --launcher mpi", True),
         ("--hostfile FILE", False),
         ("--hostfile FILE --launcher mpi", True),
-        ("", True),
+        ("", False),
+        ("--launcher mpi", True),
+        ("--env PYCOLL_SECURE=0", True),
         ("--secure", False),
     ],
 )
@@ -233,6 +235,20 @@ def test_other_options_change_neither_launcher_nor_ranks(
         lines = dry_run(*f"{words} {count} {options}".split())
         started = sum(int(re.search(r" -n (\d+) ", " ".join(line))[1]) for line in lines)
         assert ("mpirun" in lines[0], started) == (by_mpirun, ranks), options
+
+
+@pytest.mark.parametrize(("words", "sends_key"), [("", False), ("--hosts a,b", True)])
+def test_the_key_goes_through_ssh_but_not_through_srun(in_slurm, monkeypatch, words, sends_key):
+    monkeypatch.setattr(launch, "run_on_hosts", lambda lines, env, *_: int("PYCOLL_RUN_KEY" in env))
+    monkeypatch.setattr(launch, "commands", lambda *_: [])
+    assert pycoll.cli.main(["run", *words.split(), "true"]) == sends_key
+
+
+@pytest.mark.parametrize(("words", "is_chosen"), [("", False), ("--launcher mpi", True)])
+def test_mpi_carries_nothing_between_the_hosts_of_pbs_unless_it_is_chosen(dry_run, monkeypatch, words, is_chosen):
+    monkeypatch.setenv("PBS_NODEFILE", "nodes")
+    (line,) = dry_run(*words.split())
+    assert "mpirun" in line and ("PYCOLL_RUN_NO_MPI=1" in line, "PYCOLL_RUN_KEY" in line) == (not is_chosen, is_chosen)
 
 
 def test_ranks_never_stay_here_instead_of_on_slurms_nodes(dry_run, in_slurm, monkeypatch):

@@ -287,6 +287,7 @@ def test_torchrun():
         ("PYCOLL_TRANSPORT=auto", "over mpi, readable: ['array', 'object']"),
         ("XDG_CONFIG_HOME=/dev/shm", "over mpi, readable: ['array',"),  # Each host has its own.
         ("PYCOLL_TRANSPORT=tcp", "over tcp, readable: []"),
+        ("PYCOLL_RUN_NO_MPI=1", "over tcp, readable: []"),
     ],
 )
 def test_mpirun_chooses_mpi_and_gets_one_line(setting, outcome):
