@@ -1,0 +1,34 @@
+"""Searches the heap for modules and optimizers, of which torch keeps no list."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable
+from itertools import chain, compress, tee
+from typing import Any
+
+
+def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
+    """All instances of the class, also those that only wait to be collected.
+
+    older: objects that they refer to. If gc.freeze() hides one of these, the frozen objects are searched too.
+    """
+    older = list(older)
+    found = _visible((kind, *set(map(type, older))))
+    if gc.get_freeze_count() and not set(map(id, older)) <= set(map(id, found)):
+        gc.unfreeze()
+        found = _visible((kind,))
+        gc.freeze()
+    return [each for each in found if isinstance(each, kind)]
+
+
+def _visible(kinds: tuple[type, ...]) -> list[Any]:
+    """It runs in one call of C code, since a thread that is filling a tuple fails if another one refers to that."""
+    types: set[type] = set(kinds)
+    new = list(kinds)
+    while new:
+        subclasses = set(type.__subclasses__(new.pop())) - types
+        types |= subclasses
+        new += subclasses
+    objects, again = tee(chain.from_iterable(map(gc.get_objects, [None])))
+    return list(compress(objects, map(types.__contains__, map(type, again))))

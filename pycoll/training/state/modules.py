@@ -1,0 +1,42 @@
+"""Finds the modules that hold given parameters, and with them a model's buffers and frozen layers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+from ...runtime.torch_internals.heap import instances_of
+
+
+def holders_of(parameters: Iterable[torch.Tensor]) -> list[torch.nn.Module]:
+    """The modules that have one of the parameters, or a submodule that has. Their order may differ between ranks.
+
+    It searches the heap, which takes some tens of milliseconds.
+    """
+    wanted = {id(parameter): parameter for parameter in parameters}
+    modules = instances_of(torch.nn.Module, wanted.values())
+    parents: dict[int, list[torch.nn.Module]] = {}
+    for module in modules:
+        for _, part in (*members_of(module, "_parameters"), *members_of(module, "_modules")):
+            parents.setdefault(id(part), []).append(module)
+    found: dict[int, torch.nn.Module] = {}
+    new = list(wanted)
+    while new:
+        for module in parents.pop(new.pop(), ()):
+            found[id(module)] = module
+            new.append(id(module))
+    return list(found.values())
+
+
+def outermost(modules: list[torch.nn.Module]) -> list[torch.nn.Module]:
+    """Those that are no submodule of another. Of holders_of(), these are the whole models."""
+    inner = {id(child) for module in modules for _, child in members_of(module, "_modules")}
+    return [module for module in modules if id(module) not in inner]
+
+
+def members_of(module: torch.nn.Module, kind: str) -> list[tuple[str, Any]]:
+    """The items of its "_parameters", "_buffers" or "_modules", which it lacks until its constructor has run."""
+    members = vars(module).get(kind)
+    return [] if members is None else list(members.items())
