@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable
-from itertools import chain, compress, tee
+from itertools import chain, compress
 from typing import Any
 
 
@@ -15,7 +15,7 @@ def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
     """
     older = list(older)
     found = _visible((kind, *set(map(type, older))))
-    if gc.get_freeze_count() and not set(map(id, older)) <= set(map(id, found)):
+    if not set(map(id, older)) <= set(map(id, found)) and gc.get_freeze_count():  # Counting is slow.
         gc.unfreeze()
         found = _visible((kind,))
         gc.freeze()
@@ -27,8 +27,10 @@ def _visible(kinds: tuple[type, ...]) -> list[Any]:
     types: set[type] = set(kinds)
     new = list(kinds)
     while new:
-        subclasses = set(type.__subclasses__(new.pop())) - types
+        subclasses: set[type] = set(type.__subclasses__(new.pop())) - types
         types |= subclasses
         new += subclasses
-    objects, again = tee(chain.from_iterable(map(gc.get_objects, [None])))
-    return list(compress(objects, map(types.__contains__, map(type, again))))
+    objects: list[Any] = []
+    fill = filter(None, map(objects.extend, map(gc.get_objects, [None])))
+    choose = compress(objects, map(types.__contains__, map(type, objects)))
+    return list(chain(fill, choose, iter(objects.clear, None)))
