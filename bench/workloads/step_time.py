@@ -63,7 +63,7 @@ def measure(methods: list[str], tokens: int, rounds: int, rank: int) -> dict[str
     training.start_process_group("gloo")
     models = {method: transformer() for method in methods}
     steps = {method: step_of(method, model, tokens) for method, model in models.items()}
-    steps[CHECK] = partial(Checksums(CHECK).advance, INTERVAL, list(models[BOUND].named_parameters()))
+    steps[CHECK] = partial(Checksums().advance, INTERVAL, list(models[BOUND].named_parameters()))
     torch.manual_seed(rank)
     turns = {name: lambda step=step: [step() for _ in range(STEPS)] for name, step in steps.items()}
     ms = {name: 1e3 * np.median(each) / STEPS for name, each in slowest_in_turns(comm, turns, rounds, warmup=2).items()}

@@ -43,7 +43,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         optimizer.average()  # now all ranks have the same model
 
     Ranks' models are close but never identical; :meth:`consensus_distance` measures how close. Momentum and other
-    optimizer state stay local, and so do buffers (running statistics).
+    optimizer state stay local, and so do buffers (running statistics) until :meth:`average`.
 
     Args:
         optimizer: the optimizer to wrap. Its parameters are real-valued CPU tensors.
@@ -87,9 +87,9 @@ class GossipOptimizer(ModelAveragingOptimizer):
             facts.update(
                 sync_every=sync_every, overlap=overlap, **self._take(optimizer, named_parameters, named(codec))
             )
+        self.goes_on, self._on_members = on_failure == "continue", on_members
         super().__init__(comm)
         self._overlap, self._sync_every, self._steps = overlap, sync_every, 0
-        self.goes_on, self._on_members = on_failure == "continue", on_members
         if self.goes_on:
             self._recovery = Recovery(self._comm, on_members)
         self._resume = 0  # step before which there are no exchanges any more: others are ahead
@@ -132,7 +132,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self._options.post(self.own_options)  # until the next time, so that no step waits for all ranks
 
     def average(self) -> None:
-        """Gives all ranks the mean of their parameters. Collective; an allreduce."""
+        """Gives all ranks the mean of their parameters, and rank 0's buffers. Collective; an allreduce."""
 
         def average() -> None:
             self._flat.write(self.gossip.average(self._read()))
@@ -142,6 +142,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._held.follow(is_step=False)
         self._repeat(average, self._steps + 1)
         self._held.record()
+        self._model.synchronize(lambda work: self._repeat(lambda: work(self._comm), self._steps + 1))
 
     def _repeat(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
         """Until no rank is lost in it. step: what it belongs to; it is left out if the others have done it without
@@ -169,6 +170,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self.gossip.close()
         self._comm = lineage_of(self._comm).move(comm)
         self._recovery, self._resume = Recovery(self._comm, self._on_members), 0
+        self._model.restart()
         self._rebuild()
 
     def _survivors(self, members: Collection[int]) -> Communicator | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import sys
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -14,13 +13,13 @@ import numpy as np
 from keras import ops
 
 from ..base.arguments import check_flag
-from ..base.logger import level_of_program
 from ..base.torch_versions import release_of
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument, MismatchError
+from ..runtime.environment.settings import on_divergence
 from ..runtime.messages.agreement import agreement, all_equal, extremes_of
 from ..training.gradients.warnings import warn_if_sparse
-from ..training.state.checksums import INTERVAL, Checksums
+from ..training.state.checksums import INTERVAL, divergence, rounding_of
 from .checkpoint import Saved
 from .gradients import WHO, GradientMean
 from .host_call import BACKEND, HostCall, bits_of, cond, is_traced, spec_of
@@ -116,7 +115,8 @@ class Wrapper:
         self.is_built_elsewhere = is_built_elsewhere
         self._last: tuple[dict[int, str], bool] = {}, True  # step's kinds of gradients, and whether it was eager
         self._handled: BaseException | None = None  # The program may train within an `except` block.
-        self._checksums, self._weight = Checksums(WHO), 1.0
+        self._checks, self._weight = on_divergence() != "off", 1.0
+        self._steps_before = steps_of(optimizer) if optimizer.built else None
         self._before_update, self._after_update = HostCall(), HostCall()
         self.optimizer, self._plain = optimizer, {name: getattr(optimizer, name) for name in _METHODS}
         for name in _METHODS:
@@ -234,9 +234,10 @@ class Wrapper:
             return
         if BACKEND == "jax" and sys.exc_info()[1] not in (None, self._handled):  # A fit() that fails calls it too.
             return
-        if not self.has_stepped:
-            sentence = "has averaged no gradient; if the model had trained before it was wrapped, compile it again"
-            warnings.warn(f"{WHO}: {sentence}", RuntimeWarning, level_of_program())
+        if not self.has_stepped and self._steps_before not in (None, steps_of(self.optimizer)):
+            raise Error(
+                f"{WHO}: it has stepped without averaging; compile the model again after wrapping its optimizer"
+            )
         self.synchronize(var_list, [])
 
     def _average(self, given: dict[int, Any], weights: Sequence[Any], state: Sequence[Any]) -> tuple[list[Any], Any]:
@@ -285,9 +286,9 @@ class Wrapper:
             outputs[0][...] = mean.resets
 
         def checksums() -> Any:
-            return ops.stack([ops.cast(ops.sum(bits_of(x)), "int32") for x in weights])
+            return ops.stack([_summary(x) for x in weights])
 
-        sums = cond(iteration % INTERVAL == 0, checksums, lambda: ops.zeros(len(weights), "int32"))
+        sums = cond(iteration % INTERVAL == 0, checksums, lambda: ops.zeros((len(weights), 3), "int32"))
         specs = [((), "int32"), *map(spec_of, dense.values())]
         size = ops.convert_to_tensor(join.batch_size)
         resets, *means = self._before_update(on_host, [iteration, scale, sums, size, *dense.values()], specs)
@@ -299,22 +300,34 @@ class Wrapper:
 
     def _overflows(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
         """Exchanges what is due: the replica check, `is_used` in place, and whether `gradients` overflow anywhere."""
-        is_due = step % INTERVAL == 0 and not self._mean.reset.shared and self._checksums.is_on
+        is_due = step % INTERVAL == 0 and not self._mean.reset.shared and self._checks
         is_due &= not self.replicas.join.has_idle_ranks  # Their last bits may differ until the epoch's end.
         if not is_due and is_used is None and gradients is None:
             return False
-        names = map(name_of, self.trained) if self.trained else (f"variable {i}" for i in range(len(sums)))
-        own = dict(zip(names, sums.tolist(), strict=False)) if is_due else {}
         overflows = gradients is not None and not all(np.isfinite(x).all() for x in gradients.values())
-        extremes = extremes_of(list(own.values()))
+        extremes = extremes_of(sums[:, 0].tolist() if is_due else [])
         message = np.concatenate([extremes, [overflows], np.empty(0, np.int64) if is_used is None else is_used])
         with self.replicas.explaining(f"in step {step}"):
             self._comm.allreduce(message, "max")
         if is_used is not None:
             is_used[:] = message[len(extremes) + 1 :]
         if not all_equal(message[: len(extremes)]):
-            self._checksums.report(self._comm, own)
+            with self.replicas.explaining(f"in step {step}"):
+                every = np.stack(self._comm.allgather_object(np.array(sums)))
+            self._check_rounding(every)
         return bool(message[len(extremes)])
+
+    def _check_rounding(self, every: np.ndarray) -> None:
+        """Raises MismatchError unless the ranks' summaries differ by rounding, which the epoch's end then repairs."""
+        names = list(map(name_of, self.trained)) or [f"variable {i}" for i in range(every.shape[1])]
+        is_short = any("16" in spec_of(variable)[1] for variable in self.trained)
+        values = every[..., 1:].view(np.float32)
+        # Processors also add in different orders, which the relative part allows for.
+        limits = rounding_of(2**-7 if is_short else 0) * np.nan_to_num(values[0, :, 1:])
+        is_close = np.isclose(values, values[0], 1e-5, limits, equal_nan=True).all(axis=(0, 2))
+        if parted := np.flatnonzero(~is_close & (every[..., 0] != every[0, :, 0]).any(axis=0)).tolist():
+            raise divergence(WHO, self._comm, [names[i] for i in parted], every[:, parted[0], 0].tolist())
+        self.replicas.is_rounded = True
 
     def _average_slices(self, gradient: Any, shape: Sequence[int]) -> Any:
         def on_host(indices: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -341,6 +354,16 @@ class Wrapper:
         inputs = [ops.cast(ops.convert_to_tensor(x), "float32") for x in weights]
         outputs = self._after_update(on_host, inputs, list(map(spec_of, inputs)))
         return [ops.cast(y, spec_of(x)[1]) for x, y in zip(weights, outputs, strict=True)]
+
+
+def steps_of(optimizer: Any) -> int:
+    return int(ops.convert_to_numpy(optimizer.iterations))
+
+
+def _summary(x: Any) -> Any:
+    """The bits of its checksum, and of its sum and its norm, which tell rounding from another value."""
+    x = ops.cast(ops.convert_to_tensor(x), "float32")
+    return ops.stack([ops.cast(ops.sum(bits_of(x)), "int32"), bits_of(ops.sum(x)), bits_of(ops.sqrt(ops.sum(x * x)))])
 
 
 def _identity(variable: Any) -> int:

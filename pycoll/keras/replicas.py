@@ -35,6 +35,7 @@ class Replicas:
         mean.connect(self.comm)
         self.join, self._evaluating = Join(self.comm), comm.dup()
         self.is_inside = False  # The optimizer is calling itself, or the one that it holds.
+        self.is_rounded = False  # The replica check has found that the ranks' weights differ by rounding.
         self.error: Error | None = None
         self._has_own_state = False
         self._sizes: list[int] = []  # of the trained variables, once they are known
@@ -114,13 +115,13 @@ class Replicas:
             commons, idle = zip(*self.comm.allgather_object((mean.is_common, idle_steps)), strict=True)
             moving_averages = [variable for variable in state if variable.name.endswith("_average")]
             self.equalize([*others, *([*trained, *moving_averages] if mean.reset.shared else ())], root=None)
-            if any(idle) and not mean.reset.shared:
+            if (any(idle) or self.is_rounded) and not mean.reset.shared:
                 self.equalize([*trained, *state], root=idle.index(min(idle)))
             if mean.reset.shared:
                 mean.reset.restart([keras.ops.convert_to_numpy(variable) for variable in trained])
             if not all(commons):
                 mean.share()
-        self._has_own_state = False
+        self._has_own_state = self.is_rounded = False
 
     def equalize(self, variables: Sequence[Any], *, root: int | None) -> None:
         """Gives them the root's values, or without one their means. Only those that differ are sent."""

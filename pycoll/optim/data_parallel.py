@@ -71,6 +71,8 @@ class DataParallelOptimizer(OptimizerWrapper):
         """Ends a subclass's construction: all ranks take rank 0's parameters and state. Collective."""
         self._adopt(self._parameters.add(self._parameters.named()))
         self.broadcast_state()
+        if self._comm.size == 1 and self.goes_on:  # It must know its buffers when it meets other ranks.
+            self._broadcast_model(0)
         note_first_broadcast(self._comm)
         journal().systems.add(self)
         if self._group.recovery:
@@ -172,6 +174,12 @@ class DataParallelOptimizer(OptimizerWrapper):
     @property
     def _comm(self) -> Communicator:
         return self._group.comm
+
+    def _broadcast_model(self, root: int) -> None:
+        """Overwrites parameters and buffers with rank `root`'s. Collective."""
+        given = self._parameters.to_broadcast()
+        self.broadcast(given, root)
+        self._group.model.broadcast(self._comm, [parameter for _, parameter in self._parameters.trained], given, root)
 
     def _raise_pending_loss(self) -> None:
         """Follows work that is not repeated. Otherwise the next step would recover, and use what that work has left."""

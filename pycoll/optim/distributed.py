@@ -64,8 +64,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     If each rank's loss is a mean over equally many samples, the result is that of a single process with the combined
     batch, except for the order of summation. For uneven shares, scale each rank's sum by ranks / samples in total.
 
-    Construction is collective: it checks that ranks have the same model, then broadcasts parameters and optimizer state
-    from rank 0. Buffers (running statistics) are not included; use ``optimizer.broadcast(model.buffers())``.
+    Construction is collective: it checks that ranks have the same model, then broadcasts rank 0's parameters, frozen
+    layers, buffers and optimizer state. Buffers that training changes follow rank 0's, except running statistics.
 
     Like any ``torch.optim.Optimizer``, it supports learning-rate schedulers, ``state_dict`` and closures. The wrapped
     optimizer is ``optimizer.optimizer``. Clipping (:meth:`clip_grad_norm_`, or torch's functions) and
@@ -279,11 +279,11 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             self._codec.load(comm, residuals)
 
     def broadcast_state(self, root: int = 0) -> None:
-        """Overwrites parameters, optimizer state and hyperparameters with rank `root`'s. Collective."""
+        """Overwrites the model, optimizer state and hyperparameters with rank `root`'s. Collective."""
         if self._comm.size == 1:
             return
         self._restart()
-        self.broadcast(self._parameters.to_broadcast(), root)
+        self._broadcast_model(root)
         broadcast_state_dict(self._comm, self.optimizer, root)
         if self._switch:
             self._strategy = self._switch.broadcast(root)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Collection
+from itertools import chain
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -12,11 +13,12 @@ from ..comm import Communicator
 from ..comm.world import warn_if_alone
 from ..errors import Error
 from ..runtime.membership.lineage import lineage_of
-from ..training.state.checksums import Checksums
+from ..training.state.checksums import Checksums, equalize
 from .buckets import Named
 from .checks.bypass import BypassWatch
 from .checks.divergence import OptionWatch
 from .recovery import StepRecovery
+from .shared_model import SharedModel
 
 Result = TypeVar("Result")
 
@@ -41,7 +43,9 @@ class Group:
     def __init__(self, owner: Owner, comm: Communicator, named: list[Named], recovery: StepRecovery | None) -> None:
         self.who, self.comm, self.recovery = type(owner).__name__, comm, recovery
         self._owner: Owner = weakref.proxy(owner)  # Dropping the last reference to an optimizer closes it.
-        self._checksums = Checksums(self.who)
+        self.model = SharedModel(self.who)
+        self._checksums = Checksums()
+        self.doubt_weights()  # A script may load them on one rank before the first step.
         self._options = OptionWatch(self.who, comm, owner.optimizer, self._checksums)
         self.bypass = BypassWatch(self.who, [p for _, p in named if p.requires_grad and comm.size > 1])
         self.after_round: Callable[[], None] | None = None
@@ -82,7 +86,7 @@ class Group:
         self._options.count_round(self._owner.own_options)
 
     def end_round(self) -> None:
-        """Raises MismatchError on all ranks if the checks have found that they differ."""
+        """Raises MismatchError on all ranks if their options differ."""
         self._options.wait()
         if self.recovery:
             self.recovery.end_average(self.comm)
@@ -97,11 +101,26 @@ class Group:
         mean = self.repeat(lambda: self.comm.allreduce(own.clone(), op="avg"))
         return mean[0].to(loss.dtype) if isinstance(loss, torch.Tensor) else float(mean[0])
 
+    def doubt_weights(self) -> None:
+        """Makes the next check_weights() compare them. All ranks call it."""
+        self._checksums.may_differ = self._checksums.is_on
+
+    def check_weights(self, trained: list[Named]) -> None:
+        """If the ranks' weights may differ, repairs rounding, or raises MismatchError on all. Collective."""
+        if self._checksums.may_differ and self.are_replicas:
+            self._checksums.discard()
+            self.model.note_mismatch()
+            if self.repeat(lambda: equalize(self.who, self.comm, trained)):
+                self._checksums.note_repair()
+
     def end_step(self, trained: list[Named]) -> None:
-        """The parameters have their new values."""
+        """The parameters have their new values. Collective."""
         self.bypass.end_step()
+        self.check_weights(trained)
+        if self.comm.size > 1:
+            self.model.end_step(lambda work: self.repeat(lambda: work(self.comm)))
         if self.are_replicas:
-            self._checksums.advance(1, trained)
+            self._checksums.advance(1, chain(trained, self.model.buffers()))
 
     # Other ranks.
 
@@ -117,6 +136,7 @@ class Group:
         self.recovery.start(self.comm)
         self._options.rounds = 0
         self._checksums.reset()
+        self.model.restart()
 
     def close(self) -> None:
         """Refuses further steps. The optimizer's finalizer closes the communicator."""

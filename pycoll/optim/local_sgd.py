@@ -30,8 +30,8 @@ class DiLoCo(LocalOptimizer):
         optimizer.synchronize()  # now all ranks have the same model
 
     With `fragments` and `delay` it is Streaming DiLoCo (Douillard et al., arXiv 2501.18512): parts of the model are
-    synchronized in turn, each while training continues. Inner optimizer state and buffers (running statistics) stay
-    local.
+    synchronized in turn, each while training continues. Inner optimizer state stays local, and so do running
+    statistics until :meth:`synchronize`.
 
     Args:
         optimizer: the inner optimizer. Its parameters are real-valued, and all on the CPU or on one CUDA device.

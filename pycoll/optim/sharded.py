@@ -61,7 +61,7 @@ class ShardedOptimizer(DividedOptimizer):
     keys of ``state`` are this rank's parameter shards.
 
     As in DistributedOptimizer, a parameter that gets a gradient on no rank is skipped, a closure's loss is averaged,
-    construction checks that ranks have the same model, and rank 0's parameters and state are used. A closure is
+    construction checks that ranks have the same model, and rank 0's model and state are used. A closure is
     evaluated once per step.
 
     Args:
@@ -280,11 +280,11 @@ class ShardedOptimizer(DividedOptimizer):
         return total
 
     def broadcast_state(self, root: int = 0) -> None:
-        """Overwrites parameters and hyperparameters with rank `root`'s; every rank keeps its shard of the state.
+        """Overwrites the model and hyperparameters with rank `root`'s; every rank keeps its shard of the state.
         Collective."""
         if self._comm.size == 1:
             return
-        self.broadcast(self._parameters.to_broadcast(), root)
+        self._broadcast_model(root)
         self.load_common_state(self._comm.broadcast_object(self.common_state(), root))
 
     def close(self) -> None:

@@ -41,7 +41,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
     def optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         if "optimizer" not in self.__dict__:
             self._check_torch()
-            FirstPass(self, optimizer)  # Its hooks come before those of a subclass, and so its warning before errors.
+            FirstPass(self, optimizer)  # Its hooks come before those of a subclass, and so its error before others.
         self.__dict__["optimizer"] = optimizer
 
     def _check_torch(self) -> None:

@@ -453,14 +453,18 @@ def the_inner_optimizer_of_mixed_precision_still_averages():
 
 
 def the_replica_check_names_the_tensor():
-    model = model_of(DistributedOptimizer(sgd()))
+    def train(model, factor):
+        def edit(epoch, _):
+            if epoch == 5 and RANK == SIZE - 1:
+                model.weights[-2].assign(model.weights[-2] * factor)
 
-    def edit(epoch, _):
-        if epoch == 1 and RANK == SIZE - 1:
-            model.weights[-1].assign_add([1e-3])
-
-    with pytest.warns(RuntimeWarning, match=f"diverged: '{model.weights[-1].path}' on rank {SIZE - 1}"):
         fit(model, 6, callbacks=[keras.callbacks.LambdaCallback(on_epoch_begin=edit)])
+
+    train(model := model_of(DistributedOptimizer(sgd())), 1 + 3e-7)
+    assert flat(model).size
+    model = model_of(DistributedOptimizer(sgd()))
+    with pytest.raises(Exception, match=f"diverged: '{model.weights[-2].path}' on rank {SIZE - 1}"):
+        train(model, 1.01)
 
 
 def a_dead_rank_is_named():

@@ -62,34 +62,46 @@ def test_every_bit_changes_the_checksum(dtype):
 
 
 @pytest.mark.slow
-def test_a_flipped_bit_is_reported_once_with_its_tensor_and_rank():
+def test_rounding_is_repaired_and_a_larger_difference_is_named():
     def body(comm):
         for wrap in DistributedOptimizer, ERROR_RESET, SparseLoCo, partial(DiLoCo, sync_every=20, delay=3):
             model, optimizer = make(comm, wrap)
-            assert not said(partial(train, comm, model, optimizer, 37))
+            train(comm, model, optimizer, 37)
             shared = optimizer._fragments[0].shared.data[72:] if hasattr(optimizer, "_fragments") else model[1].weight
-            if comm.rank == 1:
-                shared.data.view(-1).view(torch.int32)[5] ^= 1 << 12
-            (sentence,) = said(partial(train, comm, model, optimizer, 70))
-            assert "'1.weight' on rank 1 differs from that on the other 2 ranks" in sentence
-            assert not said(partial(train, comm, model, optimizer, 35))
+            shared.data.view(-1).view(torch.int32)[5] ^= (comm.rank == 1) << 4
+            train(comm, model, optimizer, 70)
+            assert len(set(comm.allgather_object(shared.data.numpy().tobytes()))) == 1
+            shared.data.view(-1)[5] += 0.01 * (comm.rank == 1)
+            with pytest.raises(pycoll.MismatchError, match=r"'1\.weight' on rank 1 differs from that on the other 2"):
+                train(comm, model, optimizer, 110)
             optimizer.close()
 
     run_group(3, body)
 
 
-@pytest.mark.parametrize("mode", ["raise", "off"])
-def test_the_setting_raises_or_turns_the_check_off(mode, monkeypatch):
-    monkeypatch.setenv("PYCOLL_REPLICA_CHECK", mode)
+@pytest.mark.parametrize(
+    "wrap, steps", [(DistributedOptimizer, 0), (ERROR_RESET, 0), (ShardedOptimizer, 0), (ShardedOptimizer, 3)]
+)
+def test_weights_that_one_rank_loads_are_refused_at_once(wrap, steps):
+    def body(comm):
+        model, optimizer = make(comm, wrap)
+        train(comm, model, optimizer, steps)
+        if comm.rank == 0:
+            nn.init.normal_(model[0].weight)
+        with pytest.raises(pycoll.MismatchError, match=r"have diverged: '0\.weight' on rank 1"):
+            train(comm, model, optimizer, 1)
+
+    run_group(2, body)
+
+
+def test_the_setting_turns_the_check_off(monkeypatch):
+    monkeypatch.setenv("PYCOLL_REPLICA_CHECK", "off")
 
     def body(comm):
         model, optimizer = make(comm)
         model[0].weight.data[0, 0] += comm.rank
-        if mode == "off":
-            assert not said(partial(train, comm, model, optimizer, 40))
-        else:
-            with pytest.raises(pycoll.MismatchError, match=r"have diverged: '0\.weight' on rank 1"):
-                train(comm, model, optimizer, 40)
+        train(comm, model, optimizer, 40)
+        assert not ranks_agree(comm, model)
 
     run_group(2, body)
 
@@ -150,8 +162,8 @@ def test_a_wrapper_that_is_passed_by_says_so_but_not_one_that_accumulates():
                         plain.step()
 
             assert not said(accumulate)
-            (sentence,) = said(pass_by)
-            assert "step() was not called in 16 backward passes" in sentence
+            with pytest.raises(pycoll.Error, match=r"step\(\) was not called in 16 backward passes"):
+                pass_by()
             optimizer.zero_grad()
             optimizer.close()
 

@@ -316,7 +316,7 @@ def test_other_ranks_take_over_the_mean_residual_and_other_optimizers_warn():
 
 def test_survivors_continue_with_one_model():
     def body(comm):
-        warnings.simplefilter("error", RuntimeWarning)  # The replica check would be one.
+        warnings.simplefilter("error", RuntimeWarning)
         model, optimizer = make(comm, on_failure="continue")
         first = float(model.eval()(0, 0).detach())
         for step in range(70):

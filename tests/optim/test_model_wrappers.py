@@ -1,11 +1,10 @@
-"""An optimizer warns once of a model in DistributedDataParallel or fully_shard, and of nothing else."""
+"""An optimizer refuses a model in DistributedDataParallel or fully_shard, or warns once if that only wastes traffic."""
 
 import copy
 import gc
 import sys
 import warnings
 import weakref
-from contextlib import suppress
 
 import pytest
 from support.launch import run_command, run_group
@@ -25,7 +24,7 @@ KINDS = [pycoll.DistributedOptimizer, pycoll.ShardedOptimizer, pycoll.DiLoCo, py
 
 
 def said(kind, comm, wrap, before=False, late=False):
-    """The warnings of three steps. late: the model is wrapped after one more."""
+    """The warnings of three steps, and their error. late: the model is wrapped after one more."""
     net = torch.nn.Linear(4, 4)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -35,13 +34,17 @@ def said(kind, comm, wrap, before=False, late=False):
             net(torch.ones(2, 4)).sum().backward()
             optimizer.step()
         model = model if before else wrap(net)
-        with suppress(pycoll.Error):  # The gradients were overwritten.
+        errors = []
+        try:
             for _ in range(3):
                 optimizer.zero_grad()
                 model(torch.ones(2, 4)).sum().backward()
                 optimizer.step()
+        except pycoll.InvalidArgument as error:
+            errors.append(str(error))
         optimizer.close()
-    return [str(w.message) for w in caught if w.category is UserWarning and kind.__name__ in str(w.message)]
+    assert not any("overwrites" in str(w.message) or "nothing is trained" in str(w.message) for w in caught)
+    return errors + [str(w.message) for w in caught if w.category is UserWarning and kind.__name__ in str(w.message)]
 
 
 def test_a_wrapped_model_is_named_once():

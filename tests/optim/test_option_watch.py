@@ -37,6 +37,7 @@ def test_a_scheduler_that_sees_the_loss_of_its_own_rank(kind):
         with pytest.raises(pycoll.MismatchError) as raised:
             train(optimizer, parameter, scheduler, [1.0 if comm.rank == 1 else -step for step in range(70)])
         optimizer.param_groups[0]["lr"] = 0.5
+        getattr(optimizer, "broadcast_state", lambda: None)()  # The rates have parted the replicas.
         train(optimizer, parameter, scheduler, [-100.0] * 40)  # in step again
         optimizer.own_options = {"lr"}
         optimizer.param_groups[0]["lr"] = 0.1 * (1 + comm.rank)

@@ -1,4 +1,4 @@
-"""A script may train parameters that its wrapper does not exchange. It gets one warning, and the result of 479b7b6."""
+"""A wrapper refuses to step parameters that it does not exchange."""
 
 from functools import partial
 
@@ -19,7 +19,6 @@ LOCAL += [GossipOptimizer]
 
 
 def train(comm, wrap, how):
-    """Returns the script's own parameter, whose gradient is the rank plus 1."""
     shared, own = torch.nn.Parameter(torch.ones(8, 8)), torch.nn.Parameter(torch.zeros(1), requires_grad=False)
     inner = torch.optim.SGD([shared, own] if how == "unfrozen" else [shared], RATE)
     optimizer = wrap(inner, zip("ab", inner.param_groups[0]["params"], strict=False), comm)
@@ -28,30 +27,19 @@ def train(comm, wrap, how):
         inner.add_param_group({"params": [own]})
     elif how == "appended":
         inner.param_groups[0]["params"].append(own)
-    with pytest.warns(RuntimeWarning, match=rf"rank {comm.rank}, a parameter of group \d, float32\[1\]") as caught:
-        for _ in range(STEPS):
-            optimizer.zero_grad()
-            ((comm.rank + 1) * (shared.square().mean() + own.sum())).backward()
-            optimizer.step()
-    assert [each.filename for each in caught if each.category is RuntimeWarning] == [__file__]
-    assert (shared < 1).any()
+    (shared.sum() + own.sum()).backward()
+    with pytest.raises(pycoll.InvalidArgument, match=rf"rank {comm.rank}, a parameter of group \d, float32\[1\]"):
+        optimizer.step()
+    assert own.item() == 0
     optimizer.close()
-    return own.item()
 
 
-def test_each_rank_steps_its_own_parameter():
+def test_a_parameter_that_comes_after_wrapping_is_refused():
     def body(comm):
         cases = [(wrap, how) for wrap in (pycoll.DistributedOptimizer, *LOCAL) for how in ("group", "appended")]
+        cases += [(wrap, "appended") for wrap in (pycoll.ShardedOptimizer, pycoll.PSOptimizer)]
         for wrap, how in cases + [(wrap, "unfrozen") for wrap in LOCAL]:
-            assert train(comm, wrap, how) == -STEPS * RATE * (comm.rank + 1), (wrap, how)
-
-    run_group(2, body)
-
-
-def test_shards_and_servers_do_not_train_it():
-    def body(comm):
-        for wrap in (pycoll.ShardedOptimizer, pycoll.PSOptimizer):
-            assert train(comm, wrap, "appended") == 0
+            train(comm, wrap, how)
 
     run_group(2, body)
 

@@ -273,7 +273,7 @@ def test_refusals_say_what_to_do(runs, tmp_path):
             with pytest.raises(pycoll.InvalidArgument, match=words):
                 call()
         advice = r"call pycoll\.transformers\.distribute\(trainer\)"
-        with pytest.warns(UserWarning, match=advice), pytest.raises(pycoll.Error, match=advice):
+        with pytest.raises(pycoll.Error, match=advice):
             given.train()
         with pytest.raises(pycoll.InvalidArgument, match="before its first train"):
             distribute(given)

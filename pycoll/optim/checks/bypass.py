@@ -1,13 +1,13 @@
-"""Warns if a script trains the model past its wrapper, so that the ranks never communicate."""
+"""Refuses a script that trains the model past its wrapper, so that the ranks never communicate."""
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Sequence
 
 import torch
 
+from ...errors import Error
 from ...runtime.torch_internals.ddp import remove_hooks
 from .samples import sample_of
 
@@ -58,10 +58,8 @@ class BypassWatch:
         if not pairs or any(torch.equal(then.to(now), now) for then, now in pairs):
             self._passes = _LOOKS[-1]
         elif self._passes == _LOOKS[-1]:
-            self._watched = []  # It warns once.
-            warnings.warn(
+            raise Error(
                 f"{self._who}: the weights keep changing, but step() was not called in {self._passes} backward passes, "
-                f"so each rank trains alone; call its step(), not a method of the optimizer that it wraps",
-                RuntimeWarning,
-                stacklevel=2,
+                "so each rank trains alone; call its step(), not a method of the optimizer that it wraps, or close() "
+                "it before training with another"
             )

@@ -20,7 +20,8 @@ class OptionWatch:
 
     A scheduler that follows each rank's own loss changes them on one rank alone, and no other collective would tell.
 
-    who: the optimizer's class, for messages. checksums: of weights, which go into the same hash.
+    who: the optimizer's class, for messages. checksums: of weights, which go into the same hash, and learn of a
+    difference.
     """
 
     def __init__(
@@ -29,7 +30,6 @@ class OptionWatch:
         self._who, self._comm, self._optimizer, self._checksums = who, comm, optimizer, checksums
         self.rounds = 0
         self._facts: dict[str, str] = {}
-        self._sums: dict[str, int] = {}
         self._extremes = self._flags = np.empty(0, np.int64)
         self._work: Any = None
 
@@ -54,8 +54,7 @@ class OptionWatch:
             for name in self._optimizer.defaults
             if name in group and name not in own
         }
-        self._sums = self._checksums.latest() if self._checksums else {}
-        extremes = extremes_of((self._facts, self._sums))
+        extremes = extremes_of((self._facts, self._checksums.latest() if self._checksums else {}))
         message = np.append(extremes, self._flags)
         self._extremes, self._flags = message[: len(extremes)], message[len(extremes) :]
         self._work = self._comm.allreduce(message, "max", wait=False)
@@ -81,11 +80,8 @@ class OptionWatch:
                 facts.update(self._facts)
         except MismatchError as error:
             raise MismatchError(f"{error}; if that is intended, list the option in own_options") from None
-        self._report_weights()
-
-    def _report_weights(self) -> None:
         if self._checksums:
-            self._checksums.report(self._comm, self._sums)
+            self._checksums.may_differ = True
 
 
 def _text(option: Any) -> str:

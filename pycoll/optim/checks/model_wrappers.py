@@ -1,4 +1,4 @@
-"""Warnings about torch's wrappers of a model, which trainers may add after its optimizer was built."""
+"""Errors and warnings about torch's wrappers of a model, which trainers may add after its optimizer was built."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 
+from ...errors import InvalidArgument
 from ...runtime.torch_internals.ddp import averages_any, ddp_models_of, remove_hooks, watch_ddp
 from ...runtime.torch_internals.fsdp import sharded_shapes
 
@@ -54,14 +55,14 @@ class FirstPass:
         wrapper = self._wrapper()
         self._unhook()
         if wrapper is not None and _is_distributed():
-            self._warned = _warn_of_ddp(wrapper, self._alive())
+            self._warned = _check_ddp(wrapper, self._alive())
 
     def _on_step(self, *_: Any) -> None:
         if self._stepped:  # The hook cannot be removed here, since torch is iterating over the hooks.
             return
         self._stepped, wrapper = True, self._wrapper()
         if wrapper is not None and _is_distributed():
-            _warn_of_fully_shard(wrapper, self._alive())
+            _check_fully_shard(wrapper, self._alive())
 
 
 _watchers: weakref.WeakKeyDictionary[torch.optim.Optimizer, FirstPass] = weakref.WeakKeyDictionary()
@@ -98,8 +99,8 @@ def _members_of(wrapper: torch.optim.Optimizer) -> list[int]:
     return [] if comm is None or comm.closed else comm.members
 
 
-def _warn_of_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> bool:
-    """True if it has warned."""
+def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> bool:
+    """Raises InvalidArgument if DDP spoils the gradients. True if it has warned that DDP only wastes traffic."""
     members = _members_of(wrapper)
     if not members:
         return False
@@ -109,32 +110,27 @@ def _warn_of_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor])
         except (KeyError, ValueError):  # Its group was destroyed, or is not one of torch.distributed's.
             continue
         who = type(wrapper).__name__
-        if vars(wrapper).get("_buckets"):
-            harm = f"overwrites the gradients that {who} averages"
-        elif len(members) > 1 and ranks.issuperset(members):  # Islands of DDP that meet now and then are a good use.
-            harm = f"averages all gradients over the same ranks in every step, so {who} saves no traffic"
-        else:
-            continue
-        warnings.warn(
-            f"{who}: the model is in DistributedDataParallel, which {harm}; train the model without "
-            "DistributedDataParallel, or keep it with a plain torch optimizer and compress with "
-            f"pycoll.torch.compress_hook{advice_for_trainer()}",
-            UserWarning,
-            stacklevel=2,
+        advice = (
+            "train the model without DistributedDataParallel, or keep it with a plain torch optimizer and compress "
+            f"with pycoll.torch.compress_hook{advice_for_trainer()}"
         )
-        return True
+        begin = f"{who}: the model is in DistributedDataParallel, which"
+        if vars(wrapper).get("_buckets"):
+            raise InvalidArgument(f"{begin} overwrites the gradients that {who} averages; {advice}")
+        if len(members) > 1 and ranks.issuperset(members):  # Islands of DDP that meet now and then are a good use.
+            harm = f"averages all gradients over the same ranks in every step, so {who} saves no traffic"
+            warnings.warn(f"{begin} {harm}; {advice}", UserWarning, stacklevel=2)
+            return True
     return False
 
 
-def _warn_of_fully_shard(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
+def _check_fully_shard(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
     """fully_shard replaces a model's parameters, and remembers only the shapes of the former ones."""
     if not parameters or any(parameter.grad is not None for parameter in parameters):
         return
     if Counter(parameter.shape for parameter in parameters) <= Counter(sharded_shapes()):
-        warnings.warn(
+        raise InvalidArgument(
             f"{type(wrapper).__name__}: none of its parameters has a gradient: fully_shard seems to have replaced them "
             "after the optimizer was built, so nothing is trained; build a plain torch optimizer after fully_shard, "
-            "and use the pycoll backend of torch.distributed",
-            UserWarning,
-            stacklevel=2,
+            "and use the pycoll backend of torch.distributed"
         )

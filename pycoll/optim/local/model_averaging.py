@@ -19,7 +19,8 @@ from ...training.state.checkpoint import entries_of, gather_states, states_of
 from ..broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..buckets import Named
 from ..checks.bypass import BypassWatch
-from ..parameters import check_named, check_parameters, describe, warn_of_added
+from ..parameters import check_all_known, check_named, check_parameters, describe
+from ..shared_model import SharedModel
 from ..skipped_steps import unscale
 from ..wrapper import OptimizerWrapper
 from .shards import clip_sharded_, is_dtensor, local, move_state_to_own_mesh, overwrite, position, same_shards, sharding
@@ -27,7 +28,7 @@ from .shards import clip_sharded_, is_dtensor, local, move_state_to_own_mesh, ov
 
 class ModelAveragingOptimizer(OptimizerWrapper):
     """Wraps an optimizer of each rank's own model. Construction is collective: ranks compare their models, and take
-    parameters (those that only named_parameters has, too) and optimizer state of rank 0."""
+    rank 0's parameters, buffers and optimizer state."""
 
     _takes_shards = False
 
@@ -73,10 +74,13 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     def __init__(self, comm: Communicator) -> None:
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
         self._comm = same_shards(type(self).__name__, comm, self._position)
+        self._model = SharedModel(type(self).__name__)
         if comm.size > 1:
             broadcast_model(self._comm, self._parameters() + self._outside, 0, local)
             broadcast_state_dict(self._comm, self.optimizer, 0)
             move_state_to_own_mesh(self.optimizer)
+        if comm.size > 1 or self.goes_on:
+            self._model.broadcast(self._comm, self._trained, self._parameters() + self._outside)
         note_first_broadcast(self._comm)
         self._bypass = BypassWatch(type(self).__name__, self._trained if comm.size > 1 and not self._position else [])
 
@@ -89,7 +93,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             module.reshard()
 
     def _check_parameters(self) -> None:
-        """Raises InvalidArgument for a resized parameter, and warns of trained ones that ranks do not exchange."""
+        """Raises InvalidArgument for a resized parameter, and for trained ones that ranks do not exchange."""
         who, rank = type(self).__name__, self._comm.rank
         for parameter in self._parameters():
             shape = self._shapes.get(id(parameter), parameter.shape)
@@ -99,7 +103,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
                     f"{list(parameter.shape)}; close() the {who} and build another"
                 )
         if self._comm.size > 1:
-            warn_of_added(who, rank, self.optimizer, self._known, "each rank trains its own copy")
+            check_all_known(who, rank, self.optimizer, self._known)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size})"

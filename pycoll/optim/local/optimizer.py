@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -29,7 +30,7 @@ from ...training.state.checkpoint import (
     states_of,
     warn_of_loss,
 )
-from ...training.state.checksums import Checksums
+from ...training.state.checksums import Checksums, equalize
 from ...training.state.state_dicts import VERSION
 from ..buckets import Named
 from .fragment import Fragment, OuterOptimizer, deal
@@ -73,11 +74,11 @@ class LocalOptimizer(ModelAveragingOptimizer):
                     raise InvalidArgument(
                         f'{who}: on_failure is "continue", wanted "raise" for DTensors, whose mesh cannot lose ranks'
                     )
+            self.goes_on = on_failure == "continue"
             super().__init__(ranks)
         ranks_at_start = self._comm.size
-        if on_failure == "continue":
+        if self.goes_on:
             self._comm = cast("Communicator", ContinuingCommunicator(self._comm, on_members))
-            self.goes_on = True
         self._rounds, self._steps = rounds, 0
         self._restored_parameters = False
         try:
@@ -92,8 +93,9 @@ class LocalOptimizer(ModelAveragingOptimizer):
             self._comm.close()
             raise
         self._resets = [fragment.resets for fragment in self._fragments]
-        self._checksums = Checksums(who)
+        self._checksums = Checksums()
         self._options = RoundWatch(who, self._comm, optimizer, self._checksums, self._resets)
+        self._model.keep_buffers()
         journal().systems.add(self)
 
     def _before_step(self, closure: Callable[[], Any] | None) -> None:
@@ -113,10 +115,14 @@ class LocalOptimizer(ModelAveragingOptimizer):
         every, delay = self._rounds.sync_every, self._rounds.delay
         # Without a delay, ranks would wait for the comparison's way there before their pseudo-gradients could leave.
         if (self._steps + (0 if delay else every // 2)) % every == 0:
-            self._checksums.advance(every, self._global_parameters())
+            self._checksums.advance(every, chain(self._global_parameters(), self._model.buffers()))
             self._options.post(self.own_options)
         if self._steps % every == delay:
             self._reconcile()
+            if self._comm.size > 1:
+                self._model.end_step(self._repeat)
+        if self._steps % every == delay or any(resets.replaced for resets in self._resets):
+            self._model.keep_buffers()
         for fragment, first in zip(self._fragments, self._first_launches, strict=True):
             fragment.differs = True
             since = self._steps - first
@@ -133,14 +139,32 @@ class LocalOptimizer(ModelAveragingOptimizer):
     def _reconcile(self) -> None:
         """Ends the comparison of options, and carries out the resets that it has announced. Collective."""
         self._options.wait()
+        may_differ = self._checksums.may_differ
         self._checksums.discard()
-        for fragment in self._fragments:
-            if fragment.resets.is_due:
-                fragment.resets.reconcile(self._comm)
-                fragment.forget_masks()  # The script may have pruned the model.
+        due = [fragment for fragment in self._fragments if fragment.resets.is_due]
+        for fragment in due:
+            fragment.resets.reconcile(self._comm)
+            fragment.forget_masks()  # The script may have pruned the model.
+        if may_differ and not due:
+            self._model.note_mismatch()
+            if self._repeat(self._equalize):
+                self._checksums.note_repair()
+
+    def _equalize(self, comm: Communicator) -> bool:
+        """Weights that a script has replaced since the comparison began may differ until the next one."""
+        if any(comm.allgather_object(any(resets.changed for resets in self._resets))):
+            return False
+        return equalize(type(self).__name__, comm, list(self._global_parameters()))
+
+    def _repeat(self, work: Callable[[Communicator], Any]) -> Any:
+        """Does collective work, with on_failure="continue" until no rank is lost in it."""
+        if not isinstance(self._comm, ContinuingCommunicator):
+            return work(self._comm)
+        recovery = recovery_of(self._comm)
+        return recovery.run(lambda: work(recovery.comm))
 
     def synchronize(self) -> None:
-        """Synchronizes all parameters and waits. All ranks then have the same model, and a round begins. Collective.
+        """Gives all ranks the same parameters, and rank 0's buffers. A round then begins. Collective.
 
         If ranks have stepped since the last synchronization, this ends the round early with a regular outer step, which
         changes the course of training. Otherwise the models are already identical and nothing changes, so evaluate at
@@ -165,6 +189,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for fragment in self._fragments:
             fragment.show()
             fragment.resets.watch.record()
+        self._model.synchronize(self._repeat)
+        self._model.keep_buffers()
         self._steps = 0
 
     @contextmanager
@@ -172,12 +198,15 @@ class LocalOptimizer(ModelAveragingOptimizer):
         """Inside, the model has the parameters that ranks agreed on last, to be evaluated or saved. Do not step there.
 
         Unlike synchronize(), it sends nothing and does not change the course of training. It waits for fragments in
-        flight, and keeps a copy of this rank's own parameters meanwhile.
+        flight, and keeps a copy of this rank's own parameters meanwhile. The buffers are this rank's of that time.
         """
         wait_for_fragments(self)
         self._reshard()
         with ExitStack() as stack:
             stack.callback(self._reshard)
+            is_loaded = any(resets.watch.replaced(resets.pinned) for resets in self._resets)
+            if self._steps and self._steps % self._rounds.sync_every != self._rounds.delay and not is_loaded:
+                stack.enter_context(self._model.kept_buffers())
             for fragment in self._fragments:
                 stack.enter_context(fragment.shown())
             yield
@@ -191,6 +220,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._options.wait()
         recovery_of(ranks).follow(lineage_of(ranks).move(comm))
         self._checksums.reset()
+        self._model.restart()
         for fragment in self._fragments:
             fragment.forget_masks()  # Newcomers know nothing of earlier rounds.
         return None
@@ -242,6 +272,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         own = parts[rank % len(parts)]
         self.optimizer.load_state_dict(states[rank % len(states)])
         self._steps = own["steps"]
+        self._model.drop_kept_buffers()
         self._options.receive_flags()  # Otherwise they would be taken for those of the loaded round.
         for i, (fragment, saved) in enumerate(zip(self._fragments, own["fragments"], strict=True)):
             fragment.load_state_dict(saved, residuals.get(str(i)))

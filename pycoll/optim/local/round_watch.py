@@ -36,12 +36,6 @@ class RoundWatch(OptionWatch):
         self.receive_flags()
         super().wait()
 
-    def _report_weights(self) -> None:
-        if self._checksums and any(resets.is_due for resets in self._resets):
-            self._checksums.discard()  # A script has replaced weights, and the ranks are about to agree on them.
-        else:
-            super()._report_weights()
-
     def receive_flags(self) -> None:
         """Marks the resets that are due. Errors are left to wait(), so that a state can be saved after a failure."""
         flags, self._flags = self._flags, self._flags[:0]

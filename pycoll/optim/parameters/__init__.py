@@ -50,35 +50,30 @@ def _check_storage(name: str, parameter: torch.Tensor) -> None:
         raise InvalidArgument(f"parameter '{name}' is {why}")
 
 
-def warn_of_added(who: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int], result: str) -> None:
-    """Warns of each parameter that has a gradient and whose id is not in `known`, and adds that id.
-
-    This is no error, because a script may keep such a parameter per rank, or average it itself.
-    result: what the wrapper does with it.
-    """
+def check_all_known(who: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int]) -> None:
+    """Raises InvalidArgument for a parameter that has a gradient and whose id is not in `known`."""
     for g, group in enumerate(optimizer.param_groups):
         for parameter in group["params"]:
             if id(parameter) not in known and parameter.grad is not None:
-                warnings.warn(
+                raise InvalidArgument(
                     f"{who}: on rank {rank}, a parameter of group {g}, {describe(parameter)}, was frozen or not in the "
-                    f"optimizer at construction, so {result}; if that is not intended, wrap the optimizer afterwards",
-                    RuntimeWarning,
-                    level_of_program(),
+                    "optimizer at construction, so the ranks cannot train it together; wrap the optimizer while it has "
+                    "all parameters unfrozen, and freeze them afterwards, or give a rank's own parameters to a second, "
+                    "plain optimizer"
                 )
-                known.add(id(parameter))
 
 
 def check_none_added(who: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int], groups: int) -> None:
     """For wrappers that step shards or copies of the parameters in the `groups` groups that they know.
 
-    Raises InvalidArgument for a further group, and warns of further parameters as warn_of_added() does.
+    Raises InvalidArgument for a further group, and for further parameters as check_all_known() does.
     """
     if len(optimizer.param_groups) > groups:
         raise InvalidArgument(
             f"{who}: on rank {rank}, group {groups} was added to the wrapped optimizer directly, so it cannot be "
             "stepped; add it before wrapping"
         )
-    warn_of_added(who, rank, optimizer, known, "it is not trained")
+    check_all_known(who, rank, optimizer, known)
 
 
 def warn_if_coupled(who: str, optimizer: torch.optim.Optimizer) -> None:

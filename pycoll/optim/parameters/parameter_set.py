@@ -8,7 +8,7 @@ import torch
 
 from ...errors import InvalidArgument
 from ..buckets import Named
-from . import check_named, check_parameters, describe, warn_of_added
+from . import check_all_known, check_named, check_parameters, describe
 from .hooks import owners
 
 
@@ -72,10 +72,10 @@ class ParameterSet:
             if parameter.grad is not None:
                 raise InvalidArgument(
                     f"parameter '{name}' has a gradient but was frozen when {who} was built; "
-                    "close() that one and build another after unfreezing"
+                    "freeze it after building that, or close() it and build another after unfreezing"
                 )
 
     def check_added(self, who: str, rank: int) -> None:
-        """Warns of parameters that the script has added to the wrapped optimizer directly."""
+        """Raises InvalidArgument for parameters that the script has added to the wrapped optimizer directly."""
         if not all(self.known.issuperset(map(id, group["params"])) for group in self.optimizer.param_groups):
-            warn_of_added(who, rank, self.optimizer, self.known, "its gradient is not averaged")
+            check_all_known(who, rank, self.optimizer, self.known)

@@ -69,6 +69,8 @@ class DividedOptimizer(DataParallelOptimizer):
         self._unapplied = False  # pieces have means that they were not updated with
         self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
         self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
+        self._versions = 0  # of the parameters, as the last step has left them
+        self._edits_differ = False  # since then, the script has written to parameters on some ranks only
         super().__init__(comm, on_members)
         self._timing = BucketTiming(self._codecs.compressor) if self._codecs.compressor.auto else None
         if self._timing:
@@ -164,10 +166,12 @@ class DividedOptimizer(DataParallelOptimizer):
         self._buckets.launch_rest()
         self._group.post_checks()
         entries = [entry for bucket in self._buckets for entry in bucket.entries]
-        present = np.array([*(entry.present for entry in entries), self._shards.stale, self._overflows()], np.uint8)
+        is_edited = self._versions != self._sum_of_versions()
+        flags = self._shards.stale, self._overflows(), is_edited, not is_edited
+        present = np.array([*(entry.present for entry in entries), *flags], np.uint8)
         self._comm.allreduce(present, "max")
-        *somewhere, stale, overflowed = present.tolist()
-        self._overflowed = bool(overflowed)
+        *somewhere, stale, overflowed, edited, unedited = present.tolist()
+        self._overflowed, self._edits_differ = bool(overflowed), bool(edited and unedited)
         for entry, found in zip(entries, somewhere, strict=True):
             entry.present = bool(found)
         for bucket in self._buckets:
@@ -177,6 +181,9 @@ class DividedOptimizer(DataParallelOptimizer):
         if stale and self.goes_on:
             self._refresh_copies()
         self._whole, self._unapplied = False, True
+
+    def _sum_of_versions(self) -> int:
+        return sum([parameter._version for _, parameter in self._parameters.trained])
 
     def _overflows(self) -> bool:
         """True if a GradScaler will skip this step for what is in this rank's means, and residuals must forget it."""
@@ -189,6 +196,9 @@ class DividedOptimizer(DataParallelOptimizer):
     @torch.no_grad()
     def _step(self, closure: Callable[[], Any] | None) -> Any:
         self._bring_home()
+        if self._edits_differ:
+            self._group.doubt_weights()
+        self._group.check_weights(self._parameters.trained)  # The gather would make one model of the ranks' shards.
         if self._whole:
             self._take_back()
         for bucket in self._buckets:
@@ -203,6 +213,7 @@ class DividedOptimizer(DataParallelOptimizer):
                 entry.parameter.grad = None
         self._buckets.is_averaged = False
         self._group.end_step(self._parameters.trained)
+        self._versions = self._sum_of_versions()
         self._forget()
         compressor = self._codecs.compressor
         compressor.count_step()

@@ -370,8 +370,8 @@ def imposed_codec() -> str | None:
 
 
 def on_divergence() -> str:
-    """What diverged replicas cause: "warn", "raise" or "off". Raises InvalidArgument."""
-    return variables.choice("PYCOLL_REPLICA_CHECK", ("warn", "raise", "off"), {"0": "off", "1": "warn"}) or "warn"
+    """What diverged replicas cause: "raise" or "off". Raises InvalidArgument."""
+    return variables.choice("PYCOLL_REPLICA_CHECK", ("raise", "off"), {"0": "off", "1": "raise"}) or "raise"
 
 
 def named_mpi_library() -> str:

@@ -1,33 +1,35 @@
-"""Checksums of weights that should be bitwise equal on all ranks, and the report when they are not."""
+"""Checksums of weights that should be bitwise equal on all ranks, and what follows when they are not."""
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from ...base.logger import counted, level_of_program, named_ranks
+from ...base.logger import counted, named_ranks
 from ...comm import Communicator
 from ...errors import MismatchError
 from ...runtime.environment.settings import on_divergence
+from ...runtime.messages.agreement import all_equal, extremes_of
 
 if TYPE_CHECKING:
     import torch
 
 INTERVAL = 32  # Steps from one comparison of ranks to the next.
+_LONGEST_INTERVAL = 1024  # Each repair sends whole tensors, so it doubles the interval, up to this.
 
 
 class Checksums:
     """The latest checksums of this rank. An OptionWatch compares them in the message that it sends anyway."""
 
-    def __init__(self, who: str) -> None:
-        self._who, self._mode = who, on_divergence()
+    def __init__(self) -> None:
+        self.is_on = on_divergence() != "off"
         self.reset()
 
     def reset(self) -> None:
         """All ranks call it at the same step, so that new ones count as the others do."""
-        self.is_on = self._mode != "off"
+        self.may_differ = False  # All ranks know that the tensors must be compared.
+        self._interval = INTERVAL
         self._steps = 1  # The checksums are then ready in the step before a comparison.
         self._names: list[str] = []
         self._sums: torch.Tensor | None = None
@@ -35,47 +37,91 @@ class Checksums:
     def advance(self, steps: int, named: Iterable[tuple[str, torch.Tensor]]) -> None:
         """Counts steps, and takes new checksums of these tensors when they are due. Does not wait for a device."""
         self._steps += steps
-        if not self.is_on or self._steps < INTERVAL:
-            return
-        import torch
-
-        self._steps = 0
-        sums = {name: _checksum(tensor.detach()) for name, tensor in named}
-        self._names, self._sums = list(sums), torch.stack(list(sums.values())) if sums else None
+        if self.is_on and self._steps >= self._interval:
+            self._steps = 0
+            self._names, self._sums = _checksums(named)
 
     def latest(self) -> dict[str, int]:
         """By the tensors' names."""
         return {} if self._sums is None else dict(zip(self._names, self._sums.tolist(), strict=True))
 
     def discard(self) -> None:
-        """The latest ones are known to differ for a good reason."""
-        self._sums = None
+        """The latest ones have served."""
+        self._sums, self.may_differ = None, False
 
-    def report(self, comm: Communicator, sums: dict[str, int]) -> None:
-        """Warns once, or raises MismatchError, on all ranks. Collective. sums: what this rank has sent a hash of."""
-        every = comm.allgather_object(sums)
-        differing = [name for name in every[0] if len({each.get(name) for each in every}) > 1]
-        self.discard()
-        if not differing:
-            return
-        values = [each.get(differing[0]) for each in every]
-        usual = Counter(values).most_common(1)[0][0]  # A tie goes to the lowest rank.
-        odd = named_ranks(comm.world_rank(rank) for rank, value in enumerate(values) if value != usual)
-        more = f", and {counted(len(differing) - 1, 'other tensor')} too" if differing[1:] else ""
-        sentence = (
-            f"{self._who}: the ranks' models have diverged: '{differing[0]}' on {odd} differs from that on the other "
-            f"{counted(values.count(usual), 'rank')}{more} (see docs/optimizers.md#replica-check)"
-        )
-        if self._mode == "raise":
-            raise MismatchError(sentence)
-        self.is_on = False
-        warnings.warn(sentence, RuntimeWarning, level_of_program())
+    def note_repair(self) -> None:
+        """equalize() has sent tensors."""
+        self._interval = min(2 * self._interval, _LONGEST_INTERVAL)
+
+
+def equalize(who: str, comm: Communicator, named: Sequence[tuple[str, torch.Tensor]]) -> bool:
+    """Gives all ranks rank 0's values where they differ by rounding, and returns whether any did. Collective.
+
+    Raises MismatchError on all ranks if a tensor differs by more.
+    """
+    _, sums = _checksums((str(i), tensor) for i, (_, tensor) in enumerate(named))
+    own = [] if sums is None else sums.tolist()
+    if all_equal(comm.allreduce(extremes_of(own), "max")):
+        return False
+    by_tensor = list(zip(*comm.allgather_object(own), strict=True))
+    far = [i for i, values in enumerate(by_tensor) if len(set(values)) > 1 and not _repair(comm, named[i][1].detach())]
+    if parted := sorted(set().union(*comm.allgather_object(far))):
+        raise divergence(who, comm, [named[i][0] for i in parted], by_tensor[parted[0]])
+    return True
+
+
+def divergence(
+    who: str,
+    comm: Communicator,
+    names: Sequence[str],
+    values: Sequence[object],
+    advice: str = "load or edit weights on all ranks alike, or before the optimizer is wrapped",
+) -> MismatchError:
+    """The error for tensors that differ. values: each rank's checksum of the first one."""
+    usual = Counter(values).most_common(1)[0][0]  # A tie goes to the lowest rank.
+    odd = named_ranks(comm.world_rank(rank) for rank, value in enumerate(values) if value != usual)
+    more = f", and {counted(len(names) - 1, 'other tensor')} too" if names[1:] else ""
+    return MismatchError(
+        f"{who}: the ranks' models have diverged: '{names[0]}' on {odd} differs from that on the other "
+        f"{counted(values.count(usual), 'rank')}{more}; {advice} (see docs/optimizers.md#replica-check)"
+    )
+
+
+def rounding_of(epsilon: float) -> float:
+    """The share of a tensor's magnitude by which rounding may part replicas. epsilon: of its type.
+
+    1e-4 is a last bit of float32 in each step of the longest interval. A type of 16 bits is rounded from float32, so
+    that its own last bit seldom differs.
+    """
+    return max(1e-4, 2 * epsilon)
+
+
+def _repair(comm: Communicator, tensor: torch.Tensor) -> bool:
+    """Takes rank 0's values if they are close to this rank's, and says so. Collective."""
+    import torch
+
+    first = tensor.clone(memory_format=torch.contiguous_format)
+    comm.broadcast(first, 0)
+    limit = rounding_of(torch.finfo(first.dtype).eps) * first.abs().nan_to_num(0, 0).max().item()
+    is_close = torch.allclose(tensor, first, rtol=0, atol=limit, equal_nan=True)
+    if is_close:
+        tensor.data.copy_(first)
+    return is_close
+
+
+def _checksums(named: Iterable[tuple[str, torch.Tensor]]) -> tuple[list[str], torch.Tensor | None]:
+    """The names, and their checksums on the first tensor's device."""
+    import torch
+
+    by_name = {name: _checksum(tensor.detach()) for name, tensor in named}
+    sums = list(by_name.values())
+    return list(by_name), torch.stack([each.to(sums[0].device) for each in sums]) if sums else None
 
 
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     """The sum of the elements' bits as integers, with overflow. It is exact, so its order does not matter."""
     import torch
 
-    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    word = {2: torch.int16, 4: torch.int32, 8: torch.int64}[real.element_size()]
+    real = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    word = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[real.element_size()]
     return real.view(word).sum(dtype=word).long()

@@ -41,7 +41,7 @@ class EqualTensors:
 
     def broadcast(self, comm: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:
         """Has the result of send(tensors). Collective. comm: needs only an allreduce() of NumPy's arrays."""
-        large = [each for each in tensors if _is_plain(each) and each.nbytes >= _LEAST_TENSOR]
+        large = [each for each in tensors if is_plain(each) and each.nbytes >= _LEAST_TENSOR]
         sizes, done = tuple(each.nbytes for each in large), []
         if sum(sizes) >= _LEAST:
             history = self._histories.setdefault(sizes, _History())
@@ -107,6 +107,7 @@ def digest_of(tensor: torch.Tensor) -> int:
     return block_digest(np.array(digests, np.uint64).view(np.uint8))
 
 
-def _is_plain(tensor: torch.Tensor) -> bool:
+def is_plain(tensor: torch.Tensor) -> bool:
+    """Whether digest_of() takes it."""
     is_strided = type(tensor.detach()) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_quantized
     return is_strided and (tensor.is_cpu or tensor.is_cuda)

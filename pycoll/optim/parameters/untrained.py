@@ -1,0 +1,89 @@
+"""What a model has besides the parameters that its optimizer trains: buffers and frozen layers."""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+
+from ...training.state.modules import holders_of, members_of, outermost
+
+#: A module's list of the names that DistributedDataParallel leaves to each rank.
+IGNORED = "_ddp_params_and_buffers_to_ignore"
+
+
+@dataclass(frozen=True)
+class Entry:
+    """An attribute of a module, to which a script may assign another tensor.
+
+    trainable: the ids of parameters in the same layer that require a gradient, but were not given to the wrapper.
+    Another optimizer may train such a layer, on each rank alone.
+    """
+
+    name: str
+    module: weakref.ref[torch.nn.Module]
+    attribute: str
+    is_buffer: bool
+    trainable: frozenset[int]
+
+    @property
+    def tensor(self) -> torch.Tensor | None:
+        return getattr(self.module(), self.attribute, None)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether it is a buffer of the layers that the ranks train together."""
+        return self.is_buffer and not self.trainable
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it is a running statistic, such as BatchNorm's. No step both changes and reads one."""
+        return self.is_buffer and hasattr(self.module(), "track_running_stats")
+
+    @property
+    def is_only_written(self) -> bool:
+        """Whether it is a running statistic in training mode, which has no effect on a gradient."""
+        return self.is_running and getattr(self.module(), "training", False)
+
+
+def find_untrained(trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor]) -> dict[str, Entry]:
+    """The entries of the modules around the `given` parameters, without those of given parameters that are trained.
+
+    A key is the way from a given parameter to the entry. So it is the same on a rank that has a further module around
+    its model, as torch.compile makes one.
+    """
+    numbers = {id(parameter): i for i, parameter in enumerate(given)}
+    skipped = {id(each) for each in (*trained, *(each for each in given if each.requires_grad))}
+    holders = holders_of(given)
+    holder_ids, paths, ignored = set(map(id, holders)), {}, set()
+    for model in outermost(holders):
+        for path, module in model.named_modules():
+            paths[id(module)] = path
+            ignored |= {_join(path, name) for name in vars(module).get(IGNORED, ())}
+
+    def entries_of(module: torch.nn.Module, trainable: frozenset[int]) -> Iterator[Entry]:
+        for kind in ("_parameters", "_buffers"):
+            for attribute, tensor in members_of(module, kind):
+                name, is_buffer = _join(paths.get(id(module), ""), attribute), kind == "_buffers"
+                if name not in ignored and (is_buffer or (tensor is not None and id(tensor) not in skipped)):
+                    own = frozenset([id(tensor)] if not is_buffer and tensor.requires_grad else [])
+                    yield Entry(name, weakref.ref(module), attribute, is_buffer, trainable or own)
+
+    found: list[tuple[str, Entry]] = []
+    for holder in holders:
+        start = min((numbers[id(each)], name) for name, each in holder.named_parameters() if id(each) in numbers)
+        found += [(f"{start} {entry.attribute}", entry) for entry in entries_of(holder, frozenset())]
+        for name, layer in members_of(holder, "_modules"):
+            if layer is not None and id(layer) not in holder_ids:
+                trainable = frozenset(id(each) for each in layer.parameters() if each.requires_grad)
+                for path, module in layer.named_modules(prefix=name):
+                    found += [(f"{start} {path}.{entry.attribute}", entry) for entry in entries_of(module, trainable)]
+    counts = Counter(key for key, _ in found)  # Ranks could not tell two like modules around one layer apart.
+    return {key: entry for key, entry in found if counts[key] == 1}
+
+
+def _join(path: str, name: str) -> str:
+    return f"{path}.{name}" if path else name

@@ -1,0 +1,211 @@
+"""Keeps a model's buffers and frozen layers equal on all ranks, as DistributedDataParallel does.
+
+All start as rank 0's. The first step compares them, and later the replica check covers the buffers. Only a buffer that
+has been found to differ is broadcast after each step, so a model without one pays nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+
+from ..base.device_arrays import lacks_storage
+from ..comm import Communicator
+from ..runtime.environment.settings import on_divergence
+from ..runtime.messages.agreement import all_equal, extremes_of
+from ..runtime.torch_internals.heap import instances_of
+from ..training.state.checksums import divergence
+from ..training.state.equal_tensors import digest_of, is_plain
+from .broadcast import broadcast_tensors
+from .buckets import Named
+from .local.shards import is_dtensor, local
+from .parameters.untrained import IGNORED, Entry, find_untrained
+
+#: Does collective work on the optimizer's communicator, again if a rank is lost in it, and returns its result.
+Repeat = Callable[[Callable[[Communicator], Any]], Any]
+
+
+class _Contents(NamedTuple):
+    kind: str  # It has the type and the shape.
+    digest: object
+
+
+class SharedModel:
+    """What only some ranks have, or have in another shape, stays each rank's own."""
+
+    def __init__(self, who: str) -> None:
+        self._who, self._checks = who, on_divergence() != "off"
+        self._entries: dict[str, Entry] = {}
+        self._meshes: list[object] = []
+        self._at_start: dict[str, _Contents] = {}
+        self._kept: list[tuple[Entry, torch.Tensor]] = []
+        # These are the same on all ranks.
+        self._changing: list[str] = []  # These buffers are broadcast after each step.
+        self._suspects: dict[str, _Contents] = {}  # These frozen tensors differed in the first step.
+        self._is_due = self._is_first = False
+
+    def broadcast(
+        self, comm: Communicator, trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor], root: int = 0
+    ) -> None:
+        """Finds the model of the `given` parameters, and overwrites the rest of it with rank `root`'s. Collective."""
+        self._entries = find_untrained(trained, given)
+        self._meshes = list({getattr(each, "device_mesh", None) for each in given})
+        own, differing = self._compare(comm, self._entries)
+        keys = [key for key in differing if not self._entries[key].trainable]
+        frozen = [self._entries[key].tensor for key in keys if not self._entries[key].is_buffer]
+        broadcast_tensors(comm, [each for each in frozen if each is not None], root, local)
+        self._send(comm, [key for key in keys if self._entries[key].is_buffer], root)
+        self._at_start = own | {key: differing[key][root] for key in keys}
+        self.restart()
+        self._is_due = bool(own)
+
+    def restart(self) -> None:
+        """Makes the next step a first one, as it is for a newcomer."""
+        self._changing, self._suspects = [], {}
+        self._is_due = self._is_first = True
+
+    def buffers(self) -> Iterator[Named]:
+        """Those that should be equal between steps, for the replica check."""
+        for key, entry in sorted(self._entries.items()):
+            if entry.is_shared and not entry.is_only_written and (memory := self._memory(entry)) is not None:
+                yield key, memory
+
+    def note_mismatch(self) -> None:
+        """The replica check has told all ranks that something may differ."""
+        self._is_due |= bool(self._entries)
+
+    def end_step(self, repeat: Repeat) -> None:
+        """Broadcasts the buffers that training changes. Collective.
+
+        Raises MismatchError on all ranks if frozen layers differ.
+        """
+        if self._suspects:
+            self._check_suspects(repeat)
+        if self._is_due:
+            self._share(repeat, with_statistics=False)
+        elif self._changing:
+            repeat(lambda comm: self._send(comm, self._changing))
+
+    def synchronize(self, repeat: Repeat) -> None:
+        """As end_step(), and gives all ranks rank 0's running statistics too. Collective."""
+        if self._is_due or self._entries:
+            self._share(repeat, with_statistics=True)
+        if self._suspects:
+            self._check_suspects(repeat)
+
+    def keep_buffers(self) -> None:
+        """Copies those that training changes, for kept_buffers()."""
+        entries = (entry for key, entry in self._entries.items() if entry.is_running or key in self._changing)
+        self._kept = self._copies(entry for entry in entries if entry.is_shared)
+
+    def drop_kept_buffers(self) -> None:
+        """They belong to weights that are gone."""
+        self._kept = []
+
+    @contextmanager
+    def kept_buffers(self) -> Iterator[None]:
+        """Inside, the model has the buffers of the last keep_buffers()."""
+        present = self._copies(entry for entry, _ in self._kept)
+        for entry, values in self._kept:
+            self._write(entry, values)
+        try:
+            yield
+        finally:
+            for entry, values in present:
+                self._write(entry, values)
+
+    def _copies(self, entries: Iterable[Entry]) -> list[tuple[Entry, torch.Tensor]]:
+        return [(entry, memory.clone()) for entry in entries if (memory := self._memory(entry)) is not None]
+
+    def _share(self, repeat: Repeat, *, with_statistics: bool) -> None:
+        def work(comm: Communicator) -> Any:
+            keys = [key for key, entry in self._entries.items() if entry.is_shared or self._is_first]
+            own, differing = self._compare(comm, keys, with_statistics=with_statistics)
+            self._send(comm, [key for key in differing if self._entries[key].is_shared])
+            return own, differing
+
+        own, differing = repeat(work)
+        self._suspects |= {key: own[key] for key in differing if self._checks and not self._entries[key].is_shared}
+        changing = (key for key in differing if self._entries[key].is_shared and not self._entries[key].is_running)
+        self._changing = sorted({*self._changing, *changing} & self._entries.keys())
+        self._is_due = self._is_first = False
+
+    def _check_suspects(self, repeat: Repeat) -> None:
+        """Raises for a tensor that some rank still has as it was at the start, and that no rank trains or updates."""
+        suspects, self._suspects = self._suspects, {}
+        tensors = (entry.tensor for key, entry in self._entries.items() if key in suspects)
+        optimizers = instances_of(torch.optim.Optimizer, (each for each in tensors if each is not None))
+        held = {id(p) for each in optimizers for group in vars(each).get("param_groups", ()) for p in group["params"]}
+        own = {}
+        for key, before in suspects.items():
+            if (
+                (entry := self._entries.get(key))
+                and (now := self._contents(entry)) == before
+                and not entry.trainable & held
+            ):
+                own[key] = now, now == self._at_start.get(key, now)
+
+        def work(comm: Communicator) -> None:
+            every = comm.allgather_object(own)
+            shared = [key for key in own if all(key in each for each in every)]
+            if parted := [key for key in shared if any(each[key][1] for each in every)]:
+                advice = (
+                    "the optimizer does not train it, so freeze and load it before wrapping the optimizer, or list it "
+                    f"in the model's {IGNORED} if each rank has its own"
+                )
+                names = [self._entries[key].name for key in parted]
+                raise divergence(self._who, comm, names, [each[parted[0]][0] for each in every], advice)
+
+        repeat(work)
+
+    def _compare(
+        self, comm: Communicator, keys: Iterable[str], *, with_statistics: bool = True
+    ) -> tuple[dict[str, _Contents], dict[str, list[_Contents]]]:
+        """This rank's contents, and those of all ranks where they differ. Drops the entries that do not match."""
+        own = {key: self._contents(self._entries[key], with_statistics=with_statistics) for key in sorted(keys)}
+        if all_equal(comm.allreduce(extremes_of(own), "max")):
+            return own, {}
+        every = comm.allgather_object(own)
+        for key in [key for key in own if any(key not in each or each[key].kind != own[key].kind for each in every)]:
+            del own[key], self._entries[key]
+        by_key = {key: [each[key] for each in every] for key in own}
+        return own, {key: all_ for key, all_ in by_key.items() if len({each.digest for each in all_} - {None}) > 1}
+
+    def _contents(self, entry: Entry, *, with_statistics: bool = True) -> _Contents:
+        if (memory := self._memory(entry)) is None:
+            return _Contents("", None)
+        kind = f"{memory.dtype}{list(memory.shape)}"
+        if entry.is_only_written and not with_statistics:
+            return _Contents(kind, None)
+        return _Contents(kind, digest_of(memory) if memory.numel() > 1 else repr(memory.tolist()))
+
+    def _memory(self, entry: Entry) -> torch.Tensor | None:
+        """None unless it has elements of which all ranks hold the same ones."""
+        tensor = entry.tensor
+        if tensor is None or torch.nn.parameter.is_lazy(tensor):
+            return None
+        if is_dtensor(tensor) and getattr(tensor, "device_mesh", None) not in self._meshes:
+            return None
+        memory = local(tensor)
+        return memory if is_plain(memory) and not lacks_storage(memory) else None
+
+    def _send(self, comm: Communicator, keys: list[str], root: int = 0) -> None:
+        """Broadcasts buffers in one message, which has their shapes, since a cache may grow on one rank alone."""
+        if not keys:
+            return
+        memories = (self._memory(self._entries[key]) for key in keys if comm.rank == root)
+        sent = comm.broadcast_object([each if each is None else each.to("cpu", copy=True) for each in memories], root)
+        for key, values in zip(keys, sent, strict=True):
+            if comm.rank != root and values is not None:
+                self._write(self._entries[key], values)
+
+    @torch.inference_mode()
+    def _write(self, entry: Entry, values: torch.Tensor) -> None:
+        """Autograd is not told, since a graph that the script has retained may have saved the buffer."""
+        memory = self._memory(entry)
+        if memory is not None and (memory.dtype, memory.shape) == (values.dtype, values.shape):
+            distinct = tuple(slice(None if stride else 1) for stride in memory.stride())  # It may be expanded.
+            memory.data[distinct].copy_(values[distinct])
