@@ -13,10 +13,10 @@ from ..base.logger import level_of_program
 from ..errors import InvalidArgument, MismatchError
 from . import metrics
 from .files import leave_one_writer
-from .held import held_by, report_layers, warn
+from .held import check_layers, check_losses, held_by
 from .host_call import BACKEND
 from .join import note_batch_sizes
-from .optimizer import Wrapper, wrapper_of
+from .optimizer import Wrapper, steps_of, wrapper_of
 
 
 class SyncCallback(keras.callbacks.Callback):
@@ -82,7 +82,7 @@ class SyncCallback(keras.callbacks.Callback):
 
     def _start(self, model: Any, epoch: int) -> None:
         with self._replicas.explaining("starting to train"):
-            every = self._comm.allgather_object((epoch, _steps_of(self._wrappers[0].optimizer)))
+            every = self._comm.allgather_object((epoch, steps_of(self._wrappers[0].optimizer)))
         if odd := next((rank for rank, each in enumerate(every) if each[0] != every[0][0]), 0):
             raise MismatchError(
                 f"SyncCallback: the first epoch is {every[odd][0]} on rank {odd}, but {every[0][0]} on rank 0; pass "
@@ -90,10 +90,10 @@ class SyncCallback(keras.callbacks.Callback):
             )
         layers = [each for each in self._held.values() if isinstance(each, keras.Layer)]
         if self._comm.size > 1:
-            report_layers(self._comm, layers, is_resumed=every[0][1] > 0)
+            check_losses(model)
+            check_layers(self._comm, layers, is_resumed=every[0][1] > 0)
         self._plain = {path: x for path, x in self._held.items() if not (isinstance(x, keras.Layer) or wrapper_of(x))}
-        self._plain_steps = {path: _steps_of(x) for path, x in self._plain.items()}
-        self._report_plain([path for path in self._plain if not path.endswith(".optimizer")])  # Those may be unused.
+        self._plain_steps = {path: steps_of(x) for path, x in self._plain.items()}
         normalizations = [each for each in layers if isinstance(each, keras.layers.Normalization)]
         before = [x.tobytes() for each in normalizations for x in each.get_weights()]
         for wrapper in self._wrappers:
@@ -106,24 +106,28 @@ class SyncCallback(keras.callbacks.Callback):
             model.test_function = model.predict_function = None
             model.make_train_function(force=True)
 
-    def _report_plain(self, paths: list[str]) -> None:
-        for path in paths if self._comm.size > 1 else ():
-            del self._plain[path]
-            warn(f"{path} is a plain optimizer, so the ranks' weights will differ; wrap it in DistributedOptimizer")
+    def _check_plain(self) -> None:
+        """Raises InvalidArgument for an optimizer that is not wrapped, and has stepped."""
+        for path, optimizer in self._plain.items() if self._comm.size > 1 else ():
+            if steps_of(optimizer) != self._plain_steps[path]:
+                raise InvalidArgument(
+                    f"SyncCallback: {path} is a plain optimizer, so the ranks' weights differ; wrap it in "
+                    "DistributedOptimizer"
+                )
 
     def _end_training_loop(self) -> None:
         self._is_due, model = False, self.model
         idle_steps = self._finish_with_others(model) if self._comm.size > 1 else 0
         for wrapper in self._wrappers:
             wrapper.synchronize(model.trainable_weights, model.non_trainable_weights, idle_steps)
-        self._report_plain([path for path, x in self._plain.items() if _steps_of(x) != self._plain_steps[path]])
+        self._check_plain()
         with self._replicas.explaining("at the end of an epoch"):
             self._results = metrics.combine(model, self._comm, may_be_same=False)
 
     def _finish_with_others(self, model: Any) -> int:
         """Takes the steps that other ranks still have, and counts them. Several optimizers may come in any order."""
         for wrapper in self._wrappers:  # JAX may still be running the last step.
-            _steps_of(wrapper.optimizer)
+            steps_of(wrapper.optimizer)
         asked, steps = dict.fromkeys(self._wrappers), 0
         while asked:
             for wrapper, work in list(asked.items()):
@@ -185,10 +189,6 @@ class SyncCallback(keras.callbacks.Callback):
         with self._replicas.explaining("at the end of training"):
             if any(every := self._comm.allgather_object(restores)) and not all(every):
                 self._replicas.equalize(self.model.weights, root=every.index(True))
-
-
-def _steps_of(optimizer: Any) -> int:
-    return int(keras.ops.convert_to_numpy(optimizer.iterations))
 
 
 @functools.cache

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import warnings
 import zlib
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ import keras
 
 from ..base.logger import level_of_program
 from ..comm import Communicator
+from ..errors import InvalidArgument, MismatchError
 
 
 def held_by(thing: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
@@ -32,20 +32,38 @@ def warn(sentence: str) -> None:
     warnings.warn(f"SyncCallback: {sentence}", RuntimeWarning, level_of_program())
 
 
-def report_layers(comm: Communicator, layers: list[Any], *, is_resumed: bool) -> None:
-    """Warns of synchronized BatchNorm, and of layers that the ranks have adapted to different data. Collective."""
+def check_layers(comm: Communicator, layers: list[Any], *, is_resumed: bool) -> None:
+    """Refuses synchronized BatchNorm, and layers that the ranks have adapted to different data. Collective.
+
+    A Normalization only causes a warning, since all ranks take rank 0's.
+    """
     adapted = [layer for layer in layers if hasattr(layer, "adapt")]
-    every = comm.allgather_object([zlib.crc32(pickle.dumps(_adapted_state(layer))) for layer in adapted])
+    every = comm.allgather_object([zlib.crc32(repr(_adapted_state(layer)).encode()) for layer in adapted])
     for layer, checksums in zip(adapted, zip(*every, strict=False), strict=False):
-        is_normalization = isinstance(layer, keras.layers.Normalization)
-        if len(set(checksums)) > 1 and not (is_normalization and is_resumed):
-            result = "all take rank 0's statistics" if is_normalization else "they compute different functions"
-            warn(f"the ranks have adapted {layer.name} to different data, so {result}; adapt it to the same on all")
+        if len(set(checksums)) > 1:
+            begin, advice = f"the ranks have adapted {layer.name} to different data", "adapt it to the same on all"
+            if not isinstance(layer, keras.layers.Normalization):
+                raise MismatchError(f"SyncCallback: {begin}, so they compute different functions; {advice}")
+            if not is_resumed:
+                warn(f"{begin}, so all take rank 0's statistics; {advice}")
     for layer in layers:
-        if isinstance(layer, keras.layers.BatchNormalization) and layer.synchronized:
-            warn(f"{layer.name} has synchronized=True, but each rank normalizes by its own batch")
+        if isinstance(layer, keras.layers.BatchNormalization) and layer.synchronized and layer.trainable:
+            raise InvalidArgument(
+                f"SyncCallback: {layer.name} has synchronized=True, but each rank normalizes by its own batch; pass "
+                "synchronized=False, or use GroupNormalization"
+            )
+
+
+def check_losses(model: Any) -> None:
+    """Raises InvalidArgument for a loss that adds up its batch, since the ranks' gradients are averaged."""
+    for loss in keras.tree.flatten(getattr(model, "loss", None)):
+        if isinstance(loss, keras.Loss) and loss.reduction in ("sum", "none", None):
+            raise InvalidArgument(
+                f"SyncCallback: the loss {loss.name} has reduction={loss.reduction!r}, but the ranks' gradients are "
+                "averaged; use the default reduction, and pass the batch size of all ranks as loss_weights"
+            )
 
 
 def _adapted_state(layer: Any) -> Any:
     words = list(map(str, layer.get_vocabulary())) if hasattr(layer, "get_vocabulary") else None
-    return words, repr(getattr(layer, "bin_boundaries", None)), [x.tobytes() for x in layer.get_weights()]
+    return words, repr(getattr(layer, "bin_boundaries", None)), [zlib.crc32(x.tobytes()) for x in layer.get_weights()]

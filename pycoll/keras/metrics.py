@@ -11,7 +11,7 @@ import keras
 import numpy as np
 
 from ..comm import Communicator
-from .held import warn
+from ..errors import InvalidArgument
 
 Results = dict[str, tuple[Any, Any]]  # by name: this rank's own value, and that of all ranks
 
@@ -29,9 +29,13 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
         sums = np.split(comm.allreduce(flat), np.cumsum([x.size for x in values])[:-1])
         overwritten = {id(x): metric for metric in overwriting(model.metrics) for x in metric.variables}
         for variable, value, total in zip(variables, values, sums, strict=True):
-            total = total if variable.aggregation == "sum" and id(variable) not in overwritten else total / comm.size
-            if id(variable) in overwritten and variable.aggregation == "sum" and not np.allclose(total, value):
-                warn(f"the metric {overwritten[id(variable)].name} does not add up, so it is the mean of the ranks'")
+            is_sum, metric = variable.aggregation == "sum", overwritten.get(id(variable))
+            total = total if is_sum and metric is None else total / comm.size
+            if is_sum and metric is not None and not all(comm.allgather_object(np.allclose(total, value.ravel()))):
+                raise InvalidArgument(
+                    f"the metric {metric.name} does not add up, so it cannot be combined over ranks; leave it out, or "
+                    'make its variables with add_variable(aggregation="mean") to get the mean of the ranks\' values'
+                )
             variable.assign(total.reshape(value.shape).astype(value.dtype))
     return {name: (own[name], value) for name, value in _results(model).items()}
 

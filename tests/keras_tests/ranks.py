@@ -420,24 +420,32 @@ def only_metrics_that_add_are_summed():
         def update_state(self, y, _, sample_weight=None):
             self.value.assign(keras.ops.maximum(self.result(), keras.ops.max(y)))
 
-    model = model_of(DistributedOptimizer(sgd()), metrics=[Count(), Largest()])
-    with pytest.warns(RuntimeWarning, match="the metric largest does not add up"):
-        history = model.fit(
-            TOKENS[0, 0], np.full((BATCH, 1), RANK, "f4"), verbose=0, callbacks=[SyncCallback()]
-        ).history
-    assert (history["count"], history["largest"]) == ([BATCH * SIZE], [(SIZE - 1) / 2])
+    def history(metric):
+        model = model_of(DistributedOptimizer(sgd()), metrics=[metric])
+        return model.fit(TOKENS[0, 0], np.full((BATCH, 1), RANK, "f4"), verbose=0, callbacks=[SyncCallback()]).history
+
+    assert history(Count())["count"] == [BATCH * SIZE]
+    with pytest.raises(pycoll.InvalidArgument, match="the metric largest does not add up"):
+        history(Largest())
 
 
 def what_differs_is_reported_by_name():
-    buckets = layers.Discretization([float(RANK)], name="buckets")
-    norm = layers.BatchNormalization(synchronized=BACKEND == "tensorflow", name="norm")
-    model = model_of(DistributedOptimizer(sgd()), more=[norm])
-    vars(model)["extras"] = {"buckets": buckets, "critic": [sgd()]}
-    with pytest.warns(RuntimeWarning) as caught:
-        fit(model, 1, callbacks=[SyncCallback()])
-    said = " ".join(str(each.message) for each in caught)
-    assert "adapted buckets" in said and "model.extras.critic.0 is a plain" in said
-    assert ("norm has synchronized" in said) == norm.synchronized
+    def refused(words, model, *more):
+        with pytest.raises(pycoll.Error, match=words):
+            fit(model, 1, callbacks=[SyncCallback(), *more])
+
+    model = model_of(DistributedOptimizer(sgd()))
+    vars(model)["extras"] = {"buckets": layers.Discretization([float(RANK)], name="buckets")}
+    refused("adapted buckets to different data", model)
+    vars(model)["extras"] = {"critic": [critic := sgd()]}
+    fit(model, 1, callbacks=[SyncCallback()])  # It is not used.
+    step = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_: critic._iterations.assign_add(1))
+    refused(r"model\.extras\.critic\.0 is a plain", model, step)
+    model.compile(DistributedOptimizer(sgd()), keras.losses.MeanSquaredError(reduction="sum"))
+    refused("reduction='sum'", model)
+    if BACKEND == "tensorflow":
+        norm = layers.BatchNormalization(synchronized=True, name="norm")
+        refused("norm has synchronized", model_of(DistributedOptimizer(sgd()), more=[norm]))
 
 
 def the_inner_optimizer_of_mixed_precision_still_averages():
