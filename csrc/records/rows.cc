@@ -14,8 +14,15 @@ void put_text(std::string& to, T number) {
   to.append(room, std::to_chars(room, room + sizeof room, number).ptr);
 }
 
-// Tab, end of line and backslash are written as \t, \n, \r and two backslashes.
+// Tab, end of line and backslash are written as \t, \n, \r and two backslashes. A backslash also goes before a first
+// sign by which other programs would read the text as a formula, or as a quotation that runs on through later rows.
 void put_escaped(std::string& to, std::string_view text) {
+  const size_t first = text.find_first_not_of(' ');
+  if (first != std::string_view::npos && std::string_view("\"=+-@").find(text[first]) != std::string_view::npos) {
+    to += text.substr(0, first);
+    to += '\\';
+    text.remove_prefix(first);
+  }
   if (text.find_first_of("\t\n\r\\") == std::string_view::npos) {
     to += text;
     return;

@@ -5,6 +5,7 @@ import codecs
 import csv
 import gzip
 import math
+import re
 import zipfile
 
 import pytest
@@ -84,6 +85,21 @@ def test_what_a_format_cannot_hold_is_told_before_reduce(tmp_path):
     wrong("values of type bytes, which tsv cannot hold; write parquet", ("k", b"v"), lambda k, v: next(v))
     wrong("values of type other objects, which tsv cannot hold; write jsonl", ("k", []), lambda k, v: next(v))
     wrong("which tsv cannot hold; no format can", (b"k", []), lambda k, v: next(v))
+
+
+def test_text_in_a_tsv_file_is_neither_a_formula_nor_a_quotation(tmp_path):
+    texts = ['"Hello', "=1+1", "+1", "-1", "@A1", ' "a', "  =1", "\\=1", "\t=1", 'a="b"', " ", ""]
+    pairs = [*zip(texts, reversed(texts), strict=True), ("number", -1)]
+    over(1, pairs, lambda pair: [pair], lambda _, values: next(values), output=tmp_path)
+    with next(tmp_path.iterdir()).open(newline="") as file:
+        rows = dict(csv.reader(file, delimiter="\t"))
+    assert rows.pop("number") == "-1"
+    assert not any(cell.lstrip().startswith(tuple('"=+-@')) for row in rows.items() for cell in row)
+
+    def unescaped(cell):
+        return re.sub(r"\\(.)", lambda found: found[1].replace("t", "\t"), cell)
+
+    assert {unescaped(key): unescaped(value) for key, value in rows.items()} == dict(pairs[:-1])
 
 
 def test_parquet_files_of_all_ranks_have_one_schema(tmp_path):
