@@ -146,7 +146,7 @@ def test_csv_that_python_writes_comes_back(saved):
 
 def test_csv_that_is_ambiguous(saved):
     assert read(mapreduce.csv(saved("a|b\n1\n"))) == [{"a|b": "1"}]
-    assert read(mapreduce.csv(saved("id,min;max\nA/1,1;2\n"))) == [{"id": "A/1", "min;max": "1;2"}]
+    refused("name its delimiter=", mapreduce.csv(saved("name;price, EUR\ntea;1,5\n")))
     assert read(mapreduce.csv(saved("a;b\n1;2\n"), delimiter=",")) == [{"a;b": "1;2"}]
     refused("could be split at ',' and at ';': name its delimiter=", mapreduce.csv(saved("a;b;c, EUR\nx;y;1,5\n")))
     refused("line 2: column 2 has a value, but no name", mapreduce.csv(saved("a,,\n1,2,\n")))
@@ -160,6 +160,7 @@ def test_csv_that_is_ambiguous(saved):
 def test_a_title_and_spaces_are_named_as_causes(saved):
     for title in ("Report\n", "Report\nof today\n", "Report,,\n"):
         refused("remove any title above it", mapreduce.csv(saved(title + "a,b,c\n1,2,3\n")))
+    refused("remove any title above it", mapreduce.csv(saved("Report,\na,b\n1,2\n")))
     spaced = saved('city, n\nOslo, "1,5"\n')
     refused("pass skipinitialspace=True", mapreduce.csv(spaced))
     assert read(mapreduce.csv(spaced, skipinitialspace=True)) == [{"city": "Oslo", "n": "1,5"}]

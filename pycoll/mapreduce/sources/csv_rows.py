@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from ...base.logger import counted, log
+from ...base.logger import counted
 from ...errors import InvalidArgument
 
 _DELIMITERS = "\t;|,"  # the comma is last, since it may be a decimal one
@@ -84,11 +84,8 @@ class Rows:
         fitting = sorted(delimiter for delimiter, count in columns.items() if count >= columns.get(",", 0))
         if len(fitting) < 2:
             return fitting[0] if fitting else ","
-        doubt = f"csv: {self._url} could be split at {' and at '.join(map(repr, fitting))}: name its delimiter="
-        if columns.get(",", 0) < max(columns.values()):
-            raise InvalidArgument(doubt)
-        log.warning("%s; it is read with commas", doubt)
-        return ","
+        places = " and at ".join(map(repr, fitting))
+        raise InvalidArgument(f"csv: {self._url} could be split at {places}: name its delimiter=")
 
     def _dicts(self, rows: Iterator[list[str]]) -> Iterator[dict[str, str]]:
         names: list[str] = []
@@ -101,7 +98,7 @@ class Rows:
             if names and len(row) == len(names):
                 record = dict(zip(names, row, strict=True))
                 if self._first_row and len(names) == 2 and row[1] and not (unnamed or names[1]):  # A padded title.
-                    log.warning("csv: %s: its second column has no name%s", self._url, _TITLE)
+                    raise self._refusal(f"column 2 has a value, wanted a name for it{_TITLE}")
                 if unnamed:
                     self._check_empty(row, unnamed)
                     del record[""]
