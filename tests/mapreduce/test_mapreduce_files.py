@@ -7,6 +7,7 @@ import gzip
 import math
 import re
 import zipfile
+from collections import Counter
 
 import pytest
 from support.mapreduce_jobs import fails, no_budget, over  # noqa: F401
@@ -200,6 +201,38 @@ def test_names_in_folders_that_are_no_data(tmp_path):
     assert merged(2, mapreduce.text([tmp_path / "_SUCCESS"]), one, "sum") == {"line": 1}
     assert merged(2, mapreduce.text(f"{tmp_path}/*"), one, "sum") == {"line": 1}
     assert merged(2, mapreduce.text(f"{tmp_path}/.*crc"), one, "sum") == {"line": 1}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "wanted"),
+    [
+        ("", "_a.py link.py m.py _sub/__init__.py"),
+        ("*.py", "_a.py link.py m.py"),
+        ("**", "_a.py link.py m.py _sub/__init__.py"),
+        ("*/__init__.py", "_sub/__init__.py"),
+        ("*/.config/*", "_sub/.config/c.py"),
+        ("_S*", "_SUCCESS"),
+    ],
+)
+def test_a_glob_or_a_folder_gives_all_its_files(pattern, wanted, tmp_path):
+    for name in ("_a.py", "m.py", ".m.py", "_SUCCESS", "_temporary/t.py", "_sub/__init__.py", "_sub/.config/c.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    (tmp_path / "link.py").symlink_to("m.py")
+    read = merged(1, mapreduce.text(f"{tmp_path}/{pattern}"), one, "sum")
+    assert read == Counter((tmp_path / name).read_text() for name in wanted.split())
+
+
+def test_a_folder_among_the_files_is_read_or_refused(tmp_path):
+    for name in ("in/a.txt", "other/b.txt"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text("line\n")
+    (tmp_path / "in" / "empty").mkdir()
+    (tmp_path / "in" / "linked").symlink_to(tmp_path / "other")
+    for pattern in ("in", "in/*", "*"):
+        fails(INVALID, "would leave out the files in the folder", mapreduce.text(tmp_path / pattern), one, "sum")
+    for pattern, count in ("in/**", 2), ("**", 2), ("in/*/*.txt", 1), ("in/*.txt", 1):
+        assert merged(1, mapreduce.text(tmp_path / pattern), one, "sum") == {"line": count}
 
 
 def test_a_file_system_with_hosts_and_options():

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import importlib.util
 import io
 import lzma
 import os
+import re
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
+from posixpath import basename, dirname
 from typing import Any
 
 from ...errors import Error, InvalidArgument
@@ -29,6 +33,10 @@ _COMPRESSED = {
     ".zst": ("zstd", "zstandard"),
     ".lz4": ("lz4", "lz4"),
 }
+#: Hidden names, and what Hadoop, Spark, Parquet's writers and Python put beside the data.
+_NO_DATA = re.compile(
+    r"\..*|_(SUCCESS|temporary|(common_|spark_)?metadata|delta_log|(started|committed)_(vacuum)?\d+)|__pycache__", re.S
+)
 
 
 @dataclass(frozen=True)
@@ -95,7 +103,7 @@ class Files:
         self._systems: dict[str, tuple[Any, str]] = {}  # of URLs; an archive is open as long as its system lives
 
     def splits(self) -> list[Split]:
-        """Each file as one split, in order; names that begin with _ or . are left out where they are not asked for."""
+        """Each file as one split, in order."""
         splits: list[Split] = []
         for named in self._urls:
             url = os.fspath(named)
@@ -157,23 +165,47 @@ def file_system(url: str, options: dict[str, Any] | None) -> tuple[Any, str]:
 
 
 def _found(system: Any, path: str) -> list[tuple[str, int]]:
-    """Name and bytes of the files."""
+    """Name and bytes of the files. Raises InvalidArgument if a folder among the matches would stay unread."""
     parts = PurePosixPath(path).parts
-    if any(sign in path for sign in "*?[") and not system.exists(path):
-        found = system.glob(path, detail=True)
-        given = next(place for place, part in enumerate(parts) if any(sign in part for sign in "*?["))
-        given += parts[given][0] in "_."  # a pattern such as _*
+    if glob.has_magic(path) and not system.exists(path):
+        found, given = _matches(system, path), next(place for place, part in enumerate(parts) if glob.has_magic(part))
     elif system.isdir(path):
         found, given = system.find(path, detail=True), len(parts)
     elif system.exists(path):
         return [(path, int(system.size(path)))]
     else:
         return []
-    return [
-        (name, int(info["size"]))
+
+    def is_wanted(part: str) -> bool:
+        """A pattern asks for what is no data by spelling out its first sign, as .* does."""
+        return not _NO_DATA.fullmatch(part) or any(p[0] == part[0] and fnmatchcase(part, p) for p in parts[given:])
+
+    entries = {
+        name: info if info and not info.get("islink") else system.info(name)  # A listing lacks a link's target.
         for name, info in sorted(found.items())
-        if info["type"] == "file" and not any(part[0] in "_." for part in PurePosixPath(name).parts[given:])
-    ]
+        if all(map(is_wanted, PurePosixPath(name).parts[given:]))
+    }
+    files = [(name, int(info["size"])) for name, info in entries.items() if info["type"] == "file"]
+    folders = [name for name, info in entries.items() if info["type"] == "directory"]
+    read = {parent for name, _ in files for parent in PurePosixPath(name).parents} if folders else set()
+    for folder in folders:
+        if PurePosixPath(folder) not in read and _found(system, folder):
+            raise InvalidArgument(
+                f"mapreduce: {path!r} would leave out the files in the folder {folder!r}; wanted ** to read folders "
+                "too, a pattern that matches only files, or a list of names"
+            )
+    if "**" in path:  # Links may lead it into a folder twice.
+        files = sorted({(_real(system, dirname(name)), basename(name)): (name, size) for name, size in files}.values())
+    return files
+
+
+def _matches(system: Any, pattern: str) -> dict[str, dict[str, Any]]:
+    """Names, with what a listing says of them. Unlike the shell, fsspec would not follow links to folders."""
+    from fsspec.implementations.local import LocalFileSystem
+
+    if isinstance(system, LocalFileSystem):
+        return {name: {} for name in glob.glob(pattern, recursive=True)}  # noqa: PTH207
+    return system.glob(pattern, detail=True)
 
 
 def compression(url: str) -> str | None:
