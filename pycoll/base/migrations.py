@@ -178,28 +178,33 @@ def lift_federation(state: State) -> dict[str, Any]:
 
 
 def lift_keras_federation(state: dict[str, Any], model: Any, weights: list[Any], parameters: Any) -> dict[str, Any]:
-    """Returns the state with the statistics that 0.6.0 left out, of layers that have the name of a frozen one.
+    """Returns the state with the weights that earlier releases left out.
 
+    Up to 0.7.0 those were all that `buffers=` names, and in 0.6.0 also statistics of layers named like a frozen one.
     weights: the model's variables that are exchanged. parameters: their values as a flat array, which fill the gaps.
     """
     import numpy as np
 
     paths = [each.path.rpartition("/") for each in model.non_trainable_weights]
     frozen, trained = {layer for layer, _, name in paths if name in ("gamma", "beta")}, len(model.trainable_weights)
-    are_stored = [i < trained or each.path.rpartition("/")[0] not in frozen for i, each in enumerate(weights)]
-    places = np.repeat(are_stored, [int(np.prod(each.shape)) for each in weights])
+    sizes = [int(np.prod(each.shape)) for each in weights]
+    in_0_7 = np.array(
+        [i < trained or each.name in ("moving_mean", "moving_variance") for i, each in enumerate(weights)]
+    )
+    in_0_6 = in_0_7 & [i < trained or each.path.rpartition("/")[0] not in frozen for i, each in enumerate(weights)]
 
     def filled(array: Any, fill: Any) -> Any:
-        if places.all() or getattr(array, "shape", None) != (places.sum(),):
-            return array
-        whole = fill.astype(np.asarray(array).dtype)
-        whole[places] = np.asarray(array)
-        return whole
+        for places in (np.repeat(are_stored, sizes) for are_stored in (in_0_7, in_0_6) if not are_stored.all()):
+            if getattr(array, "shape", None) == (places.sum(),):
+                whole = fill.astype(np.asarray(array).dtype)
+                whole[places] = np.asarray(array)
+                return whole
+        return array
 
     lifted = dict(state)
     if "parameters" in state:
         lifted["parameters"] = filled(state["parameters"], parameters)
     for table in ("optimizer", "residuals"):
         if isinstance(state.get(table), Mapping):
-            lifted[table] = {key: filled(array, np.zeros(places.size)) for key, array in state[table].items()}
+            lifted[table] = {key: filled(array, np.zeros(sum(sizes))) for key, array in state[table].items()}
     return lifted

@@ -67,8 +67,8 @@ class TorchClients:
     optimizer: replaces SGD, and is called as ``optimizer(parameters, lr=lr)`` for each client and round.
 
     Parameters that require a gradient are exchanged, as float32, or as float64 if any is. BatchNorm's statistics are
-    averaged with them, but stay local under differential privacy. Other buffers are not exchanged.
-    buffers: "average" or "local" by name pattern, such as ``{"*.running_*": "local"}``, to choose otherwise.
+    averaged with them. buffers: "average" or "local" by name pattern, such as ``{"*.running_*": "local"}``. Any other
+    buffer that changes needs it, and so do those statistics under differential privacy.
     """
 
     model: torch.nn.Module
@@ -150,24 +150,29 @@ class TorchClients:
         from .model.samples import Samples
 
         is_pair = isinstance(entry, Mapping) and entry.keys() == {"x", "y"} and self.loss is not None
-        if is_pair and not takes_argument(self.model, "y"):
-            entry = entry["x"], entry["y"]
-        return Samples(entry, self.batch)
+        return Samples(entry, self.batch, is_keyed=is_pair and not takes_argument(self.model, "y"))
 
     @property
     def _has_central_test(self) -> bool:
-        """Whether `test` is one data set, and not an entry for each client."""
+        """Whether `test` is one data set, and not an entry for each client. Raises InvalidArgument if in doubt."""
         import torch
         from torch.utils.data import DataLoader, Dataset, IterableDataset
 
         test = self.test
         if isinstance(test, Mapping):
             return str in map(type, test)
-        if isinstance(test, tuple) and test and torch.is_tensor(test[-1]):  # Without a loss, an entry may be a tensor.
-            return len(test) != len(self.data) or (self.loss is not None and not _have_one_type(test))
         if isinstance(test, (DataLoader, IterableDataset)):
             return True
-        return isinstance(test, Dataset) and len(test) != len(self.data)  # type: ignore[arg-type]
+        has_arrays = isinstance(test, tuple) and any(isinstance(each, (torch.Tensor, np.ndarray)) for each in test)
+        if not (has_arrays or isinstance(test, Dataset)):
+            return False
+        if len(test) == len(self.data) and (not has_arrays or self.loss is None or _have_one_type(test)):
+            raise InvalidArgument(
+                f"TorchClients: test is a {type(test).__name__} of length {len(test)}, as data is, and so may be one "
+                "test set or one for each client; wanted dict(x=, y=) or a DataLoader for the first, or a list for "
+                "the second"
+            )
+        return True
 
     def samples(self, client: int) -> int:
         """How many samples the client has."""
@@ -226,8 +231,8 @@ class TorchClients:
             for batch in self._epoch(samples, generator):
                 x, y = samples.on_device(batch, device)
                 if self.augment:
-                    x, y = self.augment(x, y)
-                outputs = calls.forward(x, y if self.loss is None else None)
+                    x, y = calls.augment(self.augment, x, y)
+                outputs = calls.forward(x, y)
                 if self.balance == "logits":
                     logits = logits_of(outputs)
                     offsets = self._log_prior(client, logits) if offsets is None else offsets
@@ -242,7 +247,7 @@ class TorchClients:
     def _calls(self, samples: Samples) -> Calls:
         from .model.forward import Calls
 
-        return Calls(self.model, is_direct=samples.is_pair and self.loss is not None)
+        return Calls(self.model, samples, has_loss=self.loss is not None)
 
     def _epoch(self, samples: Samples, generator: np.random.Generator) -> Iterator[Batch]:
         import torch
@@ -305,7 +310,7 @@ class TorchClients:
             # A language model's logits for a large batch may not fit into memory.
             for batch in samples.in_order(_TEST_BATCH if samples.is_plain and self.loss else self.batch):
                 x, y = samples.on_device(batch, next(self.model.parameters()).device)
-                outputs, rows = calls.forward(x, y if self.loss is None else None), rows_of(batch)
+                outputs, rows = calls.forward(x, y), rows_of(batch)
                 count += rows
                 for name, metric in self.metrics.items():
                     sums[name] += float(calls.score(metric, outputs, x, y)) * rows
@@ -330,7 +335,7 @@ class TorchClients:
             rows, calls = data.singly(np.random.default_rng([self.seed, round, client, 1]), samples), self._calls(data)
             for row in rows:
                 x, y = data.on_device(row, next(self.model.parameters()).device)
-                outputs = calls.forward(x, y if self.loss is None else None)
+                outputs = calls.forward(x, y)
                 logits = logits_of(outputs)
                 if are_classes(y) and getattr(logits, "ndim", 0) == 2 and logits.isfinite().all():
                     y = logits.detach().softmax(1).multinomial(1)[0]
@@ -383,5 +388,10 @@ def _accuracy(outputs: Any, targets: Any) -> Any:
         raise InvalidArgument(
             f"TorchClients: targets are {came}, wanted class numbers for the accuracy, with logits in dimension 1, "
             "or other metrics such as metrics={'loss': loss}"
+        )
+    if (targets < 0).any():
+        raise InvalidArgument(
+            f"TorchClients: targets include {int(targets.min())}, which the accuracy would count as errors; wanted "
+            "class numbers, or other metrics such as metrics={'loss': loss}"
         )
     return (logits.argmax(1) == targets).float().mean()

@@ -132,7 +132,7 @@ class Federation:
             self._ledger = self._client.ledger
         self._coordinator = Coordinator(self._schema, self._global, Cohort(self._clients, self.parties), self._ledger)
         self._is_remote = bool(deployment) or self._size > 1  # whether clients train in other processes
-        self._steering = Steering(clients, self._model, is_remote=self._is_remote)
+        self._steering = Steering(clients, is_remote=self._is_remote)
         self._config: Config | Callable[[int], Config] | None = None  # of the present run
         self._runs, self._is_stopping = 0, False
         self._rounded_evaluation: Round | None = None  # the last round, if its clients evaluated a rounded model
@@ -199,8 +199,6 @@ class Federation:
             self._model.replace_frozen(edited, "Federation.parameters")
         self._model.begin_run(self._comm, self._server)
         self._global.follow_layout()
-        if self.is_server and rounds:
-            self._model.warn_if_loaded(self._global.rounded)
         try:
             return self._run(rounds, on_round)
         finally:
@@ -215,7 +213,10 @@ class Federation:
 
     def _run(self, rounds: int, on_round: Callable[[Report], Any] | None) -> list[Report]:
         if self._journal:
-            return self._serve_parties(self._journal, on_round) if rounds else []
+            if not rounds:
+                return []
+            self._model.check_loaded(self._global.rounded, is_first=not self.round)
+            return self._serve_parties(self._journal, on_round)
         if self._client:
             if self.round < self._goal:
                 self.round, parameters = self._client.take_part(self.round)
@@ -225,6 +226,8 @@ class Federation:
         try:
             self._agree_on_round()
             if self.is_server:
+                if rounds:
+                    self._model.check_loaded(self._global.rounded, is_first=not self.round)
                 return self._serve_ranks(rounds, on_round)
             self.round, parameters = self._host.serve(HostLink(self._comm, self._server))
             self._global.receive(parameters.copy())
@@ -382,7 +385,7 @@ class Federation:
         agreed = model.facts(), model.updated()
         with self._steering.around_callback():
             on_round(report)
-        model.warn_if_loaded(self._global.written())
+        model.check_loaded(self._global.written())
         edited = self._global.take_writes()
         if not self._is_remote:  # It may have changed the very model that the clients train.
             model.reconcile()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +14,7 @@ from ..training.state.state_dicts import Entries
 from .bounds import finite_step
 from .model_entry import ModelEntry, entry_of
 from .schema import Schema
-from .shared_model import HOW_TO_AVERAGE, Sizes
+from .shared_model import Sizes
 
 
 class GlobalModel:
@@ -25,6 +26,7 @@ class GlobalModel:
         self.exact = parameters.astype(np.float64) if is_server else parameters
         self.optimizer = copy.deepcopy(schema.method.optimizer)  # Its state is this federation's.
         self._shown: np.ndarray | None = None  # `rounded` with frozen weights, if the program has asked for it
+        self._shown_digest: int | None = None  # of its local frozen weights, unless the program has brought it
         self._is_lent = False  # The program may have written to `rounded`.
 
     def shown(self) -> np.ndarray:
@@ -36,6 +38,7 @@ class GlobalModel:
             self._take_shown()
         if self._shown is None:
             self._shown = model.base.added_to(self.rounded)
+            self._shown_digest = None if model.is_shared else self._digest_of_frozen(self._shown)
         return self._shown
 
     def assign(self, parameters: np.ndarray) -> None:
@@ -48,7 +51,7 @@ class GlobalModel:
                 f"{self.shown().size} numbers as the clients' parameters() gives it"
             )
         self.rounded, self._is_lent = np.ascontiguousarray(taken, self._schema.dtype), True
-        self._shown = array if array.size > taken.size else None
+        self._shown, self._shown_digest = array if array.size > taken.size else None, None
 
     def written(self) -> np.ndarray:
         """`rounded`, with what the program has written to the long form."""
@@ -85,9 +88,21 @@ class GlobalModel:
         model, shown, self._shown = self._model, self._shown, None
         if shown is not None:
             self.rounded = model.exchanged(shown).astype(self._schema.dtype, copy=False)
-            if self._is_server and model.base and not model.is_shared and model.base.differ_from(shown):
-                model.warn_once(f"local frozen weights are the model's, not those in `parameters`; {HOW_TO_AVERAGE}")
+            differs = self._is_server and model.base and not model.is_shared and model.base.differ_from(shown)
+            if differs and self._shown_digest != self._digest_of_frozen(shown):  # Or else the model's have changed.
+                raise InvalidArgument(
+                    "Federation.parameters: it has got other frozen weights, but local ones belong to the model; "
+                    "wanted clients.assign() of the same array in each process, or Federation(frozen='shared')"
+                )
         return shown
+
+    def _digest_of_frozen(self, long: np.ndarray) -> int:
+        assert self._model.layout
+        layout, digest = self._model.layout, 0
+        spans = layout.spans(layout.with_frozen)
+        for name in layout.frozen:
+            digest = zlib.crc32(np.ascontiguousarray(long[spans[name]]).data, digest)
+        return digest
 
     def _convert(self, sizes: Sizes = None) -> None:
         model = self._model

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,12 +14,12 @@ from ..runtime.monitor.codec_span import CodecSpan
 from .aggregate import is_finite
 from .bounds import bounded_samples, bounded_update
 from .fusion import Fisher
-from .keras_clients import KerasClients
 from .links import HostLink
 from .privacy import Local
 from .protocol import DROPPED, REFUSED, Kind, Reply, Request, Topic
 from .schema import Schema
 from .steering import configure
+from .summary import split
 from .training import Training, shaped
 
 if TYPE_CHECKING:
@@ -60,7 +59,7 @@ class Host:
             self._secure = SecureClients(settings, request.round)
         has_vector = request.kind in (Kind.PLAIN, Kind.MASKED)
         if has_vector and request.config:
-            configure(self._clients, request.config, self._schema.model)
+            configure(self._clients, request.config)
         dropout = self._method.dropout if has_vector and request.topic == Topic.UPDATE else None
         for client, blob in request.clients.items():
             reply = request.reply(client, 0)
@@ -93,9 +92,9 @@ class Host:
             from .secure.round import Overflow, Unreadable
 
             if request.topic == Topic.UPDATE:  # The server cannot bound what is masked.
-                vector = bounded_update(self._method, vector)
+                vector, weight = bounded_update(self._method, vector), bounded_samples(self._method, weight)
             try:
-                reply.body = self._secure.masked(client, blob, vector, bounded_samples(self._method, weight))
+                reply.body = self._secure.masked(client, blob, vector, weight)
             except Overflow as error:
                 reply.samples = error.status
             except Unreadable as error:
@@ -114,10 +113,7 @@ class Host:
         Its Fisher information follows, if the method wants that.
         """
         privacy, rule = self._method.privacy, self._method.aggregate
-        # What training leaves in a shared model would reach other clients and the server without clipping or noise.
-        restores = privacy is not None and isinstance(self._clients, KerasClients)
-        with self._clients._restoring_other_weights() if restores else nullcontext():
-            trained = self._training.train(client, parameters, round)
+        trained = self._training.train(client, parameters, round)
         with np.errstate(over="ignore", invalid="ignore"):
             update = trained - parameters
         if not is_finite(update):
@@ -129,7 +125,7 @@ class Host:
         if isinstance(privacy, Local):
             update = privacy.noisy(update, round, client)
         if isinstance(rule, Fisher):
-            with self._training.lent(trained) as own:
+            with self._training.lent(trained, client) as own:
                 fisher = self._schema.model.exchanged(self._clients.fisher(client, own, round, rule.samples))
             return np.concatenate([update, shaped(client, "has Fisher information", fisher, update.size, self._dtype)])
         return update
@@ -142,21 +138,20 @@ class Host:
         self._clients._trained = None, {}
         return schema.trained.vector(values if whose == client else {}, samples)
 
-    def _metrics(self, schema: Schema, parameters: np.ndarray, client: int) -> tuple[np.ndarray | None, int]:
-        """In the schema's order, and the number of samples; None for those that a secure sum cannot take."""
-        with self._training.lent(parameters) as own:
+    def _metrics(self, schema: Schema, parameters: np.ndarray, client: int) -> tuple[np.ndarray, int]:
+        """In the schema's order, and the number of samples."""
+        with self._training.lent(parameters, client) as own:
             samples, means = self._clients.evaluate(client, own)
         if set(means).difference(getattr(self._clients, "_optional_metrics", ())) != set(schema.metrics):
             raise InvalidArgument(
                 f"federated: client {client} evaluated {list(means)}, wanted its metrics {list(schema.metrics)}"
             )
-        secure = schema.secure(Topic.METRICS)
-        vector = schema.evaluated.vector(means, samples, is_secure=bool(secure))
-        return vector if not secure or (np.abs(vector) * samples < secure.range).all() else None, samples
+        vector = schema.evaluated.vector(means, samples)
+        return split(vector, samples) if schema.secure(Topic.METRICS) else vector, samples
 
     def evaluate_centrally(self, parameters: np.ndarray) -> dict[str, float]:
         """On the server, with the one test set that its clients object has."""
-        with self._training.lent(parameters) as own:
+        with self._training.lent(parameters, None) as own:
             samples, means = self._clients._evaluate_centrally(own)
         return dict(means) if samples else {}
 

@@ -7,11 +7,12 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
+from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from ..base.arguments import check_number, check_whole
+from ..base.arguments import check_name, check_number, check_whole
 from ..base.logger import log
 from ..errors import InvalidArgument
 
@@ -37,7 +38,8 @@ class KerasClients:
     result of ``model.evaluate``; by default the loss, and all scalar metrics and weighted metrics of compile().
 
     Trainable weights are exchanged, as float32, or as float64 if any is, and BatchNormalization's statistics are
-    averaged with them. Other weights are not exchanged, and must be equal everywhere.
+    averaged with them. Other weights must be equal everywhere, and stay so. buffers: averages non-trainable ones that
+    training changes, by a pattern of their paths, such as ``{"*/vector_u": "average"}``.
     """
 
     model: Any
@@ -50,6 +52,7 @@ class KerasClients:
     seed: int = 0
     test: Any = None
     metrics: Sequence[str] | None = None
+    buffers: Mapping[str, str] | None = None
 
     _round_settings: ClassVar = ("lr", "epochs", "batch")
     _optional_metrics = frozenset[str]()  # Names of built metrics, which a server without data may not know.
@@ -77,7 +80,10 @@ class KerasClients:
             self._optional_metrics = frozenset(self.metrics).difference(names)
         self.metrics = list(self.metrics)
         statistics = _statistics_of(model)
-        self._weights = [*model.trainable_weights, *statistics]
+        self._has_batch_norm = bool(statistics)
+        statistics += _chosen(model, self.buffers, statistics)
+        self._trainable = list(model.trainable_weights)
+        self._weights = [*self._trainable, *statistics]
         self._statistics = sum(math.prod(each.shape) for each in statistics)
         self._dtype = np.float64 if any(each.dtype == "float64" for each in self._weights) else np.float32
         if not model.optimizer.built:
@@ -108,7 +114,12 @@ class KerasClients:
 
         model, (arrays, count) = self.model, self._of(client, self.data)
         self.assign(parameters)
-        others = "" if hasattr(self, "_trained") or not count else self._digest_of_other_weights()
+        exchanged = set(map(id, self._weights))
+        if thawed := [each for each in model.trainable_weights if id(each) not in exchanged]:
+            raise InvalidArgument(
+                f"{_WHO}: {thawed[0].path!r} has become trainable, and is not exchanged; wanted new clients and a new "
+                "Federation after clients.assign(federation.parameters)"
+            )
         for variable, value in zip(model.optimizer.variables, self._optimizer_start, strict=True):
             variable.assign(value.copy())
         if self.lr is not None:
@@ -129,11 +140,6 @@ class KerasClients:
             shuffled = keras.tree.map_structure(lambda array, order=order: array[order], arrays)
             logs = train_epoch(model, shuffled, self.batch, self.seed, round, client, epoch)
         self._trained = client, {name: float(x) for name, value in logs.items() if not (x := _numpy(value)).shape}
-        if others and others != self._digest_of_other_weights():
-            log.warning(
-                "federation: training changes weights that are neither trainable nor BatchNormalization's statistics; "
-                "they are not exchanged, so the server's model lacks their values"
-            )
         return self.parameters()
 
     def evaluate(self, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
@@ -182,9 +188,14 @@ class KerasClients:
         is_custom = type(self) is not KerasClients or not vars(self).keys().isdisjoint(("train", "evaluate"))
         try:
             return MetricStates(self.model, predict, is_custom=is_custom)
-        except Exception as error:  # Metrics are the user's code, and their means over clients still work.
+        except Exception as error:  # Metrics are the user's code, and those that are means still work.
             log.debug("federation: the metrics cannot be built without a batch: %s", error)
             return None
+
+    def _plain_means(self) -> set[str]:
+        from .keras_metrics import plain_means
+
+        return plain_means(self.model)
 
     def label_counts(self, client: int, classes: int) -> np.ndarray:
         """How many of the client's samples each class has. Targets are class numbers, or one-hot."""
@@ -204,7 +215,7 @@ class KerasClients:
 
     def _sample(self, parameters: np.ndarray | None = None) -> dict[str, bytes]:
         """As Layout.sample()."""
-        values = [_numpy(each).reshape(-1) for each in self.model.trainable_weights]
+        values = [_numpy(each).reshape(-1) for each in self._trainable]
         if parameters is not None:
             values = [part.astype(own.dtype) for own, part in zip(values, self._split(parameters), strict=False)]
         return {str(i): each[:8].tobytes() for i, each in enumerate(values)}
@@ -228,13 +239,21 @@ class KerasClients:
         return digest.hexdigest()[:32]
 
     @contextmanager
-    def _restoring_other_weights(self) -> Iterator[None]:
+    def _keeping_other_weights(self) -> Iterator[None]:
+        """Restores the weights that are not exchanged, and raises InvalidArgument if that was necessary."""
         before = [(each, _numpy(each).copy()) for each in self._other_weights()]
         try:
             yield
         finally:
-            for variable, value in before:
+            changed = [(each, value) for each, value in before if _numpy(each).tobytes() != value.tobytes()]
+            for variable, value in changed:
                 variable.assign(value)
+        if changed:
+            first = changed[0][0]
+            raise InvalidArgument(
+                f"{_WHO}: weight {first.path!r} changes at a client, and the federation's model would lack its values; "
+                f"wanted buffers={{'*/{first.name}': 'average'}} to exchange it"
+            )
 
 
 def _arrays_of(entry: Any, whose: str) -> tuple[tuple[Any, ...], int]:
@@ -269,6 +288,20 @@ def _statistics_of(model: Any) -> list[Any]:
         if not layer.trainable and own.keys() & {"gamma", "beta"}:
             constant.update(map(id, own.values()))
     return [each for each in model.non_trainable_weights if each.name in _STATISTICS and id(each) not in constant]
+
+
+def _chosen(model: Any, buffers: Mapping[str, str] | None, statistics: list[Any]) -> list[Any]:
+    """The further weights that `buffers` names. Raises InvalidArgument."""
+    if not isinstance(buffers, Mapping | None):
+        raise InvalidArgument(f"{_WHO}: buffers is {buffers!r}, wanted a dict like {{'*/mean': 'average'}}")
+    floats, ids = [each for each in model.non_trainable_weights if "float" in each.dtype], set()
+    for pattern, role in (buffers or {}).items():
+        check_name(_WHO, f"buffers[{pattern!r}]", role, ("average",))
+        if not (found := {id(each) for each in floats if fnmatchcase(each.path, pattern)}):
+            raise InvalidArgument(f"{_WHO}: buffers has {pattern!r}, which fits no non-trainable floating-point weight")
+        ids |= found
+    ids.difference_update(map(id, statistics))
+    return [each for each in floats if id(each) in ids]
 
 
 def _metric_names(model: Any) -> list[str]:

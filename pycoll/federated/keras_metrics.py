@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import keras
@@ -81,10 +82,27 @@ def _built_like(own: Any, outputs: Any) -> Any:
     container = type(own)(own._user_metrics, own._user_weighted_metrics, output_names=own.output_names)
     stand_in = keras.ops.zeros((1, 1)) if outputs is None else outputs
     container.build(stand_in, stand_in)
-    if outputs is not None and not all(each.variables for each in container.metrics):  # as F1Score, by its classes
-        container.update_state(outputs, outputs)
-        container.reset_state()
+    if outputs is not None:
+        groups = [*container._flat_metrics, *container._flat_weighted_metrics]
+        for group, output in zip(groups, 2 * container._flatten_y(outputs), strict=True):
+            for metric in group.metrics if group else ():
+                if not _is_mean(metric):  # F1Score and R2Score make variables for their first batch.
+                    with suppress(Exception):  # Others may need targets of another shape.
+                        metric.update_state(output, output)
+                    metric.reset_state()
     return container
+
+
+def plain_means(model: Any) -> set[str]:
+    """The names of the loss, and of those `metrics` of compile() that are known to be means without being built."""
+    given = keras.tree.flatten([each._user_metrics for each in model.metrics if each.name == _COMPILED])
+    names = {"loss", "accuracy", "acc"}
+    for each in given:
+        with suppress(ValueError):  # Keras resolves some names only with a batch.
+            metric = keras.metrics.get(each)
+            if not isinstance(metric, keras.Metric) or _is_mean(metric):
+                names.add(each if isinstance(each, str) else getattr(each, "name", ""))
+    return names
 
 
 def _variables_of(metrics: list[Any]) -> list[Any]:

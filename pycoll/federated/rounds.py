@@ -108,43 +108,40 @@ class Round:
         if is_last and self._method.downlink:
             self._schema = self._schema.with_form(self._schema.form | Form.UNROUNDED)
         common, everyone = self._schema.for_clients(parameters, report.round), list(range(self._clients))
-        totals, report.client_metrics = Totals(self._schema.evaluated), {}
-        if self._method.secure:
-            summed = self._secure_sum(Topic.METRICS, everyone, common)
-            totals.sums, totals.weights[:], report.evaluated = summed or (totals.sums, 0, [])
-        else:
+        totals, report.client_metrics, report.evaluated = Totals(self._schema.evaluated), {}, []
+        if not self._method.secure:
             for reply in self._ask(Topic.METRICS, Kind.PLAIN, dict.fromkeys(everyone, NOTHING), common):
                 if reply.samples and reply.body.size == totals.sums.nbytes:
-                    self._add_metrics(reply, totals)
+                    totals.add(vector := reply.body.view(float), reply.samples)
+                    report.client_metrics[reply.client] = dict(zip(totals.summary.names, vector.tolist(), strict=False))
             report.evaluated = list(report.client_metrics)
-        report.metrics, inexact = totals.results()
-        if report.metrics:
-            self._warn_if_inexact(inexact)
+        elif summed := self._secure_sum(Topic.METRICS, everyone, common):
+            totals.add_split(*summed[:2])
+            report.evaluated = summed[2]
+        report.metrics = self._metrics_of(totals)
 
-    def _add_metrics(self, reply: Reply, totals: Totals) -> None:
-        """A metric may be undefined at a client, as a recall is without positive cases. Its others still count."""
-        names, vector, warn = totals.summary.names, reply.body.view(float), self._schema.model.warn_once
-        if len(lacking := totals.add(vector, reply.samples)) < len(names):
-            self.report.client_metrics[reply.client] = dict(zip(names, vector.tolist(), strict=False))
-        if listed := ", ".join(map(repr, lacking)):
-            warn(f"{self._name(reply.client)} has no finite {listed}, and is left out of that mean")
-        if reply.samples == self._method.max_samples:
-            warn("max_samples caps a client's weight in the metrics too, so they are not those of all test samples")
-
-    def _warn_if_inexact(self, names: list[str]) -> None:
-        model = self._schema.model
-        if names:
-            why = (
-                "privacy keeps their states with the clients"
-                if self._method.privacy
-                else "their states cannot be summed"
-            )
+    def _metrics_of(self, totals: Totals) -> dict[str, float]:
+        """Those of the federation's model over all samples that were evaluated. The log says why others are absent."""
+        model, (metrics, absent) = self._schema.model, totals.results()
+        if not totals.samples:
             model.warn_once(
-                f"{', '.join(map(repr, names))} in Report.metrics: these are means of the clients' values, and not the "
-                f"metrics of all test samples, since {why}"
+                "Report.metrics is empty, since no test samples, or those of too few clients, were evaluated"
             )
-        if model.layout and any(name.endswith("running_var") for name in model.layout.buffers.named("local")):
-            model.warn_once("clients evaluate with their own BatchNorm statistics, which the server's model lacks")
+        elif local := model.local_buffers:
+            model.warn_once(
+                f"Report.metrics is empty, since each client evaluates with its own {local[0]!r}, which the server's "
+                "model lacks; see Report.client_metrics, or give the server a central test set"
+            )
+            return {}
+        for name in absent:
+            if name not in totals.summary.not_means:
+                why = "it is not finite at a client" + ", or too large for a secure sum" * bool(self._method.secure)
+            elif self._method.privacy:
+                why = "it is no mean, and privacy keeps its states with the clients"
+            else:
+                why = "it is no mean, and its states cannot be summed"
+            model.warn_once(f"Report.metrics lacks {name!r}, since {why}; a central test set would give it")
+        return metrics
 
     def count_labels(self) -> None:
         if summed := self._secure_sum(Topic.LABELS, list(range(self._clients)), NOTHING):
@@ -244,7 +241,6 @@ class Round:
             self.report.missing[client] = f"{self._name(client)} {why}"
             self.report.refused += [client] * is_refused
         elif topic == Topic.METRICS and is_refused:
-            why = "has one that is not finite, or too large for a secure sum" if why == _NOT_FINITE else why
             self._schema.model.warn_once(f"{self._name(client)} is left out of all metrics, since it {why}")
         elif topic == Topic.METRICS:
             self._schema.model.warn_once("some clients do not evaluate, so metrics cover only Report.evaluated")
@@ -260,7 +256,7 @@ class Round:
         for reply in _in_order(replies, clients) if kind == Kind.PLAIN else replies:
             if reply.samples >= 0:
                 reply.body = np.asarray(reply.body)
-                if kind == Kind.PLAIN:
+                if kind == Kind.PLAIN and topic == Topic.UPDATE:
                     reply.samples = bounded_samples(self._method, reply.samples)
                 yield reply
             elif reply.samples == TOO_HEAVY and kind == Kind.MASKED and self._weighs(topic):

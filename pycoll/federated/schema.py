@@ -18,9 +18,8 @@ from .method import Method, Secure
 from .privacy import Local
 from .protocol import Form, Kind, Topic
 from .shared_model import SharedModel
-from .summary import Summary
+from .summary import PARTS, SECURE_RANGE, Summary
 
-_FIGURES = 2.0**32  # the largest count, or metric times samples, in a secure sum
 _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry in a table, take fewer.
 
 
@@ -96,7 +95,7 @@ class Schema:
         evaluation, training = Summary(names), Summary(("loss",) if isinstance(clients, TorchClients) else ())
         if isinstance(clients, KerasClients):
             states, every = clients._metric_states(), tuple(clients.metrics or ())
-            not_means = states.not_means if states else frozenset(every) - {"loss", "accuracy"}
+            not_means = states.not_means if states else frozenset(every) - clients._plain_means()
             # States say more about a client's data than their results do, and get no noise either.
             evaluation = Summary(names, states if names and not method.privacy else None, not_means)
             training = Summary(every, states)
@@ -127,14 +126,15 @@ class Schema:
 
     def length(self, topic: Topic) -> int:
         """The elements of a client's vector; 0 if the method has none of that topic."""
-        return (self.count, self.evaluated.length, self.method.count_labels)[topic]
+        metrics = self.evaluated.length * (PARTS if self.method.secure else 1)
+        return (self.count, metrics, self.method.count_labels)[topic]
 
     def secure(self, topic: Topic) -> Secure | None:
         """None if vectors of that topic are sent plain. Label counts never are."""
         secure = self.method.secure
         if topic == Topic.UPDATE or (topic == Topic.METRICS and not secure):
             return secure
-        return replace(secure or Secure(), bits=64, range=_FIGURES)
+        return replace(secure or Secure(), bits=64, range=SECURE_RANGE)
 
     def allows(self, kind: Kind, topic: Topic) -> bool:
         """Whether a server of this method asks so. A party answers nothing else, whatever its server wants."""

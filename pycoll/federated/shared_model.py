@@ -53,20 +53,23 @@ class SharedModel:
             self._bind(clients, method, frozen)
         elif isinstance(clients, KerasClients):
             self._facts = clients._facts()
-            if method.privacy and clients._statistics:
+            if method.privacy and clients._has_batch_norm:
                 raise InvalidArgument(
                     "Federation: the model has BatchNormalization, whose statistics the noise of privacy would ruin; "
                     "wanted GroupNormalization or LayerNormalization, or that layer with trainable=False"
                 )
 
     def _bind(self, clients: TorchClients, method: Method, frozen: str | None) -> None:
+        from .model.buffers import how_to_choose
         from .model.frozen import FrozenWeights
 
         role = frozen or _default_role(clients)
-        # Statistics would use up the clipping norm, and noise ruins a small variance.
-        layout = bind_layout(clients, "local" if method.privacy else "average")
-        if not clients.buffers and any(name.endswith("running_var") for name in layout.buffers.named("local")):
-            log.warning("federation: privacy keeps BatchNorm statistics local; see TorchClients(buffers=)")
+        layout = bind_layout(clients, "average")
+        if method.privacy and (names := layout.buffers.by_default):
+            raise InvalidArgument(
+                f"Federation: the noise of privacy may ruin the statistics in {names[0]!r}, and without them the model "
+                f"is not whole; wanted a layer such as GroupNorm instead, or {how_to_choose(names[0])}"
+            )
         initial = clients.parameters() if is_customized(clients) else None
         if (size := max(layout.lengths) if initial is None else initial.size) not in layout.lengths:
             return
@@ -80,7 +83,11 @@ class SharedModel:
                 layout.include_frozen()
                 layout.learn_all()
         elif frozen not in (None, "local") and not all(p.requires_grad for p in clients.model.parameters()):
-            log.warning("federation: frozen=%r has no effect, since this model's flat array lacks them", role)
+            raise InvalidArgument(
+                f"Federation: frozen is {role!r}, wanted 'local' or None, since only a float32 or float64 model "
+                "without floating-point buffers has frozen weights in its flat array; to exchange them, freeze them "
+                "after constructing the Federation"
+            )
         self._facts, self.outline = layout.facts(), {OUTLINE: layout.outline()} if self.is_shared else {}
 
     @property
@@ -104,19 +111,32 @@ class SharedModel:
             return self.layout.statistics
         return self._clients._statistics if self._is_keras else 0
 
+    @property
+    def local_buffers(self) -> list[str]:
+        """Those in which each client's model differs from the federation's."""
+        return self.layout.buffers.named("local") if self.layout else []
+
     def note_weights(self) -> None:
         """Remembers how a federation leaves the clients' model. The clients keep it, since several may share them."""
         if sample := self._sample():
             vars(self._clients)["_last_sample"] = sample
 
-    def warn_if_loaded(self, parameters: np.ndarray) -> None:
-        """Programs also use the model to evaluate or to fine-tune, so its weights never replace the federation's."""
+    def check_loaded(self, parameters: np.ndarray, *, is_first: bool = False) -> None:
+        """Programs also use the model to evaluate or to fine-tune, so its weights never replace the federation's.
+
+        is_first: no round has run. There is nothing to evaluate yet, so other weights raise InvalidArgument.
+        """
         before, now = getattr(self._clients, "_last_sample", {}), self._sample()
         if any(before.get(name, own) != own for name, own in now.items()) and now != self._sample(parameters):
-            self.warn_once(
-                "the model has got other weights, but the next round starts from Federation.parameters; to start from "
-                "the model's, set federation.parameters = clients.parameters()"
+            sentence = (
+                "the model has got other weights, but the next round starts from Federation.parameters; set "
+                "federation.parameters = clients.parameters(), or call clients.assign(federation.parameters)"
             )
+            if is_first and not hasattr(self._clients, "_has_federated"):
+                raise InvalidArgument(f"Federation.run: {sentence}")
+            self.warn_once(sentence)
+        if now:
+            vars(self._clients)["_has_federated"] = True
 
     def _sample(self, parameters: np.ndarray | None = None) -> dict[str, bytes]:
         if self.layout:

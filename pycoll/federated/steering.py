@@ -13,7 +13,6 @@ import numpy as np
 from ..base.arguments import check_number, check_whole
 from ..base.files import parse_json
 from ..errors import InvalidArgument
-from .shared_model import SharedModel
 
 Config = Mapping[str, Any]
 MOST_BYTES = 1 << 16
@@ -23,8 +22,8 @@ _PLAIN = (bool, int, float, str, type(None))
 class Steering:
     """The server's side. is_remote: its clients train in other processes, which do not see what on_round changes."""
 
-    def __init__(self, clients: Any, model: SharedModel, *, is_remote: bool) -> None:
-        self._clients, self._model, self._is_remote = clients, model, is_remote
+    def __init__(self, clients: Any, *, is_remote: bool) -> None:
+        self._clients, self._is_remote = clients, is_remote
         self._changed: set[str] = set()  # settings of the clients that on_round has changed
 
     def message(self, config: Config | Callable[[int], Config] | None, round: int) -> bytes:
@@ -36,7 +35,6 @@ class Steering:
         values = {name: getattr(self._clients, name) for name in self._changed} | dict(given)
         values = {name: _unboxed(value) for name, value in values.items()}
         _check(who, self._clients, values)
-        _warn_if_ignored(self._clients, values, self._model)
         message = json.dumps(values).encode() if values else b""
         if len(message) > MOST_BYTES:
             raise InvalidArgument(f"{who} has {len(message)} bytes as JSON, wanted at most {MOST_BYTES}")
@@ -44,7 +42,7 @@ class Steering:
 
     @contextmanager
     def around_callback(self) -> Iterator[None]:
-        """What is set on the clients inside reaches the other processes with the next round, or gets a warning."""
+        """What is set on the clients inside reaches the other processes with the next round, or is refused."""
         before = dict(getattr(self._clients, "__dict__", {})) if self._is_remote else {}
         yield
         for name, old in before.items():
@@ -55,13 +53,13 @@ class Steering:
             if is_plain and name in _settings_of(self._clients):
                 self._changed.add(name)
             elif is_plain or callable(new):
-                self._model.warn_once(
-                    f"on_round has set the clients' {name!r} only on the server, where no client trains; send values "
-                    "with run(config=)"
+                raise InvalidArgument(
+                    f"Federation.run: on_round has set the clients' {name!r} only on the server, where no client "
+                    "trains; wanted the value in run(config=), or kept outside the clients"
                 )
 
 
-def configure(clients: Any, message: bytes, model: SharedModel) -> None:
+def configure(clients: Any, message: bytes) -> None:
     """The clients' side. Nothing but the clients gets the values, so none reaches a method or a party's privacy limits.
 
     Raises InvalidArgument.
@@ -74,10 +72,14 @@ def configure(clients: Any, message: bytes, model: SharedModel) -> None:
     if not isinstance(values, dict):
         raise InvalidArgument(f"{who} is not a JSON object, wanted a dict of plain values")
     _check(who, clients, values)
-    _warn_if_ignored(clients, values, model)
+    if not hasattr(clients, "configure") and (names := sorted(values.keys() - _settings_of(clients))):
+        raise InvalidArgument(
+            f"{who} has {names[0]!r:.80}, wanted a method configure(config) in {type(clients).__name__}, which takes "
+            f"{', '.join(_settings_of(clients)) or 'nothing'} without one"
+        )
     for name in values.keys() & _settings_of(clients):
         setattr(clients, name, values.pop(name))
-    if values and hasattr(clients, "configure"):
+    if values:
         clients.configure(values)
 
 
@@ -101,11 +103,3 @@ def _check(who: str, clients: Any, values: Config) -> None:
             check_whole(who, name, value, int(name == "batch"))
         elif name in _settings_of(clients):
             check_number(who, name, value, least=0)
-
-
-def _warn_if_ignored(clients: Any, values: Config, model: SharedModel) -> None:
-    if not hasattr(clients, "configure") and (names := sorted(values.keys() - _settings_of(clients))):
-        model.warn_once(
-            f"{type(clients).__name__} ignores {names[0]!r:.80} of the server's config, since it has no method "
-            f"configure(config); it takes {', '.join(_settings_of(clients)) or 'nothing'} without one"
-        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -10,6 +11,10 @@ import numpy as np
 
 if TYPE_CHECKING:
     from .keras_metrics import MetricStates
+
+SECURE_RANGE = 2.0**32  # the largest count, or part of a metric times its samples, in a secure sum
+PARTS = 3  # into which split() cuts each number
+_BASE = SECURE_RANGE / 2
 
 
 @dataclass(frozen=True)
@@ -28,8 +33,8 @@ class Summary:
     def length(self) -> int:
         return len(self.names) + (len(self.names) + self.states.count if self.states else 0)
 
-    def vector(self, values: Mapping[str, float], samples: int, *, is_secure: bool = False) -> np.ndarray:
-        """Call it right after the client has computed these values. A secure sum cannot take what is not finite."""
+    def vector(self, values: Mapping[str, float], samples: int) -> np.ndarray:
+        """Call it right after the client has computed these values."""
         if not samples:
             return np.zeros(self.length)
         means = np.array([values.get(name, np.nan) for name in self.names], np.float64)
@@ -37,37 +42,48 @@ class Summary:
             return means
         states, explained = self.states.read(values)
         flags = np.array([name not in explained for name in self.names])
-        if is_secure:
-            means[~flags & ~np.isfinite(means)] = 0
         return np.concatenate([means, flags, states / samples])
 
 
+def split(vector: np.ndarray, samples: int) -> np.ndarray:
+    """The vector as a secure sum can take it, which has a small range and no NaN.
+
+    Each number times the samples is high * _BASE + low. This gives all low parts, all high ones, and flags for the
+    numbers that are not finite or too large even so. Ordinary numbers have only a low part, so its sum tells no more.
+    """
+    with np.errstate(over="ignore", invalid="ignore"):
+        fits = np.abs(sums := vector * samples) < _BASE**2
+    low, high = np.modf(np.where(fits, sums, 0) / _BASE)
+    return np.concatenate([low * _BASE, high, ~fits]) / max(samples, 1)
+
+
 class Totals:
-    """Adds up vectors, weighted by their samples. An element that is not finite at a client is left out there."""
+    """Adds up vectors, weighted by their samples."""
 
     def __init__(self, summary: Summary) -> None:
         self.summary = summary
-        self.sums, self.weights = np.zeros(summary.length), np.zeros(summary.length)
+        self.sums, self.samples = np.zeros(summary.length), 0
 
-    def add(self, vector: np.ndarray, samples: int) -> list[str]:
-        """Returns the names to which the client adds nothing."""
-        with np.errstate(over="ignore", invalid="ignore"):
-            is_defined = np.isfinite(sums := samples * vector)
-        self.sums += np.where(is_defined, sums, 0)
-        self.weights += samples * is_defined
-        names = self.summary.names
-        by_states = vector[len(names) : 2 * len(names)] == 0 if self.summary.states else [False] * len(names)
-        return [name for i, name in enumerate(names) if not (is_defined[i] or by_states[i])]
+    def add(self, vector: np.ndarray, samples: int) -> None:
+        if samples:
+            with np.errstate(over="ignore", invalid="ignore"):
+                self.sums += samples * vector
+            self.samples += samples
+
+    def add_split(self, sums: np.ndarray, samples: int) -> None:
+        """sums: of what split() gave, times its samples."""
+        low, high, flags = sums.reshape(PARTS, -1)
+        self.sums += np.where(np.rint(flags), np.nan, np.rint(high) * _BASE + low)
+        self.samples += samples
 
     def results(self) -> tuple[dict[str, float], list[str]]:
-        """The metrics, and the names of those that are only means over clients although that is not exact."""
+        """The metrics over all samples, and the names of those that do not follow from the sums."""
         names, states = self.summary.names, self.summary.states
-        if not self.weights.any():
+        if not self.samples:
             return {}, []
-        means = np.divide(self.sums, self.weights, out=np.full_like(self.sums, np.nan), where=self.weights > 0)
-        results, exact = dict(zip(names, means.tolist(), strict=False)), {}
-        if states:
+        means = zip(names, (self.sums / self.samples).tolist(), strict=False)
+        found = {name: x for name, x in means if name not in self.summary.not_means and math.isfinite(x)}
+        if states and np.isfinite(sums := self.sums[2 * len(names) :]).all():
             flags = dict(zip(names, self.sums[len(names) :], strict=False))
-            computed = states.results(self.sums[2 * len(names) :])
-            exact = {name: value for name, value in computed.items() if flags.get(name) == 0}
-        return results | exact, [name for name in names if name in self.summary.not_means and name not in exact]
+            found |= {name: value for name, value in states.results(sums).items() if flags.get(name) == 0}
+        return {name: found[name] for name in names if name in found}, [name for name in names if name not in found]

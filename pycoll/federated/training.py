@@ -1,15 +1,16 @@
-"""Calls the clients' methods with the arrays that they expect, and notices when they change frozen weights."""
+"""Calls the clients' methods with the arrays that they expect, and notices when they change what does not travel."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
 
 from ..errors import InvalidArgument
 from .clients import is_customized
+from .keras_clients import KerasClients
 from .schema import Schema
 from .shared_model import HOW_TO_AVERAGE
 
@@ -23,29 +24,53 @@ class Training:
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
         """The parameters after the client's training, as they travel.
 
-        Raises InvalidArgument if it has trained shared frozen weights.
+        Raises InvalidArgument if it has changed frozen weights, or buffers that have no role.
         """
         model, given = self._model, self._given(parameters)
+        layout = model.layout
         try:
-            trained = np.asarray(self._clients.train(client, own := given.copy(), round), self._schema.dtype)
-            if model.layout and model.kept and self._is_short(given) and model.kept.changed():  # in a forward pass
-                given, trained = model.kept.added_to(given), model.layout.read(model.layout.with_frozen)
-            if model.layout and trained.shape == given.shape and not self._is_short(given):
-                self._check_frozen(client, trained, given, own)
+            with self._guarding(client, given):
+                trained = np.asarray(self._clients.train(client, own := given.copy(), round), self._schema.dtype)
+            if model.kept and self._is_short(given) and model.kept.changed():  # in a forward pass
+                given = model.kept.added_to(given)
+            if layout and layout.frozen and not self._is_short(given):
+                changed = layout.changes(trained, given) if trained.shape == given.shape else []
+                if not (changed or layout.has_frozen):  # The result need not show what became of the model.
+                    changed = layout.changes(layout.read(layout.with_frozen), given)
+                if changed:
+                    self._refuse_frozen(client, changed, given, own)
             return shaped(client, "trained parameters", model.exchanged(trained), parameters.size, self._schema.dtype)
         finally:
             self._undo(given, parameters)
 
     @contextmanager
-    def lent(self, parameters: np.ndarray) -> Iterator[np.ndarray]:
-        """A client's own copy, for methods other than train()."""
+    def lent(self, parameters: np.ndarray, client: int | None) -> Iterator[np.ndarray]:
+        """A client's own copy, for methods other than train(). client: None for the server."""
         given = self._given(parameters)
         try:
-            yield given.copy()
+            with self._guarding(client, given):
+                yield given.copy()
         finally:
             self._undo(given, parameters)
             if self._is_short(given) and self._model.kept:
                 self._model.kept.restore(self._model.kept.changed())
+
+    @contextmanager
+    def _guarding(self, client: int | None, given: np.ndarray) -> Iterator[None]:
+        """Raises InvalidArgument for changes that would stay in this process's model, and reach its other clients."""
+        clients, layout = self._clients, self._model.layout
+        if not layout:
+            with clients._keeping_other_weights() if isinstance(clients, KerasClients) else nullcontext():
+                yield
+            return
+        restored = layout.names if self._is_short(given) and not self._model.kept else layout.with_frozen
+        before = layout.checksums(restored)
+        with layout.buffers.of_client(layout.model, len(clients) if client is None else client):
+            yield
+        if changed := [name for name, now in layout.checksums(restored).items() if before.get(name, now) != now]:
+            who = "the server's evaluation" if client is None else f"client {client}"
+            how = HOW_TO_AVERAGE if changed[0] in layout.frozen else "let it require a gradient to exchange it"
+            raise InvalidArgument(f"Federation.run: {who} has changed frozen {changed[0]!r}, wanted it constant; {how}")
 
     def _given(self, parameters: np.ndarray) -> np.ndarray:
         """It has the frozen weights only if the client may use them, since they can be large."""
@@ -63,17 +88,15 @@ class Training:
         if self._model.layout and given is not parameters:
             self._model.layout.write(given)
 
-    def _check_frozen(self, client: int, trained: np.ndarray, given: np.ndarray, own: np.ndarray) -> None:
-        """Refuses changes of which the server takes no updates, or drops them with a warning."""
+    def _refuse_frozen(self, client: int, changed: list[str], given: np.ndarray, own: np.ndarray) -> None:
+        """Raises InvalidArgument for these changes, or drops them with a warning."""
         model = self._model
         assert model.layout is not None
-        if not (changed := model.layout.changes(trained, given)):
-            return
         # A private client that left the round would reveal something about its data that no noise hides.
-        if model.is_shared and not self._schema.method.privacy and not self._is_indiscriminate(changed, given, own):
+        if not self._schema.method.privacy and not self._is_indiscriminate(changed, given, own):
             raise InvalidArgument(
                 f"Federation.run: client {client} has changed frozen {changed[0]!r}, wanted it constant; "
-                f"{HOW_TO_AVERAGE}, and frozen='local' drops such changes"
+                f"{HOW_TO_AVERAGE}"
             )
         model.warn_once(f"a client changes frozen {changed[0]!r}, whose updates are dropped; {HOW_TO_AVERAGE}")
         model.layout.freeze_again()

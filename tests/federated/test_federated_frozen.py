@@ -119,11 +119,18 @@ def test_a_base_that_is_written_between_runs_is_saved_and_sent_once():
     assert is_short(results[0][0]) and not wanted[:7].any()
 
 
-def test_writes_to_a_local_base_are_dropped_aloud(caplog):
+@pytest.mark.parametrize("in_place", [True, False])
+def test_writes_to_a_local_base_are_refused(in_place):
     _, federation = build(frozen="local")
-    prune(federation, slice(0, 7))
-    same(after(federation), after(oracle()))
-    assert "frozen='average'" in caplog.text
+    with pytest.raises(pycoll.InvalidArgument, match=r"other frozen weights.*clients\.assign"):
+        prune(federation, slice(0, 7), in_place), federation.run(1)
+
+
+def test_a_local_base_may_be_loaded_after_a_look_at_the_parameters():
+    clients, federation = build(frozen="local")
+    same(federation.parameters, clients.parameters())
+    clients.model[0].load_state_dict(network(1)[0].state_dict())
+    same(after(federation)[:BASE], build(seed=1)[1].parameters[:BASE])
 
 
 def test_on_round_may_load_a_base_into_the_only_model():
@@ -264,6 +271,36 @@ def test_changes_of_frozen_weights_are_averaged_or_refused(kind):
     with pytest.raises(pycoll.InvalidArgument, match=r"has changed frozen '0\..*frozen='average'"):
         federation.run(3)
     same(clients.parameters()[:BASE], oracle().parameters[:BASE])
+
+
+class OnlyHead(Teacher):
+    def train(self, client, parameters, round):
+        return super().train(client, parameters, round)[BASE:]
+
+
+class OldBase(Teacher):
+    def train(self, client, parameters, round):
+        return np.append(parameters[:BASE], super().train(client, parameters, round)[BASE:])
+
+
+@pytest.mark.parametrize("frozen", ["shared", "local"])
+@pytest.mark.parametrize("kind", [Late, OnlyHead, OldBase, in_forward])
+def test_a_change_of_the_model_is_refused_whatever_train_returns(kind, frozen):
+    with pytest.raises(pycoll.InvalidArgument, match=r"has changed frozen '0\..*frozen='average'"):
+        build(kind, frozen=frozen)[1].run(2)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_forward_pass_may_not_change_a_local_base(dtype):
+    table = nn.Embedding.from_pretrained(torch.ones(3, 3), max_norm=1)
+    clients = TorchClients(nn.Sequential(table, nn.Linear(3, 3)).to(dtype), cross_entropy, [(Y, Y)])
+    with pytest.raises(pycoll.InvalidArgument, match=r"client 0 has changed frozen '0\.weight'"):
+        federated.Federation(clients, comm=Alone(), frozen="local").run(1)
+
+
+def test_a_base_outside_the_flat_array_cannot_be_shared():
+    with pytest.raises(pycoll.InvalidArgument, match="frozen is 'shared', wanted 'local'"):
+        federated.Federation(TorchClients(network().bfloat16(), cross_entropy, DATA), comm=Alone(), frozen="shared")
 
 
 def test_noise_on_the_whole_array_is_dropped_aloud(caplog):

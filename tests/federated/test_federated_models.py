@@ -103,7 +103,9 @@ def test_statistics_are_averaged(method):
 
 
 def test_statistics_never_bypass_privacy():
-    trained(model := with_norm(), Method(privacy=federated.Central(0.01, 0)))
+    with pytest.raises(pycoll.InvalidArgument, match=r"'0\.running_mean'.*buffers=\{'\*\.running_\*': 'local'"):
+        trained(with_norm(), Method(privacy=federated.Central(0.01, 0)))
+    trained(model := with_norm(), Method(privacy=federated.Central(0.01, 0)), buffers={"*.running_*": "local"})
     torch.testing.assert_close(list(model.buffers()), list(with_norm().buffers()))
     trained(model, Method(privacy=federated.Central(0.01, 0)), buffers={"*": "average"})
     assert 0 < model[0].running_mean.norm() <= 0.01
@@ -111,7 +113,56 @@ def test_statistics_never_bypass_privacy():
     assert model[0].running_var.min() > 0
 
 
-def test_buffers_that_change_stay_with_their_client():
+class Direct(TorchClients):
+    """Its train() does without that of TorchClients."""
+
+    def train(self, client, parameters, round):
+        self.assign(parameters)
+        self.model.train()(self.data[client][0])
+        return self.parameters()
+
+
+def centred(*, persistent=True):
+    def centre(module, inputs):
+        if module.training:
+            module.mean.lerp_(inputs[0].mean(0), 0.5)
+        return inputs[0] - module.mean
+
+    model = with_base()
+    model.register_buffer("mean", torch.zeros(4), persistent)
+    model.register_forward_pre_hook(centre)
+    return model
+
+
+@pytest.mark.parametrize("kind", [TorchClients, Direct])
+@pytest.mark.parametrize("persistent", [True, False])
+def test_a_buffer_that_changes_is_averaged_or_refused(kind, persistent):
+    clients = kind(model := centred(persistent=persistent), cross_entropy, DATA, batch=11)
+    with pytest.raises(pycoll.InvalidArgument, match=r"'mean' changes.*buffers=\{'mean': 'local'\}.*'average'"):
+        federated.Federation(clients, comm=Alone()).run(1)
+    assert not model.mean.any()
+    clients.buffers = {"mean": "average"}
+    (federation := federated.Federation(clients, comm=Alone())).run(1)
+    clients.assign(federation.parameters)
+    torch.testing.assert_close(model.mean, 0.5 * (X.mean(0) + 2.5))
+
+
+def test_a_cache_may_grow():
+    model = with_base()
+    model.register_buffer("cache", torch.ones(1), persistent=False)
+    model.register_forward_pre_hook(lambda module, inputs: setattr(module, "cache", torch.ones(len(inputs[0]))))
+    clients = TorchClients(model, cross_entropy, DATA, test=DATA, batch=11)
+    assert federated.Federation(clients, Method(evaluate_every=1), Alone()).run(2)[-1].metrics
+
+
+def test_evaluations_with_local_buffers_are_not_reported_as_the_models(caplog):
+    clients = TorchClients(centred(), cross_entropy, DATA, test=DATA, buffers={"mean": "local"})
+    (report,) = federated.Federation(clients, Method(evaluate_every=1), Alone()).run(1)
+    assert not report.metrics and list(report.client_metrics) == [0, 1] and "its own 'mean'" in caplog.text
+
+
+@pytest.mark.parametrize("kind", [TorchClients, Direct])
+def test_local_buffers_stay_with_their_client(kind):
     def count(module, inputs):
         module.seen = module.seen + len(inputs[0])
         history.append(module.seen.item())
@@ -119,7 +170,8 @@ def test_buffers_that_change_stay_with_their_client():
     model, history = with_base(), []
     model.register_buffer("seen", torch.tensor(0))
     model.register_forward_pre_hook(count)
-    trained(model, rounds=2, data=[(X[:2], Y[:2]), (X[:3], Y[:3])])
+    clients = kind(model, cross_entropy, [(X[:2], Y[:2]), (X[:3], Y[:3])], buffers={"seen": "local"})
+    federated.Federation(clients, comm=Alone()).run(2)
     assert history == [2, 3, 4, 6] and model.seen == 0
 
 
@@ -168,6 +220,31 @@ def test_every_form_of_data_gives_the_same_step(form, loss):
     assert clients.label_counts(0, 3).tolist() == [4, 4, 3] and clients.fisher(0, start, 0, 2).any()
 
 
+class Whole(nn.Sequential):
+    def forward(self, batch):
+        return super().forward(batch["x"])
+
+
+@pytest.mark.filterwarnings("ignore:Using a non-tuple sequence")
+@pytest.mark.parametrize("takes_dict", ["", "model", "loss", "augment", "model loss augment"])
+def test_each_function_gets_the_keys_x_and_y_as_it_takes_them(takes_dict):
+    model = Whole(*with_base()) if "model" in takes_dict else with_base()
+    loss = (lambda out, batch: cross_entropy(out, batch["y"])) if "loss" in takes_dict else cross_entropy
+    augment = (lambda b, _: (b | {"x": -b["x"]}, None)) if "augment" in takes_dict else lambda x, y: (-x, y)
+    keyed = TorchClients(model, loss, [{"x": X.numpy(), "y": Y.tolist()}], augment=augment, test={"x": X, "y": Y})
+    plain = TorchClients(with_base(), cross_entropy, [(-X, Y)], test=(X, Y))
+    start = plain.parameters()
+    np.testing.assert_array_equal(keyed.train(0, start, 0), plain.train(0, start, 0))
+    assert keyed.evaluate(0, start) == plain.evaluate(0, start)
+
+
+@pytest.mark.parametrize("test", [(X, -X), (X.numpy(), -X.numpy()), TensorDataset(X[:2], Y[:2])])
+def test_a_test_set_that_may_be_one_for_each_client_is_refused(test):
+    with pytest.raises(pycoll.InvalidArgument, match="a DataLoader for the first, or a list for the second"):
+        TorchClients(with_base(), cross_entropy, DATA, test=test)
+    assert TorchClients(with_base(), cross_entropy, DATA * 2, test=test)._has_central_test
+
+
 @pytest.mark.parametrize("wrap", [lambda out: {"logits": out}, lambda out: (out.sum(), out)])
 def test_a_loss_of_torch_with_options_gets_the_logits(wrap):
     model, loss = with_base(), partial(cross_entropy, label_smoothing=0.1)
@@ -198,6 +275,7 @@ def test_numpy_and_random_are_seeded_and_restored():
         ({"data": [[{"input_ids": [1]}, {"input_ids": [1, 2]}]]}, "samples do not make a batch"),
         ({"loss": None}, "without a scalar loss"),
         ({"buffers": {"runing_*": "local"}}, "applies to no buffer"),
+        ({"method": Method(evaluate_every=1), "test": (X, Y.where(Y > 0, -100))}, "targets include -100"),
         ({"optimizer": "adam"}, "wanted a class"),
     ],
 )
@@ -246,6 +324,14 @@ def test_a_party_with_another_model_is_refused(keys, tmp_path):
                 federated.Federation(clients_of(model)(), deployment=party, frozen=frozen).run(1)
 
 
+def test_a_party_whose_buffer_changes_is_told_the_way_out(keys, tmp_path):
+    with Deployment(keys, tmp_path, clients=clients_of(centred()), parties=["a"]) as deployment:
+        deployment.serve()
+        party = federated.Party(deployment.address, keys / "a", timeout=60)
+        with pytest.raises(pycoll.InvalidArgument, match="'mean' changes"):
+            federated.Federation(clients_of(centred())(), deployment=party).run(1)
+
+
 def test_a_state_without_its_base_is_refused_by_another():
     state = trained(with_base(), optimizer=torch.optim.SGD).state_dict()
     trained(with_base()).load_state_dict(state)
@@ -264,7 +350,7 @@ def test_a_state_without_its_base_is_refused_by_another():
 )
 def test_a_state_loads_when_other_tensors_travel(before, after, privacy, tmp_path):
     trained(saved := before(), Method(optimizer=federated.FedAdam())).save(tmp_path / "state")
-    clients = TorchClients(after(), cross_entropy, DATA)
+    clients = TorchClients(after(), cross_entropy, DATA, buffers=privacy and {"*": "local"})
     federation = federated.Federation(clients, Method(optimizer=federated.FedAdam(), privacy=privacy), Alone())
     federation.load(tmp_path / "state")
     clients.assign(federation.parameters)
@@ -325,20 +411,6 @@ def test_on_round_may_unfreeze_an_averaged_base():
         return federation.parameters
 
     np.testing.assert_array_equal(result(with_base()), result(with_base().requires_grad_()))
-
-
-class Unfreezing(TorchClients):
-    def train(self, client, parameters, round):
-        self.model.requires_grad_()
-        return super().train(client, parameters, round)
-
-
-def test_what_a_client_unfreezes_of_a_local_base_is_dropped_aloud(caplog):
-    federation = federated.Federation(Unfreezing(with_base(), cross_entropy, DATA), comm=Alone(), frozen="local")
-    base = federation.parameters[:25]
-    federation.run(2), federation.run(1)
-    np.testing.assert_array_equal(federation.parameters[:25], base)
-    assert caplog.text.count("updates are dropped") == 1
 
 
 @pytest.mark.parametrize("student", [with_base(1), with_base().requires_grad_()])

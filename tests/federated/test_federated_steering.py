@@ -88,7 +88,16 @@ def test_parameters_that_do_not_fit_are_refused(given):
         Federation(Adding(), comm=Alone()).parameters = given
 
 
-@pytest.mark.parametrize("when", ["before", "between", "on_round", "never"])
+def test_weights_loaded_before_the_first_round_must_be_taken_over():
+    federation = Federation(clients := torch_clients(), comm=Alone())
+    clients.assign(federation.parameters + 1)
+    with pytest.raises(pycoll.InvalidArgument, match=r"federation\.parameters = clients\.parameters"):
+        federation.run(1)
+    federation.parameters = clients.parameters()
+    assert not federation.run(1)[0].void
+
+
+@pytest.mark.parametrize("when", ["between", "on_round", "never"])
 def test_weights_loaded_into_the_model_get_a_warning(when, caplog):
     clients = torch_clients()
     federation, other = Federation(clients, comm=Alone()), Federation(clients, comm=Alone())
@@ -96,7 +105,6 @@ def test_weights_loaded_into_the_model_get_a_warning(when, caplog):
     def load(now):
         clients.assign(federation.parameters + (now == when))
 
-    load("before")
     federation.run(2, lambda _: load("on_round"))
     other.run(1)
     load("between")
@@ -127,8 +135,22 @@ def test_the_last_report_is_of_the_result_and_not_of_its_rounding():
 @pytest.mark.parametrize("secure", [None, federated.Secure()])
 def test_an_undefined_metric(secure, caplog):
     report = Federation(Adding(), Method(secure=secure, evaluate_every=1), Alone()).run(2)[-1]
-    assert report.metrics == pytest.approx({"accuracy": 0.15 if secure else 0.2, "recall": 0.5}, abs=1e-6)
-    assert len(caplog.messages) == 1 and "client 4" in caplog.text and (secure or "'recall'" in caplog.text)
+    assert report.metrics == pytest.approx({"accuracy": 0.2}, abs=1e-6) and len(report.evaluated) == 5
+    assert len(caplog.messages) == 1 and "lacks 'recall', since it is not finite" in caplog.text
+
+
+@pytest.mark.parametrize("secure", [None, federated.Secure()])
+def test_metrics_of_any_size_are_means_over_all_samples(secure):
+    class Large(Adding):
+        metrics = ("small", "large", "negative", "huge")
+
+        def evaluate(self, client, parameters):
+            return 10**client, dict(zip(self.metrics, (client + 1) * factors, strict=True))
+
+    factors = np.array([0.1, 1e12 / 3, -1e9 / 7, 1e30])
+    (report,) = Federation(Large(), Method(secure=secure, evaluate_every=1, max_samples=5), Alone()).run(1)
+    wanted = dict(zip(Large.metrics, factors[: 3 if secure else 4] * 54321 / 11111, strict=False))
+    assert report.metrics == pytest.approx(wanted, rel=1e-9)
 
 
 # ---- Config
@@ -165,13 +187,15 @@ def test_a_rate_that_on_round_sets_reaches_other_ranks():
     run_group(3, body)
 
 
-def test_what_cannot_take_effect_is_reported():
+@pytest.mark.parametrize(
+    ("momentum", "config", "words"),
+    [(0.5, None, "'momentum' only on the server"), (0.0, {"learning_rate": 0.1}, "has 'learning_rate', wanted a")],
+)
+def test_what_cannot_take_effect_is_refused(momentum, config, words):
     def body(comm):
-        clients = torch_clients()
-        federation = Federation(clients, comm=comm)
-        federation.run(2, lambda _: setattr(clients, "momentum", 0.5), config={"learning_rate": 0.1})
-        said = " ".join(federation._model._warnings)
-        assert "ignores 'learning_rate'" in said and ("'momentum' only on the server" in said) == (comm.rank == 0)
+        federation = Federation(clients := torch_clients(), comm=comm)
+        with pytest.raises(pycoll.Error, match=words):
+            federation.run(2, lambda _: setattr(clients, "momentum", momentum), config=config)
 
     torch_clients()
     run_group(2, body)
@@ -192,16 +216,17 @@ def test_other_values_are_refused_before_the_round(config):
     "message", [b"\x80\x04K\x01.", b"[]", b'{"lr": NaN}', b'{"batch": 0}', b'{"a": {}}', b"[" * 9999]
 )
 def test_a_party_refuses_what_is_not_plain(message):
-    clients = torch_clients()
     with pytest.raises(pycoll.InvalidArgument, match="the server's config"):
-        configure(clients, message, Federation(clients, comm=Alone())._model)
+        configure(torch_clients(), message)
 
 
 def test_no_value_reaches_privacy_or_a_seed():
     pytest.importorskip("dp_accounting.rdp")
     method, results = Method(privacy=federated.Local(1.0, 2.0, seed=1), seed=0), []
     for config in None, {"privacy": None, "noise": 0, "clip": 1e9, "seed": 5, "budget": 1e9, "_round_settings": "seed"}:
-        federation = Federation(torch_clients(), method, Alone())
+        clients = torch_clients()
+        clients.configure = lambda _: None
+        federation = Federation(clients, method, Alone())
         federation.run(2, config=config)
         results.append((federation.parameters.tobytes(), federation.epsilon(1e-5)))
     assert results[0] == results[1]

@@ -61,19 +61,32 @@ if comm.rank == 0:
 
     class Remembering(keras.layers.Layer):
         def build(self, shape):
-            self.mean = self.add_weight((), "zeros", trainable=False)
+            self.mean = self.add_weight((), "zeros", trainable=False, name="mean")
 
         def call(self, inputs, training=False):
             if training:
                 self.mean.assign(keras.ops.mean(inputs))
             return inputs - self.mean
 
-    # Under privacy, a weight that is not exchanged takes nothing of a client to the server's evaluation.
+    # A weight that training changes is averaged or refused, and a state without it still loads.
     model = keras.Sequential([keras.Input([16]), Remembering(), keras.layers.Dense(1)])
     model.compile(keras.optimizers.SGD(1e-6), "mse")
-    method = federated.Method(privacy=federated.Local(1.0, 1.0), evaluate_every=1)
-    federated.Federation(federated.KerasClients(model, data[:2], test=(x, y), batch=200), method, Alone()).run(1)
+    plain = federated.Federation(federated.KerasClients(model, data[:2], batch=200), comm=Alone())
+    with pytest.raises(pycoll.InvalidArgument, match=r"buffers=\{'\*/mean': 'average'"):
+        plain.run(1)
     assert float(keras.ops.convert_to_numpy(model.layers[0].mean)) == 0
+    whole = federated.KerasClients(model, data[:2], batch=200, buffers={"*/mean": "average"})
+    federation = federated.Federation(whole, comm=Alone())
+    federation.load_state_dict(plain.state_dict())
+    federation.run(1)
+    assert federation.parameters[-1] == pytest.approx(np.mean([inputs for inputs, _ in data[:2]]), rel=1e-5)
+
+    model = keras.Sequential([keras.Input([16]), keras.layers.Dense(2, trainable=False), keras.layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(1e-6), "mse")
+    federation = federated.Federation(federated.KerasClients(model, data[:2]), comm=Alone())
+    model.trainable = True
+    with pytest.raises(pycoll.InvalidArgument, match="has become trainable"):
+        federation.run(1)
     print("federated")
 
 if comm.rank == 0 and keras.backend.backend() == "torch":

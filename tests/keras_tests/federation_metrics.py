@@ -59,6 +59,13 @@ def two_outputs():
     return model, (x, {"ill": y, "well": 1 - y})
 
 
+def prices():
+    """R2Score has some variables before its first batch, and the sums of squares exceed a secure sum's range."""
+    model = keras.Sequential([keras.Input([4]), layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(0.1), "mae", metrics=[metrics.R2Score(), metrics.RootMeanSquaredError()])
+    return model, (x, 30_000 * (x[:, :1] - 3))
+
+
 class Subclassed(keras.Model):
     def __init__(self):
         super().__init__()
@@ -90,6 +97,7 @@ def metrics_of(model, arrays):
 for make, method, is_central in [
     (no_means, Method(evaluate_every=2), False),
     (no_means, Method(evaluate_every=2, secure=federated.Secure()), False),
+    (prices, Method(evaluate_every=2, secure=federated.Secure()), False),
     (transfer, Method(evaluate_every=2), False),
     (two_outputs, Method(evaluate_every=2), False),
     (subclassed, Method(evaluate_every=2), False),
@@ -102,7 +110,7 @@ for make, method, is_central in [
         clients.assign(federation.parameters)
         wanted = metrics_of(clients.model, arrays)
         wanted = {name: value for name, value in wanted.items() if not name.endswith("_loss")}
-        assert reports[-1].metrics == pytest.approx(wanted, abs=1e-4), (make, reports[-1].metrics, wanted)
+        assert reports[-1].metrics == pytest.approx(wanted, 1e-5, 1e-4), (make, reports[-1].metrics, wanted)
         assert list(reports[-1].train_metrics) == ([] if method.secure or method.privacy else list(clients.metrics))
         assert not warnings, warnings
 
@@ -133,12 +141,12 @@ if comm.rank == 0:
             return keras.ops.convert_to_tensor(self.value)
 
     for given, privacy, words in [
-        (Largest(), None, "'largest' in Report.metrics: .* cannot be summed"),
-        (metrics.AUC(name="auc"), federated.Central(1.0, 0.01), "'auc' in Report.metrics: .* privacy keeps"),
+        (Largest(), None, "lacks 'largest', .* cannot be summed"),
+        (metrics.AUC(name="auc"), federated.Central(1.0, 0.01), "lacks 'auc', .* privacy keeps"),
     ]:
         clients, _ = clients_of(lambda given=given: (binary(metrics=[given, "accuracy"]), (x, y)))
         report = Federation(clients, Method(evaluate_every=1, privacy=privacy), Alone()).run(2)[-1]
-        assert report.metrics[given.name] <= 1 and len(warnings) == 1, warnings
+        assert list(report.metrics) == ["loss", "accuracy"] and len(warnings) == 1, warnings
         assert re.search(words, warnings.pop())
 
     local = Method(evaluate_every=1, privacy=federated.Local(1.0, 0.01))

@@ -8,7 +8,6 @@ from fnmatch import fnmatchcase
 
 import torch
 
-from ...base.logger import log
 from ...errors import InvalidArgument
 
 _STATISTICS = ("running_mean", "running_var")
@@ -18,8 +17,9 @@ _SINGULAR_VECTORS = ("weight_u", "weight_v", "_u", "_v")  # of both forms of spe
 class Buffers:
     """Gives each buffer a role, and keeps the clients that share one model from seeing each other's buffers.
 
-    "average" is part of the update. "local" stays with its client. "constant" must be equal everywhere at the start.
-    "reset" is the batch counter of averaged statistics, which starts from the same value in each round.
+    "average" is part of the update. "local" stays with its client. "constant" must be equal everywhere, and stay so.
+    "reset" is the batch counter of averaged statistics, which starts from the same value in each round. "cache" is
+    not persistent, and may be rebuilt in another shape or type.
 
     chosen: roles by name pattern. statistics: the default role of running statistics. Raises InvalidArgument.
     """
@@ -27,16 +27,19 @@ class Buffers:
     def __init__(self, model: torch.nn.Module, chosen: Mapping[str, str], statistics: str) -> None:
         self.roles: dict[str, str] = {}
         self.is_shared = True  # A party's model is its own, and keeps the local buffers.
+        self.by_default: list[str] = []  # the running statistics for which the program has chosen no role
         self._by_client: dict[int, dict[str, torch.Tensor]] = {}
+        self._client: int | None = None  # whose buffers the model has
         for name, buffer in model.named_buffers():
             module, leaf = _owner(model, name)
-            role = "constant" if _is_persistent(module, leaf) else "local"
+            role = "constant" if _is_persistent(module, leaf) else "cache"
             is_estimate = leaf in (_STATISTICS if _tracks_statistics(module) else _SINGULAR_VECTORS)
-            if is_estimate and buffer.is_floating_point() and not _is_frozen(module):
+            matches = [wanted for pattern, wanted in chosen.items() if fnmatchcase(name, pattern)]
+            if matches := [wanted for wanted in matches if wanted == "local" or buffer.is_floating_point()]:
+                role = matches[-1]
+            elif is_estimate and buffer.is_floating_point() and not _is_frozen(module):
                 role = statistics
-            for pattern, wanted in chosen.items():
-                if fnmatchcase(name, pattern) and (wanted == "local" or buffer.is_floating_point()):
-                    role = wanted
+                self.by_default.append(name)
             if leaf == "num_batches_tracked":
                 role = "local" if self.roles.get(name.removesuffix(leaf) + "running_mean") == "local" else "reset"
             self.roles[name] = role
@@ -58,33 +61,50 @@ class Buffers:
 
     @contextmanager
     def of_client(self, model: torch.nn.Module, client: int) -> Iterator[None]:
-        """Inside, the model has the client's buffers. Afterwards it has its own again, and its modules' modes."""
-        modes = [(module, module.training) for module in model.modules()]
-        before = {name: (buffer, buffer.clone()) for name, buffer in self._swapped(model).items()}
+        """Inside, the model has the client's buffers. Afterwards it has its own again, and its modules' modes.
+
+        Raises InvalidArgument if a buffer has changed that is neither averaged nor declared local.
+        """
+        modes, outer, changed = [(module, module.training) for module in model.modules()], self._client, []
+        before = {name: (each, each.clone()) for name, each in self._swapped(model).items() if client != outer}
         for name, value in self._by_client.pop(client, {}).items():
             _put(model, name, before[name][0], value)
+        self._client = client
         try:
             yield
         finally:
+            self._client = outer
             for name, (buffer, value) in before.items():
-                now = _get(model, name)
-                if now is not None and not _are_equal(now, value):
-                    self._keep(client, name, now)
-                    _put(model, name, buffer, value)
+                now, role = _get(model, name), self.roles[name]
+                if now is None or _are_equal(now, value):
+                    continue
+                is_rebuilt = (now.shape, now.dtype) != (value.shape, value.dtype) or not now.is_floating_point()
+                if role == "constant" or (role == "cache" and not is_rebuilt):
+                    changed.append(name)
+                elif role != "reset":
+                    self._by_client.setdefault(client, {})[name] = now.detach().clone()
+                _put(model, name, buffer if buffer.device == now.device else now, value)
             for module, mode in modes:
                 module.training = mode
+        if changed:
+            can_average = before[changed[0]][1].is_floating_point()
+            raise InvalidArgument(
+                f"TorchClients: buffer {changed[0]!r} changes at a client, and the federation's model would lack its "
+                f"values; wanted {how_to_choose(changed[0], can_average=can_average)}"
+            )
 
     def _swapped(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
-        roles = ("reset", "local", "constant") if self.is_shared else ("reset",)
+        roles = ("reset", "constant", "cache", "local") if self.is_shared else ("reset", "constant", "cache")
         buffers = {name: _get(model, name) for name, role in self.roles.items() if role in roles}
         return {name: each for name, each in buffers.items() if each is not None and each.layout is torch.strided}
 
-    def _keep(self, client: int, name: str, value: torch.Tensor) -> None:
-        if self.roles[name] == "constant" and value.is_floating_point():
-            log.warning("federation: buffer %r changes, and stays with each client; see TorchClients(buffers=)", name)
-            self.roles[name] = "local"
-        if self.roles[name] != "reset":
-            self._by_client.setdefault(client, {})[name] = value.detach().clone()
+
+def how_to_choose(name: str, *, can_average: bool = True) -> str:
+    """The end of an error message about that buffer."""
+    _, dot, leaf = name.rpartition(".")
+    pattern = ("*." if dot else "") + ("running_*" if leaf in _STATISTICS else leaf)
+    other = ", or 'average' to exchange it" if can_average else ""
+    return f"buffers={{{pattern!r}: 'local'}} to keep it with each client{other}"
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -94,7 +114,7 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
-    return torch.equal(bytes_of(first), bytes_of(second))
+    return torch.equal(bytes_of(first), bytes_of(second).to(first.device))  # A subclass may move the model.
 
 
 def _get(model: torch.nn.Module, name: str) -> torch.Tensor | None:

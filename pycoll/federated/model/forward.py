@@ -10,34 +10,53 @@ from typing import Any
 import torch
 
 from ...errors import InvalidArgument
+from .samples import Batch, Samples
 
 
 class Calls:
     """Calls the model and the loss for the batches of one client.
 
-    is_direct: the data is (inputs, targets), and both first get what `augment` or the data's rows give, as it is. Only
+    With (inputs, targets) and a loss function, both first get what `augment` or the data's rows give, as it is. Only
     if that raises is a tuple or dict unpacked, or are the inputs taken for missing targets. This order tells the two
     kinds of program apart, because code for a tensor fails on a tuple, whereas code for a tuple may index a tensor.
+    Likewise, a function that fails on the columns of dict(x=, y=) gets the dict.
     """
 
-    def __init__(self, model: torch.nn.Module, *, is_direct: bool) -> None:
-        self._model, self._is_direct = model, is_direct
-        self._unpacks: set[tuple[int, type]] = set()  # the functions that have failed on a type
+    def __init__(self, model: torch.nn.Module, samples: Samples, *, has_loss: bool) -> None:
+        self._model, self._has_loss = model, has_loss
+        self._is_direct, self._is_keyed = samples.is_pair and has_loss, samples.is_keyed
+        self._unpacks: set[tuple[int, object]] = set()  # the functions that have failed on a form
 
-    def forward(self, inputs: Any, labels: Any = None) -> Any:
-        if not (self._is_direct and (isinstance(inputs, Mapping) or type(inputs) in (tuple, list))):
-            return _forward(self._model, inputs, labels)
-        key = id(self._model), type(inputs)
-        return self._either(key, lambda: self._model(inputs), lambda: _forward(self._model, inputs))
+    def augment(self, function: Callable[[Any, Any], Batch], inputs: Any, targets: Any) -> Batch:
+        def whole(batch: Any) -> Batch:
+            batch, labels = function(batch, None)
+            return batch["x"] if isinstance(batch, Mapping) else batch, batch["y"] if labels is None else labels
+
+        return self._by_keys(function, partial(function, inputs, targets), whole, (inputs, targets))
+
+    def forward(self, inputs: Any, targets: Any) -> Any:
+        if not self._has_loss:
+            return _forward(self._model, inputs, targets)
+        call = partial(_forward, self._model, inputs)
+        if self._is_direct and (isinstance(inputs, Mapping) or type(inputs) in (tuple, list)):
+            call = partial(self._either, (id(self._model), type(inputs)), partial(self._model, inputs), call)
+        return self._by_keys(self._model, call, partial(_forward, self._model), (inputs, targets))
 
     def score(self, function: Callable[[Any, Any], Any], outputs: Any, inputs: Any, targets: Any) -> Any:
         """Applies a loss or a metric. A batch without targets is its own target."""
         applied = partial(_score, function, outputs)
-        if targets is not None or not self._is_direct:
-            return applied(inputs if targets is None else targets)
+        if targets is not None:
+            return self._by_keys(function, partial(applied, targets), applied, (inputs, targets))
+        if not self._is_direct:
+            return applied(inputs)
         return self._either((id(function), type(None)), lambda: applied(None), lambda: applied(inputs))
 
-    def _either(self, key: tuple[int, type], direct: Callable[[], Any], unpacked: Callable[[], Any]) -> Any:
+    def _by_keys(self, function: object, direct: Callable[[], Any], whole: Callable[[Any], Any], batch: Batch) -> Any:
+        if not self._is_keyed:
+            return direct()
+        return self._either((id(function), "keys"), direct, lambda: whole({"x": batch[0], "y": batch[1]}))
+
+    def _either(self, key: tuple[int, object], direct: Callable[[], Any], unpacked: Callable[[], Any]) -> Any:
         if key in self._unpacks:
             return unpacked()
         state = torch.get_rng_state()

@@ -181,6 +181,11 @@ class Layout:
                     names.append(name)
         return names
 
+    def checksums(self, omitted: list[str]) -> dict[str, int]:
+        """Of all other parameters. They tell of a change in one pass on the device, and without a copy."""
+        names = set(omitted)
+        return {name: _checksum(each) for name, each in self.model.named_parameters() if name not in names}
+
     def exchanged(self, array: np.ndarray) -> np.ndarray:
         """Takes the part that travels from an array with frozen weights, and leaves anything else as it is."""
         if self.has_frozen or not self.frozen or not _is_flat(array, max(self.lengths)):
@@ -251,6 +256,12 @@ class Layout:
 def real(tensor: torch.Tensor) -> torch.Tensor:
     """A view outside autograd, in which a complex number is two real ones."""
     return torch.view_as_real(tensor.detach().resolve_conj()) if tensor.is_complex() else tensor.detach()
+
+
+def _checksum(tensor: torch.Tensor) -> int:
+    flat = bytes_of(tensor)
+    has_words = flat.numel() and not (flat.numel() % 4 or flat.storage_offset() % 4)
+    return int((flat.view(torch.int32) if has_words else flat).sum(dtype=torch.int32))
 
 
 def _is_flat(array: object, count: int) -> bool:

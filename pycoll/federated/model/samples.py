@@ -17,9 +17,15 @@ Batch = tuple[Any, Any]  # inputs and targets; the latter may be None
 
 
 class Samples:
-    """Tensors and map-style data sets are cut into batches here. Anything else `is_batched`, and is only iterated."""
+    """Tensors and map-style data sets are cut into batches here. Anything else `is_batched`, and is only iterated.
 
-    def __init__(self, data: Any, batch: int) -> None:
+    is_keyed: the data is dict(x=, y=), which becomes a pair.
+    """
+
+    def __init__(self, data: Any, batch: int, *, is_keyed: bool = False) -> None:
+        self.is_keyed = is_keyed
+        if is_keyed:
+            data = _column("x", data["x"]), _column("y", data["y"])
         if isinstance(data, IterableDataset):
             data = DataLoader(data, batch)
         if isinstance(data, Iterator) or not (isinstance(data, Iterable) or hasattr(data, "__getitem__")):
