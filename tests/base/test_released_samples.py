@@ -6,6 +6,7 @@ of the run that saved it did, or near there if it had an older training rule.
 
 import json
 import pickle
+import re
 import shutil
 import subprocess
 import sys
@@ -278,12 +279,13 @@ def test_output_is_the_input_of_another_job(sample, format):
 
     def pairs(record):
         word, count = fields(record)
+        if format == "tsv":
+            word = re.sub(r"\\(.)", lambda found: found[1].replace("t", "\t"), word)
         return [(word, int(count))]
 
     files = source(str(sample.with_name(f"mapreduce-{format}")))
     [got] = loopback.run(1, lambda comm: dict(mapreduce.run(files, pairs, "sum", comm=comm, memory="64GB")))
-    escapes = str.maketrans({"\\": "\\\\", "\t": "\\t"} if format == "tsv" else {})
-    assert got == Counter(word.translate(escapes) for line in workloads.LINES for word in line.split(" "))
+    assert got == Counter(word for line in workloads.LINES for word in line.split(" "))
 
 
 @pytest.mark.slow
