@@ -71,7 +71,7 @@ def train(make, wrap, batches, own_seed):
         optimizer = wrap(optimizer, model.named_parameters())
     seed(own_seed)
     try:
-        if hasattr(optimizer, "train") and wrap is not pycoll.PSOptimizer:
+        if hasattr(optimizer, "train"):
             optimizer.train()
         for step in range(STEPS):
             optimizer.zero_grad()

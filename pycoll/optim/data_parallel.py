@@ -59,7 +59,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         recovery = StepRecovery(on_members) if self.goes_on else None
         self._group = Group(self, comm.dup(), self._parameters.named(), recovery)
         self._buckets: BucketQueue[Any] = BucketQueue(keeps=self.goes_on)
-        self._hooks = GradientHooks(self)
+        self._hooks = GradientHooks(self, type(self)._on_gradient)
         self._finalizer = weakref.finalize(self, _release, self._hooks, self._comm)
         self._finalizer.atexit = False  # communicators know by themselves what an exit asks of them
 
@@ -166,6 +166,10 @@ class DataParallelOptimizer(OptimizerWrapper):
         """Averages the gradients of a round that has started, and waits. Collective."""
 
     @abstractmethod
+    def _is_synchronized(self) -> bool:
+        """Whether the parameters' gradients are those that the step will use."""
+
+    @abstractmethod
     def _regroup(self, comm: Communicator) -> None:
         """Moves all that belonged to the ranks there were to the survivors' communicator. Collective over them."""
 
@@ -196,16 +200,8 @@ class DataParallelOptimizer(OptimizerWrapper):
             self._group.repeat(lambda: self._comm.barrier())
         return self._comm
 
-    def _before_clipping(self) -> None:
-        """Averages, unless the gradients are this rank's own: accumulated in no_sync(), or assigned by hand.
-
-        A rank without any had no backward pass in this step, and must clip the averages as the others do.
-        """
-        buckets = self._buckets
-        if (buckets.is_started or buckets.is_averaged) or (
-            buckets.is_syncing and not any(each.is_sparse or each.any() for each in self._parameters.gradients())
-        ):
-            self.synchronize()
+    def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
+        self.synchronize()
 
     def _before_unscaling(self) -> None:
         self.synchronize()

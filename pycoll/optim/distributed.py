@@ -197,6 +197,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         if self._switch:
             self._strategy = self._switch.adapt(self.optimizer)
         self._strategy.end_step()
+        self._hooks.note_step()
 
     # Gradients between backward() and step().
 
@@ -228,6 +229,9 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
     def _before_unscaling(self) -> None:
         self._strategy.before_unscaling()
+
+    def _is_synchronized(self) -> bool:
+        return self._has_own_state or self._buckets.is_averaged
 
     def _average(self) -> None:
         self._averaging.synchronize()

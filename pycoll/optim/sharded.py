@@ -22,7 +22,7 @@ from ..training.state.checkpoint import gather_states, states_of
 from ..training.state.state_dicts import VERSION
 from .broadcast import broadcast_state_dict, note_first_broadcast, on_host
 from .buckets import Named
-from .parameters import warn_if_coupled
+from .parameters.coupling import check_elementwise, check_separable, is_elementwise
 from .sharding.compressed_bucket import Codecs
 from .sharding.divided import DividedOptimizer
 from .sharding.saved import read_carried, save_carried
@@ -30,13 +30,6 @@ from .sharding.state import Shards, by_parameter, check_saved
 from .sharding.state_parts import Elements, assemble
 
 __all__ = ["ShardedOptimizer"]
-
-optim = torch.optim
-#: What they do to an element depends on it, its gradient and its state alone. Of a subclass that is not known.
-ELEMENTWISE = {
-    *(optim.SGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.Adamax),
-    *(optim.Adagrad, optim.Adadelta, optim.RMSprop, optim.Rprop, optim.ASGD),
-}
 
 
 class ShardedOptimizer(DividedOptimizer):
@@ -76,7 +69,7 @@ class ShardedOptimizer(DividedOptimizer):
         split: "elements" gives every rank an equal share of each bucket, ignoring parameter boundaries; "parameters"
             assigns whole parameters, balanced by bytes. "auto" means "elements" for torch's elementwise optimizers
             (SGD, Adam, AdamW, Adagrad, RMSprop and similar), and "parameters" for all others (Muon, Adafactor, your
-            own). An optimizer that couples parameters (LBFGS) cannot be sharded.
+            own). An optimizer that couples parameters (LBFGS, Prodigy) is refused.
         codec: compresses gradients, with error feedback: any codec but PowerSGD and SharedScale, or a
             pycoll.Compression without momentum and clip_norm. The residual is not sharded: it takes 4 bytes on every
             rank for each compressed element. ``"auto"`` chooses among none, int8 and int4, and rounds stochastically
@@ -114,7 +107,7 @@ class ShardedOptimizer(DividedOptimizer):
             self._codecs = Codecs(gradients, weights)
             check_name("ShardedOptimizer", "split", split, ("auto", "elements", "parameters"))
             if split == "auto":
-                split = "elements" if type(optimizer) in ELEMENTWISE else "parameters"
+                split = "elements" if is_elementwise(optimizer) else "parameters"
             self._split, self._shards_gradients = split, bool(shard_gradients)
             facts.update(split=split, shard_gradients=self._shards_gradients)
             if self._shards_gradients and on_failure == "continue":
@@ -123,12 +116,12 @@ class ShardedOptimizer(DividedOptimizer):
                     "shard_gradients=True frees them; use only one of the two"
                 )
             facts.update(self._take(optimizer, named_parameters, bucket_bytes, on_failure))
-            if isinstance(optimizer, torch.optim.LBFGS):
-                raise InvalidArgument(
-                    "LBFGS looks at all parameters at once, so it cannot be sharded; use DistributedOptimizer"
-                )
-        if comm.size > 1:
-            warn_if_coupled(type(self).__name__, optimizer)
+            if (
+                comm.size > 1 or self.goes_on or isinstance(optimizer, torch.optim.LBFGS)
+            ):  # Ranks may join a single one.
+                check_separable("ShardedOptimizer", optimizer)
+                if split == "elements":
+                    check_elementwise("ShardedOptimizer", optimizer)
         self._shards = Shards(optimizer)
         super().__init__(comm, on_members)
         if self._comm.size > 1:
@@ -259,6 +252,9 @@ class ShardedOptimizer(DividedOptimizer):
         if not self._whole:
             self._repeat_gather(self._gather_gradients, means=True)
         self._whole = True
+
+    def _is_synchronized(self) -> bool:
+        return self._buckets.is_averaged and self._whole
 
     @torch.no_grad()
     def clip_grad_norm_(

@@ -73,7 +73,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
     def clip_grad_norm_(
         self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
     ) -> torch.Tensor:
-        """Like `torch.nn.utils.clip_grad_norm_`, on this rank's own gradients, which its next ``step()`` uses.
+        """Like `torch.nn.utils.clip_grad_norm_`, on the gradients that this rank's next ``step()`` uses.
 
         Returns:
             The norm before clipping: a scalar tensor.

@@ -13,8 +13,8 @@ from ..base.device_arrays import lacks_storage
 from ..errors import InvalidArgument
 from ..optim.buckets import Named
 from ..optim.parameters import check_named, describe
+from ..optim.parameters.coupling import options_of, rebuild
 from ..training.state.state_dicts import Entries
-from .optimizer_state import options_of
 
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 _GRADIENTS = (*_DTYPES, torch.float64)
@@ -75,12 +75,17 @@ def check_rebuilds(optimizer: torch.optim.Optimizer) -> None:
         groups.append({**options_of(group), "params": rows})
     kind = type(optimizer)
     try:
-        kind(groups)
+        rebuild(optimizer, groups)
     except Exception as error:
         raise InvalidArgument(
             f"ParameterServer: {kind.__name__} cannot be built over pieces of the parameters ({error}); "
-            "wanted a class whose constructor needs the parameters alone, and takes all else from their groups"
+            "wanted a class whose constructor needs only the parameters and the options of their groups"
         ) from error
+    if all(callable(getattr(kind, mode, None)) for mode in ("eval", "train")):
+        raise InvalidArgument(
+            f"ParameterServer: {kind.__name__}.eval() needs the state that the servers hold to compute the weights for "
+            "evaluation; use DistributedOptimizer or ShardedOptimizer"
+        )
     _, *others = inspect.signature(kind.step).parameters.values()
     needed = [p.name for p in others if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
     if needed:

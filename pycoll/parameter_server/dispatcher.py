@@ -21,6 +21,7 @@ class Store(Protocol):
     @property
     def nbytes(self) -> int: ...
     def set_options(self, options: Any) -> None: ...
+    def own_options(self) -> Any: ...
     def collect(self, worker: int, entries: Any, tables: Any) -> None: ...
     def edit(self, worker: int, edits: Any) -> None: ...
     def update(self) -> None: ...
@@ -28,7 +29,7 @@ class Store(Protocol):
     def state(self) -> Any: ...
     def exact(self, pieces: Any) -> Any: ...
     def again(self, entries: Any) -> Any: ...
-    def load(self, pieces: Any) -> Any: ...
+    def load(self, pieces: Any, options: Any) -> Any: ...
 
 
 @dataclass
@@ -144,10 +145,8 @@ class Dispatcher:
     def _load(self, loading: dict[int, _Waiting]) -> None:
         """Of all that were given, the lowest rank's holds."""
         request = loading[min(loading)].request
-        if request.options is not None:
-            self.store.set_options(request.options)
         self._options, self._rates = {}, None
-        self.store.load(request.load)
+        self.store.load(request.load, request.options)
         for waiting in loading.values():
             self._waiting.remove(waiting)
             reply = Reply(self.store.version, self._rank)
@@ -184,7 +183,7 @@ class Dispatcher:
             self.staleness[self._bound.lead(worker)] += 1
             reply.entries = self.store.read(worker, request.pull)
         if request.state:
-            reply.state = self.store.state()
+            reply.state, reply.options = self.store.state(), self.store.own_options()
             reply.entries = self.store.exact(request.exact)
         self._answer(waiting, reply)
 

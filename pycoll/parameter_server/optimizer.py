@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-import warnings
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from ..base.arguments import check_whole
-from ..base.logger import level_of_program
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..optim.buckets import Named
 from ..optim.checks.bypass import BypassWatch
-from ..optim.modes import intercept_modes
-from ..optim.parameters import check_none_added, warn_if_coupled
+from ..optim.parameters import check_none_added
+from ..optim.parameters.hooks import GradientHooks
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
 from ..runtime.messages.agreement import agreement
-from ..runtime.monitor.torch_hooks import note_step
+from ..runtime.messages.requests import announce
 from ..runtime.torch_internals.dynamo import not_traced
+from ..training.gradients.loss_scaling import share_overflow_
 from ..training.gradients.saved import heir_of
 from ..training.state.checkpoint import full_state, gather_states, states_of
 from ..training.state.parameter_names import match_names
@@ -30,6 +30,7 @@ from .edits import EditWatch
 from .ending import Ending
 from .parameter_server import ParameterServer
 from .worker import Pending
+from .worker_mean import average_gradients
 
 
 class PSOptimizer(Ending, OptimizerWrapper):
@@ -48,7 +49,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
                     optimizer.step()
 
     By default every rank is both a worker and a server, and the script is the same as with
-    :class:`DistributedOptimizer`. In mode "sync" the resulting parameters are also the same, up to rounding in sums.
+    :class:`DistributedOptimizer`. In mode "sync" the resulting parameters are also the same, up to rounding in sums,
+    and clipping sees the workers' mean gradient, so all of them must clip.
     Learning-rate schedulers work: servers use the parameter group options of the first worker that has not closed.
     Finish with ``close()`` or the ``with`` block, after which rank 0 has the final model.
 
@@ -73,21 +75,28 @@ class PSOptimizer(Ending, OptimizerWrapper):
             facts["delay"] = check_whole("PSOptimizer", "delay", delay, 0, 1)
             if isinstance(optimizer, OptimizerWrapper):
                 raise InvalidArgument(f"PSOptimizer: optimizer is a {type(optimizer).__name__} already")
-        if comm.size > 1:
-            warn_if_coupled("PSOptimizer", optimizer)
         self.server = ParameterServer(optimizer, named_parameters, comm, **others)
         self.optimizer = optimizer
         self._delay = delay
         self._pending: Pending | None = None
         settings = self.server._settings
         self._rank, self._first = comm.rank, min(settings.workers)
-        # Only residuals differ from worker to worker.
-        self._workers = comm.split(0 if self.is_worker else None) if settings.codec else None
-        self._has_stepped = self._warned_of_edits = False
+        self._has_residuals = bool(settings.codec)  # Nothing else of the state differs from worker to worker.
+        self._continues = settings.on_failure == "continue"
+        takes_means = settings.mode.averages and len(settings.workers) > 1
+        self._workers = None
+        if self._has_residuals or (takes_means and not self._continues):
+            self._workers = comm.split(0 if self.is_worker else None)
+        self._hooks = GradientHooks(self)
+        weakref.finalize(self, self._hooks.remove)
+        if takes_means and self.is_worker:
+            self._hooks.add(parameter for _, parameter in self.server.named_parameters)
+        # Workers that share their overflows skip step() together. Any other must call it, to be counted.
+        self._step_supports_amp_scaling = self._continues or not takes_means
+        self._has_stepped = False
         self._known = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         self._groups = len(optimizer.param_groups)
         self._watch = self.server._working("PSOptimizer").watch() if self.is_worker else EditWatch([])
-        intercept_modes(optimizer, self._switch_mode)
         self._bypass = BypassWatch("PSOptimizer", [p for _, p in self.server.named_parameters if p.requires_grad])
 
     @property
@@ -103,11 +112,16 @@ class PSOptimizer(Ending, OptimizerWrapper):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Pushes the gradients and pulls the parameters. In mode "sync" all workers must call it equally often.
 
-        closure: computes the loss and its gradients; called once. A worker whose GradScaler has found an infinity
-        pushes no gradients.
+        closure: computes the loss and its gradients; called once.
         """
         if self._only_allocates() and self._has_stepped:  # The servers have the state already.
             return None
+        loss = self.profile_hook_step(self._step)(self.optimizer, closure)  # It runs the hooks of a step.
+        self._hooks.note_step()
+        self._bypass.end_step()
+        return loss
+
+    def _step(self, _: torch.optim.Optimizer, closure: Callable[[], Any] | None = None) -> Any:
         loss, self._has_stepped = None, True
         if closure is not None:
             with torch.enable_grad():
@@ -132,9 +146,22 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._pending = pending
         if not self._delay:
             self._await_pull()
-        note_step(self)
-        self._bypass.end_step()
         return loss
+
+    def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
+        if self._continues or not self._workers:
+            raise InvalidArgument(
+                'PSOptimizer: in mode "sync" with on_failure="continue", workers cannot clip their mean gradient; use '
+                "DistributedOptimizer, or another mode"
+            )
+        average_gradients(self._workers, parameters)
+
+    def _before_unscaling(self) -> None:
+        if self._workers and not self._continues:
+            share_overflow_(self._workers, [p.grad for _, p in self.server.named_parameters if p.grad is not None])
+
+    def _is_synchronized(self) -> bool:
+        return False
 
     def synchronize(self) -> None:
         """Waits for the pending pull, so that the parameters are those after the last step(), unless the script
@@ -149,29 +176,15 @@ class PSOptimizer(Ending, OptimizerWrapper):
             if written := self._watch.written():
                 self.server._working("push_pull").upload(written)
                 self._watch.note()  # With a delay, no pull does so before the next step.
-        elif not self._warned_of_edits and (changed := self._changed_names()):
-            # This is no error, because a script may clamp or mask its weights for its own forward passes.
-            warnings.warn(
+        elif changed := self._changed_names():
+            raise InvalidArgument(
                 f"step: on rank {self._rank}, parameter '{changed[0]}' was changed while the servers went on updating "
-                "it, so the next pull overwrites it; to keep changed weights, call "
-                "optimizer.load_state_dict(optimizer.state_dict()) on all workers before step()",
-                RuntimeWarning,
-                level_of_program(),
+                "it, so the next pull would overwrite it; call optimizer.load_state_dict(optimizer.state_dict()) on "
+                'all workers after the change, or use mode "sync" without a delay'
             )
-            self._warned_of_edits = True
 
     def _changed_names(self) -> list[str]:
         return [self.server._named[i][0] for i in self._watch.changed()]
-
-    def _switch_mode(self, mode: str, switch: Callable[[], Any]) -> Any:
-        if mode == "eval" and not self.server._closed:
-            warnings.warn(
-                f"eval: {type(self.optimizer).__name__}.eval() needs the state that the servers hold, so rank "
-                f"{self._rank} may not get the weights for evaluation; use DistributedOptimizer or ShardedOptimizer",
-                RuntimeWarning,
-                level_of_program(),
-            )
-        return switch()
 
     def _await_pull(self) -> None:
         if self._pending is not None:
@@ -191,13 +204,13 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self.optimizer.state.clear()
         self.optimizer.state.update(state)
         own = {**self.optimizer.state_dict(), "pycoll": {"version": VERSION, **saved}}
-        return self._per_rank(own) if self._workers else own
+        return self._per_rank(own) if self._has_residuals else own
 
     def full_state_dict(self) -> dict[str, Any] | None:
         """Returns the state_dict with all workers' residuals on the lowest-ranked worker; None on the others. All
         workers call it."""
         state = self.state_dict()
-        if self._workers:
+        if self._workers and self._has_residuals:
             return gather_states(self._workers, state, ["pycoll"], 0)
         return state if self._rank == self._first else None
 
@@ -260,8 +273,6 @@ class PSOptimizer(Ending, OptimizerWrapper):
         saved.get("param_groups")
         return dict(state)
 
-    _step_supports_amp_scaling = True
-
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Not supported: parameters are assigned to servers only once."""
         raise InvalidArgument("PSOptimizer: add groups to the optimizer before wrapping it")
@@ -274,6 +285,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         """Waits for the last pull, then closes: see :meth:`ParameterServer.close`."""
         check_wait(wait, self._rank)
         self._bypass.close()
+        self._hooks.remove()
         try:
             self.synchronize()
         finally:
@@ -282,6 +294,10 @@ class PSOptimizer(Ending, OptimizerWrapper):
             self.server.close(wait)
 
     def _fail(self, error: BaseException) -> None:
+        self._hooks.remove()
+        if self._workers and not self._workers.closed:
+            announce(self._workers, error)  # Other workers may be waiting for this one's gradients.
+            self._workers.close()
         self.server._fail(error)
 
 

@@ -1,4 +1,4 @@
-"""An optimizer's options, and its state in pieces."""
+"""An optimizer's state in pieces."""
 
 from __future__ import annotations
 
@@ -9,11 +9,6 @@ import torch
 
 from ..optim.sharding.state_parts import Rows, State, assemble, check_parts
 from .partition import Piece
-
-
-def options_of(group: dict[str, Any]) -> dict[str, Any]:
-    """What an optimizer's group says but for its parameters."""
-    return {key: value for key, value in group.items() if key not in ("params", "param_names")}
 
 
 def cut_state(state: State, piece: Piece, parameter: torch.Tensor) -> State:

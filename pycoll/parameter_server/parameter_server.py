@@ -21,6 +21,7 @@ from ..errors import Error, InvalidArgument, PeerFailed, error_context
 from ..optim.broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
 from ..optim.parameters import describe
+from ..optim.parameters.coupling import check_separable
 from ..runtime.membership.recovery import Recovery
 from ..runtime.messages.agreement import agreement
 from ..runtime.messages.requests import announce
@@ -60,8 +61,8 @@ class ParameterServer(Ending):
 
     A rank may be both: then its server runs in a thread beside its worker. :class:`PSOptimizer` does the pushing and
     pulling in an optimizer's step. Parameters are cut into pieces of rows, which consistent hashing assigns to the
-    servers, balanced by bytes. Servers keep them in float32, and the optimizer's state with them; an optimizer whose
-    update of an element depends on others of its tensor (LAMB, Muon) sees pieces instead of tensors.
+    servers, balanced by bytes. Servers keep them in float32, and the optimizer's state with them. Only torch's
+    elementwise optimizers get pieces: others (Muon, Adafactor, your own) get whole parameters.
 
     Construction is collective: it checks that ranks agree, then broadcasts parameters and the optimizer's state from
     rank 0. ``close()``, or leaving the ``with`` block, signals that this worker has finished. Rank 0's model then has
@@ -70,8 +71,8 @@ class ParameterServer(Ending):
     Args:
         optimizer: any of torch.optim, over CPU parameters of float32, float16 or bfloat16, the same on every rank; each
             server builds one of its class for its pieces. It is not stepped itself. Another class works if its
-            constructor needs only the parameters, it keeps all options in the parameter groups, and its step() needs no
-            closure. Frozen parameters of other types (float8, for example) are only broadcast.
+            constructor needs only the parameters and their options, and its step() needs no closure. One that couples
+            parameters (Prodigy) needs a single server. Frozen parameters of other types (float8) are only broadcast.
         named_parameters: ``model.named_parameters()``.
         comm: the communicator, by default ``pycoll.init()``. Messages are sent on a duplicate.
         servers, workers: ranks; by default all are both. Each rank is at least one of them.
@@ -117,6 +118,8 @@ class ParameterServer(Ending):
             self._settings = Settings.check(parent.size, *how)
             every = named_of(optimizer, named_parameters)
             check_rebuilds(optimizer)
+            if len(self._settings.servers) > 1:
+                check_separable("ParameterServer", optimizer, "pass servers=[0], or use DistributedOptimizer")
             self._buffers = buffers_of(buffers)
             facts["buffers"] = "not given" if self._buffers is None else ", ".join(map(describe, self._buffers))
             facts.update(self._settings.facts(), optimizer=type(optimizer).__name__)
@@ -134,7 +137,7 @@ class ParameterServer(Ending):
         broadcast_model(comm, [parameter for _, parameter in every], 0)
         broadcast_state_dict(comm, optimizer, 0)
         note_first_broadcast(comm)
-        self._pieces = pieces = self._settings.cut(self._named)
+        self._pieces = pieces = self._settings.cut(self._named, optimizer)
         try:
             for piece in pieces:
                 check_cut(optimizer.state.get(parameters[piece.parameter], {}), piece, parameters[piece.parameter])

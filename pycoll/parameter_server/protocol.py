@@ -104,6 +104,7 @@ class Reply:
     shard: int = 0
     entries: list[Entry] = field(default_factory=list)
     state: dict[int, dict[str, Any]] | None = None
+    options: list[dict[str, Any]] = field(default_factory=list)  # with it, the state in the optimizer's groups
     rates: list[float] | None = None  # the learning rates in force, where each push is an update
     working: list[int] = field(default_factory=list)  # the workers from which updates may follow
     buffers: list[Any] | None = None  # of the worker that has pushed last

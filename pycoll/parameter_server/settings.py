@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import operator
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any
+
+import torch
 
 from ..base.arguments import check_name, check_whole
 from ..codec import Codec, Identity, most_bytes
 from ..errors import InvalidArgument
 from ..optim.buckets import Named
+from ..optim.parameters.coupling import is_elementwise
 from ..training.gradients.compression import Compression
 from .partition import Piece, cut
 from .staleness import Mode, mode_of
@@ -70,9 +74,9 @@ class Settings:
         """What ranks must agree upon: all of it."""
         return {field.name: str(getattr(self, field.name)) for field in fields(self)}
 
-    def cut(self, named: Sequence[Named]) -> list[Piece]:
-        """The pieces of the parameters, with their servers."""
-        piece_bytes = self.piece_bytes
+    def cut(self, named: Sequence[Named], optimizer: torch.optim.Optimizer) -> list[Piece]:
+        """The pieces of the parameters, with their servers. They are whole unless the optimizer is elementwise."""
+        piece_bytes = self.piece_bytes if is_elementwise(optimizer) else sys.maxsize
         if piece_bytes is None:
             share = 4 * sum(parameter.numel() for _, parameter in named) // len(self.servers)
             piece_bytes = min(max(share // 16, 4 << 10), 4 << 20)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -9,9 +10,9 @@ import numpy as np
 import torch
 
 from ..codec import Codec, decode, encode
+from ..optim.parameters.coupling import options_of, rebuild
 from ..runtime.monitor.codec_span import CodecSpan, in_codec_span
-from ..runtime.monitor.torch_hooks import uncounted
-from .optimizer_state import cut_state, options_of
+from .optimizer_state import cut_state
 from .partition import Piece, as_rows
 from .protocol import Entry, Loaded
 
@@ -39,7 +40,8 @@ class Shard:
             for i, piece in self.pieces.items()
         }
         self._optimizer = self._rebuild(optimizer, parameters)
-        uncounted.add(self._optimizer)
+        self._given = [_texts(group) for group in optimizer.param_groups]  # These are the workers' options.
+        self._own: list[set[str]] = [set() for _ in self._given]  # These name what the optimizer changes by itself.
         encoded = [i for i, piece in self.pieces.items() if codec is not None and piece.compressed]
         self._held = {worker: {i: self._rows(i, None).copy() for i in encoded} for worker in workers}
         self._pulls = dict.fromkeys(self._held, -1)
@@ -58,8 +60,8 @@ class Shard:
                     if piece.parameter == numbers.get(id(parameter)):
                         tensors.append(self.values[i])
                         states[i] = cut_state(optimizer.state.get(parameter, {}), piece, parameter)
-            groups.append({**options_of(group), "params": tensors})
-        mine = type(optimizer)(groups)
+            groups.append({**copy.deepcopy(options_of(group)), "params": tensors})
+        mine = rebuild(optimizer, groups)
         for i, state in states.items():
             if state:
                 mine.state[self.values[i]] = state
@@ -71,9 +73,17 @@ class Shard:
         return sum(value.nbytes for value in self.values.values())
 
     def set_options(self, options: Sequence[dict[str, Any]]) -> None:
-        """Learning rates and the like, a dictionary a group."""
-        for group, changed in zip(self._optimizer.param_groups, options, strict=True):
-            group.update(changed)
+        """Learning rates and the like, a dictionary a group. They do not overwrite own_options()."""
+        for group, new, own in zip(self._optimizer.param_groups, options, self.own_options(), strict=True):
+            group.update(copy.deepcopy(new) | own)
+        self._given = [_texts(new) for new in options]
+
+    def own_options(self) -> list[dict[str, Any]]:
+        """The state that the optimizer keeps in its groups, such as a count of steps."""
+        groups = self._optimizer.param_groups
+        for group, given, own in zip(groups, self._given, self._own, strict=True):
+            own.update(key for key, _ in _texts(group).items() - given.items())
+        return [{key: copy.deepcopy(group[key]) for key in own} for group, own in zip(groups, self._own, strict=True)]
 
     def collect(self, worker: int, entries: Iterable[Entry], tables: Sequence[int]) -> None:
         """Takes a worker's gradients for the next update.
@@ -187,8 +197,13 @@ class Shard:
             for each in entries
         ]
 
-    def load(self, pieces: Iterable[Loaded]) -> None:
+    def load(self, pieces: Iterable[Loaded], options: Sequence[dict[str, Any]]) -> None:
         """Goes on from these; workers are sent the numbers as they are now."""
+        for group, new in zip(self._optimizer.param_groups, options, strict=True):
+            for key in options_of(group):
+                del group[key]
+            group.update(copy.deepcopy(new))
+        self._given, self._own = [_texts(new) for new in options], [set() for _ in options]
         for loaded in pieces:
             value = self.values[loaded.piece]
             value.copy_(torch.from_numpy(loaded.numbers).view(value.shape))
@@ -202,6 +217,10 @@ class Shard:
         value = as_rows(self.values[index])
         numbers = value.numpy().reshape(value.shape[0], -1)
         return numbers if rows is None else numbers[rows]
+
+
+def _texts(group: dict[str, Any]) -> dict[str, str]:
+    return {key: repr(value) for key, value in options_of(group).items()}
 
 
 @in_codec_span("decode")

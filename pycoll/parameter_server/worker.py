@@ -15,11 +15,12 @@ from ..base.logger import level_of_program
 from ..codec import Codec
 from ..errors import InvalidArgument, Timeout, error_context
 from ..optim.buckets import Named
+from ..optim.parameters.coupling import options_of
 from .arguments import check_gradient, limits_of
 from .cache import Cache
 from .client import Client
 from .edits import EditWatch
-from .optimizer_state import cut_state, join_state, options_of
+from .optimizer_state import cut_state, join_state
 from .partition import Piece, as_rows, flat
 from .protocol import Entry, Loaded, Reply, Request, rates_of
 from .residuals import Residuals
@@ -154,13 +155,16 @@ class Worker:
         """The servers' state of each parameter; and for load(), what else a run is made of.
 
         `step` and `residuals`: of error feedback. `exact`: the servers' float32 numbers of parameters that workers have
-        rounded or encoded.
+        rounded or encoded. State that the optimizer keeps in its groups is written to this worker's.
         """
         requests = {server: Request(state=True) for server in self._client.servers}
         for piece in self._pieces:
             if self._cache.is_held(piece) or self._named[piece.parameter][1].dtype != torch.float32:
                 requests[piece.server].exact.append(piece.index)
         replies = self._ask("state_dict", requests)
+        for reply in replies.values():
+            for group, own in zip(self._optimizer.param_groups, reply.options, strict=True):
+                group.update(own)
         exact: dict[str, torch.Tensor] = {}
         for entry in (entry for reply in replies.values() for entry in reply.entries):
             piece = self._pieces[entry.piece]

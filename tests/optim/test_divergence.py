@@ -193,18 +193,6 @@ def test_an_optimizer_around_another_takes_the_same_steps_on_all_ranks():
     run_group(2, body)
 
 
-@pytest.mark.parametrize("wrap", [ShardedOptimizer, PSOptimizer])
-def test_an_optimizer_that_couples_parameters_is_not_divided_in_silence(wrap):
-    def coupled(parameters, lr):
-        return torch.optim.SGD([{"params": parameters, "d": 1e-6}], lr)
-
-    def body(comm):
-        (sentence,) = said(lambda: make(comm, wrap, coupled)[1].close())
-        assert "one step size from all parameters" in sentence
-
-    run_group(2, body)
-
-
 @pytest.mark.slow
 def test_torch_compile_traces_the_wrapped_step_alone():
     def body(comm):

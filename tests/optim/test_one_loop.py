@@ -23,13 +23,13 @@ OF_MEANS = {
         pycoll.DistributedOptimizer, codec=pycoll.Compression(pycoll.Identity(), dense_below=0, intra_node=True)
     ),
     "Sharded": partial(pycoll.ShardedOptimizer, bucket_bytes=64),
+    "PS": pycoll.PSOptimizer,
 }
 # With plain SGD each of these makes the mean of the ranks' own steps.
 OF_OWN = {
     "LocalSGD": partial(pycoll.LocalSGD, sync_every=1),
     "DiLoCo": partial(pycoll.DiLoCo, sync_every=1, outer_optimizer=partial(torch.optim.SGD, lr=1.0)),
     "Gossip": GossipOptimizer,
-    "PS": pycoll.PSOptimizer,
 }
 CLIPS = {
     "method": lambda model, optimizer: optimizer.clip_grad_norm_(NORM),
@@ -127,20 +127,127 @@ def test_sharded_gradients_are_clipped_by_the_method_alone():
     run_group(RANKS, body)
 
 
-def test_torch_clips_own_gradients_where_no_average_has_begun():
-    """After passes in no_sync(), and after the step. One rank may do so alone."""
+def in_no_sync(model, optimizer, losses, clip):
+    optimizer.zero_grad()
+    with optimizer.no_sync():
+        sum(losses).backward()
+        return clip()
+
+
+def after_no_sync(model, optimizer, losses, clip):
+    model.zero_grad()
+    with optimizer.no_sync():
+        sum(losses).backward()
+    return clip()
+
+
+def assigned(model, optimizer, losses, clip):
+    for parameter, gradient in zip(
+        model.parameters(), torch.autograd.grad(sum(losses), model.parameters()), strict=True
+    ):
+        parameter.grad = gradient
+    return clip()
+
+
+def copied(model, optimizer, losses, clip):
+    for parameter, gradient in zip(
+        model.parameters(), torch.autograd.grad(sum(losses), model.parameters()), strict=True
+    ):
+        parameter.grad = gradient if parameter.grad is None else parameter.grad.copy_(gradient)
+    return clip()
+
+
+@pytest.mark.parametrize("kind", OF_MEANS)
+def test_torch_clips_the_mean_of_gradients_that_no_hook_has_sent(kind):
+    def body(comm):
+        for form in (in_no_sync, after_no_sync, assigned, copied):
+            for clip in (CLIPS["torch"], CLIPS["torch, by value"]):
+                model, norms = network(), []
+                optimizer = OF_MEANS[kind](torch.optim.SGD(model.parameters(), 1.0), model.named_parameters(), comm)
+                for step in range(STEPS):
+                    losses = [loss(model, step, micro, comm.rank) for micro in range(PASSES)]
+                    norms.append(form(model, optimizer, losses, partial(clip, model, optimizer)))
+                    optimizer.step()
+                optimizer.close()
+                parameters, (wanted,) = in_one_process([range(RANKS)], clip)
+                torch.testing.assert_close((list(model.parameters()), norms), (parameters, wanted))
+
+    run_group(RANKS, body)
+
+
+@pytest.mark.parametrize("kind", ["Distributed", "PS"])
+def test_one_rank_alone_may_ask_for_norms_after_the_step(kind):
+    def body(comm):
+        model = network()
+        optimizer = OF_MEANS[kind](torch.optim.SGD(model.parameters(), 1.0), model.named_parameters(), comm)
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            sum(loss(model, step, micro, comm.rank) for micro in range(PASSES)).backward()
+            clip_grad_norm_(model.parameters(), NORM)
+            optimizer.step()
+            for layer in model[::2] if comm.rank == 0 else ():
+                assert 0 < clip_grad_norm_(layer.parameters(), math.inf) <= NORM
+        optimizer.close()
+        torch.testing.assert_close(list(model.parameters()), in_one_process([range(RANKS)], CLIPS["torch"])[0])
+
+    run_group(RANKS, body)
+
+
+@pytest.mark.skipif(not hasattr(torch.nn.utils, "clip_grads_with_norm_"), reason="this torch lacks the function")
+def test_a_norm_of_the_script_s_own_needs_averaged_gradients():
+    def by_own_norm(model, _):
+        norm = torch.nn.utils.get_total_norm([p.grad for p in model.parameters() if p.grad is not None])
+        torch.nn.utils.clip_grads_with_norm_(model.parameters(), NORM, norm)
+        return norm
+
+    def synchronized(model, optimizer):
+        getattr(optimizer, "synchronize", list)()
+        return by_own_norm(model, optimizer)
 
     def body(comm):
-        model, alone = network(), network()
-        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model.parameters(), 1.0), None, comm)
-        with optimizer.no_sync():
-            loss(model, 0, 0, comm.rank).backward()
-        loss(alone, 0, 0, comm.rank).backward()
-        assert clip_grad_norm_(model.parameters(), NORM) == clip_grad_norm_(alone.parameters(), NORM)
-        optimizer.step()
-        if comm.rank == 0:
-            assert 0 < clip_grad_norm_(model.parameters(), math.inf) <= NORM
-        comm.barrier()
+        for kind in ("Distributed", "Sharded"):
+            check(comm, OF_MEANS[kind], synchronized)
+        for wrap in OF_MEANS.values():
+            model = network()
+            optimizer = wrap(torch.optim.SGD(model.parameters(), 1.0), model.named_parameters(), comm)
+            with pytest.raises(pycoll.InvalidArgument, match=r"clip with optimizer\.clip_grad_norm_"):
+                after_no_sync(model, optimizer, [loss(model, 0, 0, comm.rank)], partial(by_own_norm, model, None))
+            optimizer.close()
+
+    run_group(RANKS, body)
+
+
+def test_a_server_s_workers_clip_in_a_hook_of_the_step_or_are_refused():
+    def body(comm):
+        model = network()
+        inner = torch.optim.SGD(model.parameters(), 1.0)
+        inner.register_step_pre_hook(lambda *_: CLIPS["torch, by value"](model, None))
+        with pycoll.PSOptimizer(inner, model.named_parameters(), comm) as optimizer:
+            loop(model, optimizer, torch.amp.GradScaler("cpu", enabled=False), lambda *_: None, comm.rank)
+        torch.testing.assert_close(
+            list(model.parameters()), in_one_process([range(RANKS)], CLIPS["torch, by value"])[0]
+        )
+        with pycoll.PSOptimizer(inner, model.named_parameters(), comm, on_failure="continue") as optimizer:
+            optimizer.zero_grad()
+            with pytest.raises(pycoll.InvalidArgument, match="cannot clip their mean gradient"):
+                optimizer.clip_grad_norm_(NORM)
+
+    run_group(RANKS, body)
+
+
+@pytest.mark.parametrize("clips", [False, True])
+def test_a_server_s_workers_skip_a_step_together(clips):
+    def body(comm):
+        model, scaler = network(), torch.amp.GradScaler("cpu", init_scale=256.0)
+        with pycoll.PSOptimizer(torch.optim.SGD(model.parameters(), 1.0), model.named_parameters(), comm) as optimizer:
+            scaler.scale(loss(model, 0, 0, comm.rank) * (1, math.inf)[comm.rank]).backward()
+            if clips:
+                scaler.unscale_(optimizer)
+                optimizer.clip_grad_norm_(NORM)
+            scaler.step(optimizer)
+            scaler.update()
+        assert scaler.get_scale() == 128
+        torch.testing.assert_close(model.state_dict(), network().state_dict())
 
     run_group(RANKS, body)
 

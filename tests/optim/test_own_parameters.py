@@ -6,14 +6,12 @@ import pytest
 from support.launch import run_group
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("safetensors")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
-from support.script_events import ScheduleFree  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll.gossip import GossipOptimizer  # noqa: E402
 
-STEPS, RATE = 4, 0.25
+RATE = 0.25
 LOCAL = [partial(kind, sync_every=2) for kind in (pycoll.LocalSGD, pycoll.DiLoCo, pycoll.SparseLoCo)]
 LOCAL += [GossipOptimizer]
 
@@ -45,33 +43,14 @@ def test_a_parameter_that_comes_after_wrapping_is_refused():
 
 
 @pytest.mark.parametrize("options", [{"delay": 1}, {"mode": "async"}], ids=str)
-def test_a_stale_worker_may_clamp_its_weights(options):
+def test_an_edit_that_a_stale_worker_s_next_pull_would_overwrite_is_refused(options):
     def body(comm):
         weight = torch.nn.Parameter(torch.ones(8))
-        optimizer = pycoll.PSOptimizer(torch.optim.SGD([weight], RATE), [("a", weight)], comm, **options)
-        with pytest.warns(RuntimeWarning, match="was changed.*next pull overwrites it.*load_state_dict") as caught:
-            for _ in range(STEPS):
-                weight.grad = torch.ones(8)
-                optimizer.step()
-                weight.data.clamp_(max=-100)
-        optimizer.step()  # It overwrites the last edit.
-        assert len(caught) == 1 and 1 - comm.size * (STEPS + 1) * RATE <= weight.min() < 1
-        optimizer.close()
-
-    run_group(2, body)
-
-
-def test_a_worker_may_call_eval():
-    def body(comm):
-        weight = torch.nn.Parameter(torch.ones(8))
-        optimizer = pycoll.PSOptimizer(ScheduleFree([weight]), [("a", weight)], comm)
-        for _ in range(2):
-            before, weight.grad = weight.clone(), torch.ones(8)
+        with pycoll.PSOptimizer(torch.optim.SGD([weight], RATE), [("a", weight)], comm, **options) as optimizer:
+            weight.grad = torch.ones(8)
             optimizer.step()
-            with pytest.warns(RuntimeWarning, match="the servers hold"):
-                optimizer.eval()
-            optimizer.train()
-            assert (weight < before).all()
-        optimizer.close()
+            weight.data.clamp_(max=-100)
+            with pytest.raises(pycoll.InvalidArgument, match=r"was changed.*would overwrite it.*load_state_dict"):
+                optimizer.step()
 
     run_group(2, body)

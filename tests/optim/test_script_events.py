@@ -51,7 +51,7 @@ def encoded(codec):
 UNKNOWN = {events.add_group_to_inner: "added|not in the optimizer"}
 BUCKETS = {**UNKNOWN, events.unfreeze: "was frozen", events.cast: "changed its type"}
 LOCAL = {**UNKNOWN, events.unfreeze: "frozen", events.add_group: "cannot take more parameters"}
-SERVER = {**UNKNOWN, events.add_group: "before wrapping", events.switch_modes: "servers hold"}
+SERVER = {**UNKNOWN, events.add_group: "before wrapping"}
 STALE_SERVER = {**SERVER, **dict.fromkeys(events.LOADS, "was changed")}
 
 # Torch's own wrappers do not support these, with or without pycoll.
@@ -116,7 +116,7 @@ def draw_scripts(kind, draw, is_complete):
     if kind.exact == ALL:
         yield Script("fused", torch.float32, [(0, events.change_strides), (1, events.edit_one_element)])
     single = [Script("ScheduleFree", torch.float32, spaced([events.switch_modes] * 2))]
-    single *= "error_reset" not in kind.options  # It refuses such optimizers.
+    single *= "error_reset" not in kind.options and kind.wrap is not PSOptimizer  # These refuse such optimizers.
     single += [Script("SGD", torch.float32, [(draw.randint(0, ROUND + 1), each)]) for each in last]
     yield from single if is_complete else draw.sample(single, 2)
 
@@ -204,7 +204,7 @@ def test_a_compressed_layer_rests_only_if_all_ranks_freeze_it(bias):
 
 
 @pytest.mark.parametrize("options", [{"delay": 1}, {"mode": "async"}], ids=str)
-def test_servers_take_changed_weights_as_the_warning_advises(options):
+def test_servers_take_changed_weights_as_the_error_advises(options):
     def body(comm):
         run = Run(Kind(PSOptimizer, options), comm, "SGD", torch.bfloat16, None)
         run.train(2)

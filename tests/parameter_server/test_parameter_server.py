@@ -169,7 +169,7 @@ def test_rows_of_a_table():
                 ps.push({"weight": model.weight.grad})
             sent = ps.stats()["sent_bytes"]
             ps.pull()
-            pieces = {piece.server for piece in ps._settings.cut(ps.named_parameters)}
+            pieces = {piece.server for piece in ps._settings.cut(ps.named_parameters, optimizer)}
         return model.weight.detach(), sent, pieces
 
     alone = table()
@@ -322,26 +322,12 @@ def test_a_resumed_run_equals_an_uninterrupted_one(dtype, options):
             assert not torch.equal(ends[0], ends[2])  # the test sees what residuals do
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Adafactor"), reason="this torch has no Adafactor")
 def test_state_that_no_pieces_can_have():
-    """Adafactor's is of rows and columns: whole where parameters are, and else refused before it is made of a part."""
-
     def run(comm):
         model = network()
-        make = partial(torch.optim.Adafactor, list(model.parameters()))
-        with pycoll.PSOptimizer(make(), model.named_parameters(), comm, piece_bytes=1 << 20) as optimizer:
-            train(optimizer, model, 7, 2)
-            saved = optimizer.state_dict()
-            assert saved["state"][0]["row_var"].shape == (64, 1)
-        with pycoll.PSOptimizer(make(), model.named_parameters(), comm, piece_bytes=700) as optimizer:
-            train(optimizer, model, 7, 2)
-            with pytest.raises(pycoll.InvalidArgument, match=r"'row_var' of the optimizer's state is \[\d+, 1\]"):
-                optimizer.state_dict()
-            with pytest.raises(pycoll.InvalidArgument, match=r"'row_var' of the optimizer's state is \[64, 1\]"):
-                optimizer.load_state_dict(saved)
-        wrapped = make()
-        wrapped.load_state_dict({key: value for key, value in saved.items() if key != "pycoll"})
-        with pytest.raises(pycoll.InvalidArgument, match="'row_var' of the optimizer's state"):
+        wrapped = sgd(model.parameters())
+        wrapped.state[model[0].weight]["rows"] = torch.ones(64, 1)
+        with pytest.raises(pycoll.InvalidArgument, match=r"'rows' of the optimizer's state is \[64, 1\]"):
             pycoll.PSOptimizer(wrapped, model.named_parameters(), comm, piece_bytes=700)
 
     loopback.run(2, run, timeout=20)

@@ -151,4 +151,4 @@ def test_one_rank_overflows_under_a_scaler(kind: Any) -> None:
         assert (model.weight - 1).abs().max() < 0.2
         return scaler.get_scale()
 
-    assert loopback.run(2, body) == [65536, 32768]
+    assert loopback.run(2, body) == [32768 if kind is pycoll.PSOptimizer else 65536, 32768]

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 
 from ...base.device_arrays import lacks_storage
-from ...base.logger import level_of_program
 from ...errors import InvalidArgument
 from ...training.gradients.layout import is_dense
 from ..buckets import Named
@@ -74,25 +72,6 @@ def check_none_added(who: str, rank: int, optimizer: torch.optim.Optimizer, know
             "stepped; add it before wrapping"
         )
     check_all_known(who, rank, optimizer, known)
-
-
-def warn_if_coupled(who: str, optimizer: torch.optim.Optimizer) -> None:
-    """For wrappers that divide the parameters among ranks. It knows such optimizers by their options or their name."""
-    name, groups = type(optimizer).__name__, getattr(optimizer, "param_groups", ())
-    if any("d" in group for group in groups):
-        cause = "estimates one step size from all parameters"
-    elif any(group.get("max_grad_norm") for group in groups):
-        cause = "clips by the norm of all gradients (max_grad_norm)"
-    elif name == "LoRARite":
-        cause = "steps parameters in pairs"
-    else:
-        return
-    warnings.warn(
-        f"{who}: {name} {cause}, but each rank sees only a part of them, so it trains differently than in one "
-        "process; use DistributedOptimizer",
-        RuntimeWarning,
-        level_of_program(),
-    )
 
 
 def check_no_momentum(optimizer: torch.optim.Optimizer) -> None:

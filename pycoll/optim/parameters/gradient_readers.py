@@ -9,15 +9,20 @@ what they always did.
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 
-from ...runtime.torch_internals.clipping import Prepare, watch_clipping
+import torch
+
+from ...runtime.torch_internals.clipping import Prepare, watch_clipping, watch_clipping_by_norm
 from ...runtime.torch_internals.grad_scaler import watch_unscaling
 
 _lock = threading.Lock()
 _watching = False
 
 
-def watch_readers(before_clipping: Prepare, before_unscaling: Prepare) -> None:
+def watch_readers(
+    before_clipping: Prepare, before_clipping_by_norm: Prepare, before_unscaling: Callable[[list[torch.Tensor]], None]
+) -> None:
     """From now on these are called with the parameters whose gradients are about to be read. Later calls do nothing."""
     global _watching
     with _lock:
@@ -25,5 +30,6 @@ def watch_readers(before_clipping: Prepare, before_unscaling: Prepare) -> None:
             return
         _watching = True
         watch_clipping(before_clipping)
+        watch_clipping_by_norm(before_clipping_by_norm)
         # If a scaler saw each rank's own gradients, some ranks would skip a step that others make.
         watch_unscaling(before_unscaling)

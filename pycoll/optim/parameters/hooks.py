@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from ...errors import InvalidArgument
 from .gradient_readers import watch_readers
 
 
 class Owner(Protocol):
-    """What the hooks call."""
+    """An optimizer that steps with the mean of the ranks' gradients."""
 
-    def _on_gradient(self, parameter: torch.Tensor) -> None: ...
+    param_groups: list[dict[str, Any]]
+    _hooks: GradientHooks
 
-    def _before_clipping(self) -> None: ...
+    def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
+        """Makes at least the gradients of these those that the step will use. Collective."""
 
-    def _before_unscaling(self) -> None: ...
+    def _before_unscaling(self) -> None:
+        """Makes a GradScaler decide alike on all ranks. Collective."""
+
+    def _is_synchronized(self) -> bool:
+        """Whether the gradients are those that the step will use."""
 
 
 #: The live optimizer of each parameter, by the parameter's id. Two of them would average its gradient twice.
@@ -27,45 +34,93 @@ owners: dict[int, weakref.ref[Owner]] = {}
 
 
 class GradientHooks:
-    """Holds neither the optimizer nor the parameters, which must not keep themselves alive through their hooks."""
+    """Holds neither the optimizer nor the parameters, which must not keep themselves alive through their hooks.
 
-    def __init__(self, owner: Owner) -> None:
+    on_gradient: is called with the owner and a parameter when a backward pass has added to that one's gradient.
+    """
+
+    def __init__(self, owner: Owner, on_gradient: Callable[[Any, torch.Tensor], None] | None = None) -> None:
         self._owner = weakref.ref(owner)
-        self._handles: dict[int, RemovableHandle] = {}
-        watch_readers(_before_clipping, _before_unscaling)
+        self._hook = on_gradient and _hook(self._owner, on_gradient)
+        self._handles: dict[int, RemovableHandle | None] = {}
+        self._spent: list[tuple[weakref.ref[torch.Tensor], int]] = []  # These are gradients and their versions.
+        watch_readers(_before_clipping, _before_clipping_by_norm, _before_unscaling)
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Hooks those of the parameters that have no hook yet."""
         for parameter in parameters:
             if id(parameter) not in self._handles:
-                self._handles[id(parameter)] = parameter.register_post_accumulate_grad_hook(_hook(self._owner))
+                self._handles[id(parameter)] = self._hook and parameter.register_post_accumulate_grad_hook(self._hook)
                 owners[id(parameter)] = self._owner
 
     def remove(self) -> None:
         """Releases all parameters."""
         for parameter_id, handle in self._handles.items():
-            handle.remove()
-            owners.pop(parameter_id, None)
-        self._handles = {}
+            if handle:
+                handle.remove()
+            if owners.get(parameter_id) is self._owner:
+                del owners[parameter_id]
+        self._handles, self._spent = {}, []
+
+    def note_step(self) -> None:
+        """A step has used the gradients as they are now."""
+        if self._handles:
+            self._spent = self._stamps()
+
+    def are_spent(self) -> bool:
+        """Whether the gradients are still those of the last step, whose norm one rank alone may ask for."""
+        now = self._stamps()
+        if [(id(ref), version) for ref, version in now] != [(id(ref), version) for ref, version in self._spent]:
+            return False  # All weak references to one tensor are one object.
+        return any(each.is_sparse or each.any() for each in self._gradients())  # Zeroing .data keeps the version.
+
+    def _stamps(self) -> list[tuple[weakref.ref[torch.Tensor], int]]:
+        return [(weakref.ref(each), 0 if each.is_inference() else each._version) for each in self._gradients()]
+
+    def _gradients(self) -> list[torch.Tensor]:
+        groups = owner.param_groups if (owner := self._owner()) is not None else []
+        return [gradient for group in groups for p in group["params"] if (gradient := p.grad) is not None]
 
 
-def _hook(owner: weakref.ref[Owner]) -> Callable[[torch.Tensor], None]:
+def _hook(owner: weakref.ref[Owner], call: Callable[[Any, torch.Tensor], None]) -> Callable[[torch.Tensor], None]:
     def on_gradient(parameter: torch.Tensor) -> None:
         if (live := owner()) is not None:
-            live._on_gradient(parameter)
+            call(live, parameter)
 
     return on_gradient
 
 
-def _owners_of(parameters: list[torch.Tensor]) -> list[Owner]:
-    """In the order of their first parameters, which is the same on all ranks."""
-    found = (ref() for parameter in parameters if (ref := owners.get(id(parameter))))
-    return list(dict.fromkeys(owner for owner in found if owner is not None))
+def _owners_of(parameters: list[torch.Tensor]) -> dict[Owner, list[torch.Tensor]]:
+    """With their parameters among these, in the order of the first ones, which is the same on all ranks."""
+    found: dict[Owner, list[torch.Tensor]] = {}
+    for parameter in parameters:
+        if (ref := owners.get(id(parameter))) and (owner := ref()) is not None:
+            found.setdefault(owner, []).append(parameter)
+    return found
 
 
-def _before_clipping(parameters: list[torch.Tensor]) -> None:
+def _before_clipping(parameters: list[torch.Tensor]) -> Callable[[], None]:
+    spent = []
+    for owner, own in _owners_of(parameters).items():
+        if owner._hooks.are_spent():
+            spent.append(owner)
+        else:
+            owner._before_clipping(own)
+
+    def finish() -> None:
+        for owner in spent:  # Clipping has changed the versions.
+            owner._hooks.note_step()
+
+    return finish
+
+
+def _before_clipping_by_norm(parameters: list[torch.Tensor]) -> None:
     for owner in _owners_of(parameters):
-        owner._before_clipping()
+        if not (owner._is_synchronized() or owner._hooks.are_spent()):
+            raise InvalidArgument(
+                f"clip_grads_with_norm_: the norm was computed before {type(owner).__name__} had averaged the "
+                "gradients; clip with optimizer.clip_grad_norm_() instead"
+            )
 
 
 def _before_unscaling(parameters: list[torch.Tensor]) -> None:

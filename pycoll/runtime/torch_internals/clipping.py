@@ -1,4 +1,4 @@
-"""A hook that runs before clip_grad_norm_ and clip_grad_value_.
+"""Hooks of torch's functions that clip gradients.
 
 Programs import these functions by name, so the patch replaces the body inside torch's no_grad decorator, and not the
 module's attribute.
@@ -6,6 +6,7 @@ module's attribute.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -13,14 +14,27 @@ import torch
 
 from . import warn_unsupported
 
-Prepare = Callable[[list[torch.Tensor]], None]
+#: Takes the parameters whose gradients are about to be read. It may return a function to call afterwards.
+Prepare = Callable[[list[torch.Tensor]], Callable[[], None] | None]
+
+_thread = threading.local()
 
 
 def watch_clipping(prepare: Prepare) -> None:
-    """From now on `prepare` is called with the parameters whose gradients are about to be clipped."""
+    """From now on `prepare` precedes clip_grad_norm_ and clip_grad_value_."""
     for name in ("clip_grad_norm_", "clip_grad_value_"):
-        if not _patch(getattr(torch.nn.utils, name), prepare):
-            warn_unsupported(f"patch {name}", "call optimizer.synchronize() before clipping")
+        _watch(name, prepare)
+
+
+def watch_clipping_by_norm(prepare: Prepare) -> None:
+    """From now on `prepare` precedes a program's own call of clip_grads_with_norm_, which older torch lacks."""
+    if hasattr(torch.nn.utils, "clip_grads_with_norm_"):
+        _watch("clip_grads_with_norm_", prepare)
+
+
+def _watch(name: str, prepare: Prepare) -> None:
+    if not _patch(getattr(torch.nn.utils, name), prepare):
+        warn_unsupported(f"patch {name}", "call optimizer.synchronize() before clipping")
 
 
 def _patch(decorated: Any, prepare: Prepare) -> bool:
@@ -29,9 +43,16 @@ def _patch(decorated: Any, prepare: Prepare) -> bool:
         return False
 
     def clip(parameters: torch.Tensor | Iterable[torch.Tensor], *args: Any, **kwargs: Any) -> Any:
+        if getattr(_thread, "is_clipping", False):  # clip_grad_norm_ calls clip_grads_with_norm_.
+            return plain(parameters, *args, **kwargs)
         listed = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
-        prepare(listed)
-        return plain(listed or parameters, *args, **kwargs)  # torch warns of an empty generator.
+        finish, _thread.is_clipping = prepare(listed), True
+        try:
+            return plain(listed or parameters, *args, **kwargs)  # torch warns of an empty generator.
+        finally:
+            _thread.is_clipping = False
+            if finish:
+                finish()
 
     cells = [cell for cell in getattr(decorated, "__closure__", None) or () if cell.cell_contents is plain]
     for cell in cells:

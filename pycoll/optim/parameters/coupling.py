@@ -1,0 +1,138 @@
+"""Finds out whether an optimizer may step parts of a model apart from each other, as shards and servers do."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from ...errors import InvalidArgument
+from ...runtime.monitor.torch_hooks import uncounted
+
+optim = torch.optim
+# What they do to an element depends on it, its gradient and its state alone. Of a subclass that is not known.
+_ELEMENTWISE = {
+    *(optim.SGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.Adamax, optim.SparseAdam),
+    *(optim.Adagrad, optim.Adadelta, optim.RMSprop, optim.Rprop, optim.ASGD),
+}
+_GROUPS, _TENSORS, _LENGTH, _STEPS = 4, 3, 6, 12  # A trial has so many groups, tensors in each, and so on.
+# Vector kernels round otherwise than the rest. These limits are of the change of a tensor, and of each weight.
+_RELATIVE, _ABSOLUTE = 1e-5, 1e-7
+
+#: Takes the number of a tensor and the tensor. Returns what one rank steps of it, if anything.
+Part = Callable[[int, torch.Tensor], "torch.Tensor | None"]
+
+
+def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
+    """True for those of torch's optimizers whose parameters may be cut anywhere."""
+    return type(optimizer) in _ELEMENTWISE
+
+
+def check_separable(who: str, optimizer: torch.optim.Optimizer, remedy: str = "use DistributedOptimizer") -> None:
+    """Raises InvalidArgument if the step of one parameter depends on the others."""
+    name, groups = type(optimizer).__name__, optimizer.param_groups
+    if is_elementwise(optimizer):
+        return
+    if isinstance(optimizer, optim.LBFGS):
+        cause = "looks at all parameters at once"
+    elif any(isinstance(d := group.get("d"), float) and 0 < d < 1 for group in groups):  # Adafactor's is 1 or more.
+        cause = "estimates one step size from all parameters"
+    elif any(group.get("max_grad_norm") for group in groups):
+        cause = "clips by the norm of all gradients (max_grad_norm)"
+    elif _differs(optimizer, [lambda i, x: x if i % 2 else None, lambda i, x: None if i % 2 else x]):
+        cause = "steps a parameter depending on the others"
+    else:
+        return
+    raise InvalidArgument(f"{who}: {name} {cause}, but each rank would see only a part of them; {remedy}")
+
+
+def check_elementwise(who: str, optimizer: torch.optim.Optimizer) -> None:
+    """Raises InvalidArgument if the step of one element depends on the others of its parameter."""
+    halves: list[Part] = [lambda _, x: x.flatten().chunk(2)[0], lambda _, x: x.flatten().chunk(2)[-1]]
+    if not is_elementwise(optimizer) and _differs(optimizer, halves):
+        raise InvalidArgument(
+            f'{who}: {type(optimizer).__name__} needs whole parameters, which split="elements" cuts; leave split out'
+        )
+
+
+def rebuild(optimizer: torch.optim.Optimizer, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
+    """An optimizer like this one over other groups, with no state. Raises what the class's constructor raises."""
+    kind = type(optimizer)
+    attributes = {name: value for name, value in vars(optimizer).items() if _is_plain(value)}
+    known = attributes | optimizer.defaults
+    _, *arguments = inspect.signature(kind).parameters.values()
+    needed = {each.name: known[each.name] for each in arguments if each.default is each.empty and each.name in known}
+    other = kind(groups, **needed)
+    vars(other).update(attributes)  # Some classes keep options there.
+    other.defaults.update(optimizer.defaults)
+    uncounted.add(other)
+    return other
+
+
+def options_of(group: dict[str, Any]) -> dict[str, Any]:
+    """What an optimizer's group says but for its parameters."""
+    return {key: value for key, value in group.items() if key not in ("params", "param_names")}
+
+
+def _is_plain(value: Any) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_plain, value))
+    return value is None or isinstance(value, (int, float, str))
+
+
+def _differs(optimizer: torch.optim.Optimizer, parts: list[Part]) -> bool:
+    """Whether a trial ends otherwise if each part has an optimizer of its own. False if it cannot tell, because the
+    optimizer does not run in a trial, or draws random numbers."""
+    try:
+        whole = _trial(optimizer, lambda _, x: x)
+        if not _are_close(_trial(optimizer, lambda _, x: x), whole):
+            return False
+    except Exception:
+        return False
+    try:
+        return not all(
+            _are_close(_trial(optimizer, part), [part(*each) for each in enumerate(whole)]) for part in parts
+        )
+    except Exception:  # It runs only on the whole.
+        return True
+
+
+def _are_close(got: list[torch.Tensor], wanted: list[Any]) -> bool:
+    pairs = zip(got, (each for each in wanted if each is not None), strict=True)
+    return all(
+        torch.dist(one, other) <= _RELATIVE * other.norm() + _ABSOLUTE * one.numel() ** 0.5 for one, other in pairs
+    )
+
+
+def _trial(optimizer: torch.optim.Optimizer, part: Part) -> list[torch.Tensor]:
+    """Steps a part of some small tensors, with made-up gradients of very different sizes. Returns how they changed."""
+    generator = torch.Generator().manual_seed(0)
+
+    def draw(*shape: int) -> torch.Tensor:
+        return torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
+
+    groups, stepped, number = [], [], 0
+    for group in optimizer.param_groups[:_GROUPS]:
+        groups.append({**copy.deepcopy(options_of(group)), "params": []})
+        if group.get("lr") == 0:  # A warm-up has begun.
+            groups[-1]["lr"] = group.get("initial_lr") or 1e-3
+        for parameter in group["params"][:_TENSORS]:
+            shape = [min(length, _LENGTH) or 1 for length in parameter.shape]
+            first, trend = 0.1 * draw(*shape), draw(*shape)
+            gradients = [(trend + draw(*shape)) * 30 ** draw() for _ in range(_STEPS)]
+            if (own := part(number, first)) is not None:
+                groups[-1]["params"].append(tensor := own.clone().requires_grad_())
+                stepped.append((tensor, own, [part(number, gradient) for gradient in gradients]))
+            number += 1
+    if not stepped:
+        return []
+    other = rebuild(optimizer, groups)
+    getattr(other, "train", lambda: None)()  # Schedule-free optimizers step only then.
+    for step in range(_STEPS):
+        for tensor, _, its in stepped:
+            tensor.grad = its[step]
+        other.step()
+    return [tensor.detach() - own for tensor, own, _ in stepped]
