@@ -21,16 +21,15 @@ _GRADIENTS = (*_DTYPES, torch.float64)
 _WHOLE = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
 
-def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]) -> list[Named]:
-    """The optimizer's parameters with their names. Raises InvalidArgument."""
+def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]) -> tuple[list[Named], list[Named]]:
+    """The optimizer's parameters with their names, and the other named ones. Raises InvalidArgument."""
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise InvalidArgument(f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}")
     own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     first: dict[int, Named] = {}  # of tied parameters, the first name holds
     for name, parameter in check_named(named_parameters):
-        if id(parameter) in own:
-            first.setdefault(id(parameter), (name, parameter))
-    named = list(first.values())
+        first.setdefault(id(parameter), (name, parameter))
+    named = [entry for key, entry in first.items() if key in own]
     if len(named) != len(own):
         raise InvalidArgument("ParameterServer: named_parameters lacks some of the optimizer's parameters")
     for name, parameter in named:
@@ -44,13 +43,13 @@ def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]
                 f"parameter '{name}' is {describe(parameter)} on {parameter.device}; wanted float32, float16 or "
                 "bfloat16 on the CPU"
             )
-    return named
+    return named, [entry for key, entry in first.items() if key not in own and not lacks_storage(entry[1])]
 
 
-def buffers_of(buffers: Iterable[Any] | None) -> list[torch.Tensor] | None:
+def buffers_of(buffers: Iterable[Any] | None) -> list[torch.Tensor]:
     """They may come with their names. Raises InvalidArgument."""
     if buffers is None:
-        return None
+        return []
     given = list(buffers) if isinstance(buffers, Iterable) else [buffers]
     found = [each[-1] if isinstance(each, tuple) and each else each for each in given]
     if odd := [each for each in found if not isinstance(each, torch.Tensor)]:

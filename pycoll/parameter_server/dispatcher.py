@@ -59,7 +59,7 @@ class Dispatcher:
         self._options: dict[int, list[dict[str, Any]]] = {}  # the latest changes of each worker, until they hold
         self._rates: list[float] | None = None  # in force, once a worker has changed them
         self._pushed_at: dict[int, int] = {}  # the version that each worker's last push has met
-        self._buffers: tuple[tuple[int, int], list[Any] | None] = (-2, 0), None  # with their precedence
+        self._buffers: tuple[tuple[int, int], dict[str, Any] | None] = (-2, 0), None  # with their precedence
         # Of each worker whose requests are numbered, the last one that was pushed, and the last one answered.
         self._pushed: dict[int, int] = {}
         self._answered: dict[int, tuple[int, Reply]] = {}

@@ -10,8 +10,9 @@ import torch
 
 from ..base.device_arrays import lacks_storage
 from ..base.logger import log
-from ..errors import error_context
+from ..errors import Timeout, error_context
 from ..optim.buckets import Named
+from .buffers import Buffers
 from .cache import Cache
 from .client import Client
 from .partition import Piece
@@ -32,10 +33,7 @@ def wait_limit(wait: bool | None, trained_seconds: float) -> float:
 
 
 class FinalModel:
-    """Rank 0 gets all parameters. Other ranks get those that they have pulled whole before, and so no embedding table.
-
-    buffers: None if the program has not named them.
-    """
+    """Rank 0 gets all parameters. Other ranks get those that they have pulled whole, and so no embedding table."""
 
     def __init__(
         self,
@@ -43,20 +41,26 @@ class FinalModel:
         cache: Cache,
         named: Sequence[Named],
         pieces: Sequence[Piece],
-        buffers: Sequence[torch.Tensor] | None,
+        buffers: Buffers,
+        *,
+        is_worker: bool,
     ) -> None:
         self._client, self._cache, self._named, self._pieces, self._buffers = client, cache, named, pieces, buffers
+        self._is_worker = is_worker
 
-    def pull(self, call: str, timeout: float, limit: float) -> None:
-        """Waits up to `limit` seconds for the workers, pulls, and tells the servers that this rank is done."""
+    def pull(self, call: str, timeout: float, limit: float) -> Timeout | None:
+        """Waits up to `limit` seconds for the workers, pulls, and tells the servers that this rank is done.
+
+        Returns the error to raise if they have not closed by then, unless `limit` is 0.
+        """
         with error_context(f"{call}: rank {self._client.rank}"):
-            ends = self._await_end(call, timeout, limit)
-            has_missed_updates = any(10 * self._cache.versions.get(s, 0) < 9 * end.version for s, end in ends.items())
+            ends, overdue = self._await_end(call, timeout, limit)
             first = ends[self._client.servers[0]]
             # A worker sends its buffers only when it closes, and later parameters would not go with any others.
-            keeps_own = first.buffers is None and any(each.is_floating_point() for each in self._buffers or ())
-            keeps_own = keeps_own and bool(first.working)
-            for batch in () if keeps_own else _batches(self._stale_pieces(call, ends), self._named):
+            has_buffers = any(each.is_floating_point() for each in self._buffers.tensors().values())
+            keeps_own = has_buffers and first.buffers is None and bool(first.working)
+            edited = self._edited()
+            for batch in () if keeps_own else _batches(self._stale_pieces(call, ends, edited), self._named):
                 requests = {piece.server: Request(final=[]) for piece in batch}
                 for piece in batch:
                     requests[piece.server].final.append(piece.index)  # type: ignore[union-attr]
@@ -68,17 +72,11 @@ class FinalModel:
                 "the buffers that go with their updates",
                 *(call, self._client.rank, first.working),
             )
-        elif (values := first.buffers) is not None:
-            for buffer, value in zip(self._buffers or (), values, strict=True):
-                buffer.detach().copy_(value)
-        elif has_missed_updates and self._client.rank == 0 and any(map(_may_normalize, self._named)):
-            log.warning(
-                "%s: rank 0 has the final parameters, but no buffers that go with them; if the model has BatchNorm, "
-                "pass buffers=model.buffers() on all ranks",
-                call,
-            )
+        elif first.buffers is not None and not edited:  # Weights that the script has loaded came with their buffers.
+            self._buffers.assign(first.buffers)
+        return overdue
 
-    def _await_end(self, call: str, timeout: float, limit: float) -> dict[int, Reply]:
+    def _await_end(self, call: str, timeout: float, limit: float) -> tuple[dict[int, Reply], Timeout | None]:
         """Without updates it gives up before the servers do, since the workers may be waiting for this rank."""
         who, pause, versions, has_said = f"{call}: rank {self._client.rank}", _POLL_SECONDS[0], None, False
         begin = updated = time.monotonic()
@@ -86,17 +84,16 @@ class FinalModel:
             replies = self._ask({server: Request(final=[]) for server in self._client.servers})
             workers = sorted({worker for reply in replies.values() for worker in reply.working})
             if not (workers and limit):
-                return replies
+                return replies, None
             now = time.monotonic()
             if versions != (versions := {server: reply.version for server, reply in replies.items()}):
                 updated = now
             if (is_idle := now - updated > timeout / 2) or now - begin > limit:
-                log.warning(
-                    "%s has waited %.0f s for workers %s, and its model lacks their later updates; %s",
-                    *(who, now - begin, workers),
-                    "they neither push nor close" if is_idle else "close(wait=True) waits to the end",
+                return replies, Timeout(
+                    f"{who} has waited {now - begin:.0f} s for workers {workers}, "
+                    f"{'which neither push nor close' if is_idle else 'whose later updates its model would lack'}; "
+                    "close(wait=True) waits for as long as updates come, and close(wait=False) takes the model as it is"
                 )
-                return replies
             if not has_said and now - begin > _QUIET_SECONDS:
                 has_said, what = True, f"for workers {workers} to close, to get the final model"
                 if math.isinf(limit):
@@ -105,17 +102,24 @@ class FinalModel:
                     log.warning("%s waits up to %.0f s %s; close(wait=False) does not wait", who, limit, what)
             time.sleep(pause := min(2 * pause, _POLL_SECONDS[1], timeout / 8))
 
-    def _stale_pieces(self, call: str, ends: dict[int, Reply]) -> list[Piece]:
+    def _with_room(self) -> list[int]:
+        return [i for i, (_, parameter) in enumerate(self._named) if _has_room(parameter, self._cache.shapes[i])]
+
+    def _edited(self) -> list[int]:
+        """What the script has changed since its last pull. Changes on a rank that only serves precede the training."""
+        return list(filter(self._cache.watch.differs, self._with_room())) if self._is_worker else []
+
+    def _stale_pieces(self, call: str, ends: dict[int, Reply], edited: list[int]) -> list[Piece]:
         cache = self._cache
-        stale = [piece for piece in self._pieces if not cache.is_exact(piece, ends[piece.server].version)]
+        stale = [p for p in self._pieces if not (self._is_worker and cache.is_exact(p, ends[p.server].version))]
         wanted = {piece.parameter for piece in stale if self._client.rank == 0 or piece.parameter in cache.pulled_whole}
-        wanted = {i for i in wanted if _has_room(self._named[i][1], cache.shapes[i])}
-        if edited := sorted(i for i in wanted if cache.watch.differs(i)):
+        wanted.intersection_update(self._with_room())
+        if kept := wanted.intersection(edited):
             log.warning(
                 "%s: rank %d keeps '%s' as the script has changed it, instead of the servers' final values",
-                *(call, self._client.rank, self._named[edited[0]][0]),
+                *(call, self._client.rank, self._named[min(kept)][0]),
             )
-        wanted.difference_update(edited)
+        wanted -= kept
         return [piece for piece in stale if piece.parameter in wanted]
 
     def _ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
@@ -137,7 +141,3 @@ def _has_room(parameter: torch.Tensor, shape: torch.Size) -> bool:
     """False if the script has freed its memory, as it may on a rank that only serves."""
     is_expanded = any(stride == 0 and size > 1 for stride, size in zip(parameter.stride(), shape, strict=False))
     return parameter.shape == shape and parameter.is_cpu and not (lacks_storage(parameter) or is_expanded)
-
-
-def _may_normalize(named: Named) -> bool:
-    return named[0].endswith("weight") and named[1].dim() == 1

@@ -17,7 +17,7 @@ from ..base.uncaught import uncaught_exception
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator, init
-from ..errors import Error, InvalidArgument, PeerFailed, error_context
+from ..errors import Error, InvalidArgument, PeerFailed, Timeout, error_context
 from ..optim.broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
 from ..optim.parameters import describe
@@ -30,6 +30,7 @@ from ..training.gradients.saved import worker_residuals
 from ..training.gradients.warnings import warn_if_sparse
 from ..training.state.checkpoint import warn_of_loss
 from .arguments import buffers_of, check_arrays, check_rebuilds, check_saved, check_wait, is_served, named_of
+from .buffers import Buffers
 from .cache import Cache
 from .client import Client
 from .ending import Ending
@@ -64,9 +65,9 @@ class ParameterServer(Ending):
     servers, balanced by bytes. Servers keep them in float32, and the optimizer's state with them. Only torch's
     elementwise optimizers get pieces: others (Muon, Adafactor, your own) get whole parameters.
 
-    Construction is collective: it checks that ranks agree, then broadcasts parameters and the optimizer's state from
+    Construction is collective: it checks that ranks agree, then broadcasts the model and the optimizer's state from
     rank 0. ``close()``, or leaving the ``with`` block, signals that this worker has finished. Rank 0's model then has
-    the final parameters, with every worker's updates.
+    the final parameters, with every worker's updates, and the buffers of the worker that pushed last.
 
     Args:
         optimizer: any of torch.optim, over CPU parameters of float32, float16 or bfloat16, the same on every rank; each
@@ -88,8 +89,7 @@ class ParameterServer(Ending):
         on_failure: with "continue", the survivors continue when ranks are lost. Each shard is then on two servers, if
             there are at least two: no acknowledged push is lost unless both are lost together.
         on_members: called after each membership change with the survivors' member numbers, in a thread.
-        buffers: ``model.buffers()``, for a model with BatchNorm. The final model then has those of the worker that
-            pushed last.
+        buffers: tensors that are treated as buffers of the model, although none of its modules holds them.
 
     Raises:
         InvalidArgument: an argument is invalid on some rank. MismatchError: ranks disagree. Both are raised on every
@@ -116,14 +116,14 @@ class ParameterServer(Ending):
         with agreement(parent, "ParameterServer") as facts:
             how = (servers, workers, mode, named(codec), named(pull_codec), piece_bytes, on_failure)
             self._settings = Settings.check(parent.size, *how)
-            every = named_of(optimizer, named_parameters)
+            every, others = named_of(optimizer, named_parameters)
             check_rebuilds(optimizer)
             if len(self._settings.servers) > 1:
                 check_separable("ParameterServer", optimizer, "pass servers=[0], or use DistributedOptimizer")
-            self._buffers = buffers_of(buffers)
-            facts["buffers"] = "not given" if self._buffers is None else ", ".join(map(describe, self._buffers))
+            given = buffers_of(buffers)
+            facts["buffers"] = ", ".join(map(describe, given)) or "not given"
             facts.update(self._settings.facts(), optimizer=type(optimizer).__name__)
-            facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(every))
+            facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(every + others))
             facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in every}))
         self._named = [(name, parameter) for name, parameter in every if is_served(parameter)]
         self._unserved = [(name, parameter) for name, parameter in every if not is_served(parameter)]
@@ -134,7 +134,10 @@ class ParameterServer(Ending):
         self._holders = Holders(comm, self._settings.servers, on_failure == "continue")
         self._rank = comm.rank
         parameters = [parameter for _, parameter in self._named]
-        broadcast_model(comm, [parameter for _, parameter in every], 0)
+        whole = [parameter for _, parameter in every + others]
+        broadcast_model(comm, whole, 0)
+        self._buffers = Buffers(given)
+        self._buffers.broadcast(comm, whole, whole)
         broadcast_state_dict(comm, optimizer, 0)
         note_first_broadcast(comm)
         self._pieces = pieces = self._settings.cut(self._named, optimizer)
@@ -198,11 +201,13 @@ class ParameterServer(Ending):
         self._client = Client(self._holders, self._server, self._meeting)
         self._server.start()  # Other ranks may still want their final model.
         try:
-            self._finish("serve", wait=True)
+            overdue = self._finish("serve", wait=True)
         except BaseException as error:
             self._server.fail(error)
             self._client.close()
             raise
+        if overdue:
+            raise overdue
 
     def push(self, gradients: Mapping[str, torch.Tensor | None], wait: bool = True) -> Pending | None:
         """Sends gradients by name. Sparse ones (row-wise COO, as from ``nn.Embedding(sparse=True)``) are sent as rows.
@@ -292,9 +297,9 @@ class ParameterServer(Ending):
         """Finishes this worker and waits for its pushes. Rank 0 and ranks that also serve wait for the other workers
         too, and pull the final parameters.
 
-        wait: how long a rank 0 that only works waits, before it takes the parameters as they are. None: four times as
-        long as it has trained, and at least 5 s. True: for as long as updates come. False: not at all. Other ranks
-        ignore it, since a server has to stay and another worker never waits.
+        wait: how long a rank 0 that only works waits. None: four times as long as it has trained, and at least 5 s.
+        True: for as long as updates come. Both then raise Timeout. False: it takes the parameters as they are. Other
+        ranks ignore it, since a server has to stay and another worker never waits.
 
         Raises any error that occurred.
         """
@@ -303,33 +308,46 @@ class ParameterServer(Ending):
             return
         self._closed = True
         atexit.unregister(self._end)
+        overdue = None
         try:
             if self._worker is not None:
-                self._worker.leave(self._buffers)
-                self._finish("close", self.is_server or wait)
+                self._worker.leave(self._buffers.tensors())
+                overdue = self._finish("close", self.is_server or wait)
         except BaseException as error:
             self._fail(error)
             raise
         self._holders.comm.close()
+        if overdue:
+            raise overdue
 
     # Inside.
 
-    def _finish(self, call: str, wait: bool | None) -> None:
-        """Takes the final model if this rank is to have it, and waits for both threads."""
+    def _finish(self, call: str, wait: bool | None) -> Timeout | None:
+        """Takes the final model if this rank is to have it, and waits for both threads.
+
+        Returns an error that is this rank's alone: workers that it has stopped waiting for may go on.
+        """
         assert self._client
+        overdue = None
         context = partial(error_context, f"{call}: rank {self._rank}", (PeerFailed,))
         if self._server is not None:
             with context():
                 self._server.await_workers()
         if self._rank in self._settings.readers:
-            final = FinalModel(self._client, self._cache, self._named, self._pieces, self._buffers)
-            final.pull(call, self._holders.comm.timeout, wait_limit(wait, time.monotonic() - self._started_at))
+            final = FinalModel(
+                self._client, self._cache, self._named, self._pieces, self._buffers, is_worker=self.is_worker
+            )
+            limit = wait_limit(wait, time.monotonic() - self._started_at)
+            overdue = final.pull(call, self._holders.comm.timeout, limit)
         self._client.close()
         if self._server is not None:
             with context():
                 self._server.join()
+        return overdue
 
     def _fail(self, error: BaseException) -> None:
+        if self._holders.comm.closed:
+            return
         self._closed = True
         atexit.unregister(self._end)
         if self._server is not None:

@@ -60,7 +60,7 @@ class Request:
     pull: list[tuple[int, np.ndarray | None]] | None = None  # pieces and rows
     base: int = 0  # version that the pushed gradients were computed from
     leave: bool = False  # the worker has made its last push
-    buffers: list[Any] | None = None  # its model's, when it leaves
+    buffers: dict[str, Any] | None = None  # its model's, when it leaves
     final: list[int] | None = None  # pieces that a rank reads as the server has them, after its last push if any
     release: bool = False  # that rank has read all that it wants
     state: bool = False  # asks for the optimizer's state
@@ -107,4 +107,4 @@ class Reply:
     options: list[dict[str, Any]] = field(default_factory=list)  # with it, the state in the optimizer's groups
     rates: list[float] | None = None  # the learning rates in force, where each push is an update
     working: list[int] = field(default_factory=list)  # the workers from which updates may follow
-    buffers: list[Any] | None = None  # of the worker that has pushed last
+    buffers: dict[str, Any] | None = None  # of the worker that has pushed last

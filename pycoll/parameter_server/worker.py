@@ -228,11 +228,11 @@ class Worker:
         """Bytes to and from other ranks."""
         return self._client.stats()
 
-    def leave(self, buffers: Sequence[torch.Tensor] | None) -> None:
+    def leave(self, buffers: Mapping[str, torch.Tensor]) -> None:
         """Tells the servers that this worker has finished, behind all that was started."""
         requests = {server: Request(leave=True) for server in self._client.servers}
-        if buffers is not None:
-            requests[self._client.servers[0]].buffers = [buffer.detach().clone() for buffer in buffers]
+        copies = {key: buffer.detach().to("cpu", copy=True) for key, buffer in buffers.items()}
+        requests[self._client.servers[0]].buffers = copies
         self._ask("close", requests)
 
     def _compare_rates(self, own: list[float], applied: list[float]) -> None:

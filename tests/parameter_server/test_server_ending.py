@@ -1,9 +1,11 @@
 """What a parameter server leaves in each rank's model, and whose schedule holds. test_saved_model.py has the table."""
 
+import copy
 import logging.handlers
 import time
 import tracemalloc
 import warnings
+from contextlib import nullcontext
 
 import pytest
 from support.launch import run_group
@@ -56,14 +58,14 @@ def test_rank_0_does_not_wait_for_ever_for_a_worker_that_waits_for_it():
     closed = Flags()
 
     def body(comm):
-        comm.timeout, said = 4, log_lines()
+        comm.timeout = 4
         weight, _, server = serve(comm, mode="async", servers=[1], workers=[0, 2])
-        with server:
+        with nullcontext() if comm.rank else pytest.raises(pycoll.Timeout, match="neither push nor close"), server:
             server.serve() if comm.rank == 1 else push(server)
             if comm.rank == 2:
                 closed.wait(0)
         closed.set(comm.rank)
-        assert comm.rank or ((weight == 2).all() and "neither push nor close" in said())
+        assert comm.rank or (weight == 2).all()
 
     run_group(3, body)
 
@@ -78,7 +80,8 @@ def test_rank_0_can_stop_the_workers_after_it_has_closed(wait, on_failure, monke
         placement, said = {"servers": [1, 3], "workers": [0, 2], "on_failure": on_failure}, log_lines()
         weight, _, optimizer = serve(comm, pycoll.PSOptimizer, mode="async", **placement)
         weight.grad = -torch.ones(8, 4)
-        with optimizer:
+        lacking = pytest.raises(pycoll.Timeout, match=r"workers \[2\], whose later updates .* close\(wait=False\)")
+        with lacking if comm.rank == 0 and wait is None else nullcontext(), optimizer:
             optimizer.step() if optimizer.is_worker else optimizer.serve()
             while comm.rank == 2 and not (tmp_path / "stop").exists():
                 optimizer.step()
@@ -89,7 +92,7 @@ def test_rank_0_can_stop_the_workers_after_it_has_closed(wait, on_failure, monke
         if comm.rank == 0:
             (tmp_path / "stop").touch()
             assert (weight >= 1).all()
-            assert said().count("for workers [2] to close") == said().count("later updates") == (wait is None)
+            assert said().count("for workers [2] to close") == (wait is None)
 
     run_group(4, body)
 
@@ -152,7 +155,7 @@ def test_a_server_s_freed_table_stays_free_and_the_rest_comes_in_batches(free, m
             return
         free(table)
         pull = final_model.FinalModel.pull
-        final_model.FinalModel.pull = lambda *given: (tracemalloc.start(), pull(*given))
+        final_model.FinalModel.pull = lambda *given: (tracemalloc.start(), pull(*given))[1]
         with server:
             server.serve()
         assert (weight == 1).all() and table.untyped_storage().nbytes() == 0
@@ -174,18 +177,68 @@ def test_weights_that_the_script_loads_after_its_last_step_stay(mode):
     run_group(2, body)
 
 
-@pytest.mark.parametrize("is_given", [False, True])
-def test_a_dedicated_server_gets_buffers_or_says_that_it_lacks_them(is_given):
+class Net(torch.nn.Module):
+    """Every rank draws another frozen layer and projection, and the forward pass replaces one buffer."""
+
+    def __init__(self, seed):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.frozen, self.norm = torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.BatchNorm1d(4)
+        self.register_buffer("projection", torch.randn(4, 4), persistent=False)
+        self.register_buffer("seen", torch.zeros(()))
+
+    def forward(self, x):
+        self.seen = self.seen + len(x)
+        return self.norm(self.frozen(x @ self.projection)).square().mean()
+
+    def tensors(self):
+        return dict([*self.named_parameters(), *self.named_buffers()])
+
+
+@pytest.mark.parametrize("thaws", [False, True])
+def test_a_dedicated_server_ends_with_the_whole_model_of_one_process(thaws):
+    def train(net, optimizer):
+        for step in range(3):
+            net.frozen.requires_grad_(thaws and step > 0)
+            optimizer.zero_grad()
+            net(torch.randn(8, 4, generator=torch.Generator().manual_seed(step))).backward()
+            optimizer.step()
+
     def body(comm):
-        net, said = torch.nn.BatchNorm1d(4), log_lines()
-        options = {"servers": [0], "workers": [1], "buffers": net.named_buffers() if is_given else None}
-        with pycoll.PSOptimizer(torch.optim.SGD(net.parameters(), 0.1), net.named_parameters(), comm, **options) as ps:
+        alone, net = Net(0), Net(comm.rank)
+        train(alone, torch.optim.SGD(alone.parameters(), 0.1))
+        trained = net if thaws else net.norm
+        named = [(name, p) for name, p in net.named_parameters() if thaws or p.requires_grad]
+        with pycoll.PSOptimizer(
+            torch.optim.SGD(trained.parameters(), 0.1), named, comm, servers=[0], workers=[1]
+        ) as ps:
             if ps.is_worker:
-                net(5 + torch.randn(8, 4)).sum().backward()
-                ps.step()
+                train(net, ps)
             else:
+                net.norm.weight.data.fill_(9)  # A script that resumes loads its checkpoint on all ranks.
                 ps.serve()
-        assert comm.rank or (net.running_mean.all() == is_given and ("buffers=" in said()) != is_given)
+        torch.testing.assert_close(net.tensors(), alone.tensors())
+
+    run_group(2, body)
+
+
+def test_weights_that_the_script_loads_after_its_last_step_keep_their_buffers():
+    stepped = Flags()
+
+    def body(comm):
+        net = Net(0)
+        best = copy.deepcopy(net.state_dict())
+        with pycoll.PSOptimizer(
+            torch.optim.SGD(net.parameters(), 0.1), net.named_parameters(), comm, mode="async"
+        ) as ps:
+            stepped.wait(*range(comm.rank))
+            net(torch.randn(8, 4)).backward()
+            ps.step()
+            stepped.set(comm.rank)
+            if comm.rank == 0:
+                net.load_state_dict(best)
+        if comm.rank == 0:
+            torch.testing.assert_close(net.state_dict(), best)
 
     run_group(2, body)
 
