@@ -2,7 +2,10 @@
 
 import copy
 import gc
+import os
+import signal
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -89,6 +92,7 @@ def test_training_equals_that_of_ddp():
     run_group(2, body, backend="pycoll")
 
 
+@pytest.mark.slow
 def test_all_start_as_rank_0_and_local_steps_end_with_one_model():
     def body(comm):
         for wrap in ALL:
@@ -119,6 +123,7 @@ def test_a_model_is_found_in_a_frozen_heap():
     run_group(2, body)
 
 
+@pytest.mark.slow
 def test_buffers_that_come_to_matter_later_follow_rank_0():
     def body(comm):
         for wrap in DistributedOptimizer, partial(LocalSGD, sync_every=2):
@@ -147,6 +152,7 @@ def test_constant_buffers_and_statistics_cost_a_step_nothing():
     run_group(2, body)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", ["loaded on one rank", "not frozen"])
 def test_a_base_that_differs_is_refused(how):
     def body(comm):
@@ -200,3 +206,18 @@ def test_the_global_parameters_come_with_the_statistics_of_their_round():
         optimizer.close()
 
     run_group(2, body)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("wrap", [DistributedOptimizer, ShardedOptimizer, LOCAL[0]], ids=["whole", "sharded", "local"])
+def test_buffers_follow_the_first_survivor(wrap):
+    def body(comm):
+        model, rank = Model(comm.rank), SimpleNamespace(rank=comm.rank)
+        train(rank, model, [optimizer := wrap(sgd(model), None, comm, on_failure="continue")], 2)
+        if rank.rank == 0:
+            os.kill(os.getpid(), signal.SIGKILL)
+        train(rank, model, [optimizer], 4)
+        assert differing(comm.shrink(), model) == {"norm.running_mean", "norm.running_var"}
+        optimizer.close()
+
+    run_group(3, body, killed=[0])
