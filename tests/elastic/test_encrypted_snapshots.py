@@ -23,6 +23,7 @@ OTHER = bytes(range(1, 33))
 def save(folder: Path, encrypt: Any, *steps: int, elements: int = 10_000) -> None:
     weights = Weights(elements=elements)
     taken = pycoll.Snapshot(data=weights, directory=folder, encrypt=encrypt)
+    taken.load()
     for weights.step in steps:
         taken.save(weights.step)
     taken.close()
@@ -105,10 +106,15 @@ def test_a_file_that_changes_after_its_check_is_refused(tmp_path: Path, monkeypa
 )
 def test_without_its_key_a_snapshot_is_neither_skipped_nor_removed(tmp_path: Path, encrypt: Any, sentence: str) -> None:
     save(tmp_path, encrypt, 1)
-    save(tmp_path, KEY, 2)
+    weights = Weights()
+    taken = pycoll.Snapshot(data=weights, directory=tmp_path, encrypt=encrypt)
+    assert taken.load() == 1
+    save(tmp_path, [KEY, encrypt or "plain"], 2)
     with pytest.raises(pycoll.InvalidArgument, match=f"000002-step-2 is encrypted with key [0-9a-f]+, and {sentence}"):
         load(tmp_path, encrypt)
-    save(tmp_path, encrypt, 3, 4, 5)
+    for weights.step in (3, 4, 5):
+        taken.save(weights.step)
+    taken.close()
     assert steps_in(tmp_path) == [2, 4, 5]
 
 

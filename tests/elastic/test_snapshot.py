@@ -183,7 +183,10 @@ def test_a_lost_node_is_replaced_from_the_memory_of_another(tmp_path, monkeypatc
 
         return run
 
-    def save(values, taken):
+    def save(values, taken, has_room=True):
+        taken.load()
+        if not has_room:
+            monkeypatch.setattr(transfer, "_allocate", refuse)
         for values.step in (1, 2, 3):
             taken.save(values.step)
         taken.wait()
@@ -215,10 +218,8 @@ def test_a_lost_node_is_replaced_from_the_memory_of_another(tmp_path, monkeypatc
     rename((0,), name, f"{name}.unfinished")
     run_group(3, load(3))
     assert len(list(tmp_path.glob(f"node?/disk/{name}"))) == 1
-    with monkeypatch.context() as full:
-        full.setattr(transfer, "_allocate", refuse)
-        output = "".join(run_group(3, on_node(save)))
-        assert "rank 0's part has no copy in memory: rank 1 cannot store it" in output
+    output = "".join(run_group(3, on_node(partial(save, has_room=False))))
+    assert "rank 0's part has no copy in memory: rank 1 cannot store it" in output
     run_group(3, load(3))
     # Disks that were emptied begin anew, whatever memory has; and it is given back when all end well.
     for node in range(3):

@@ -78,6 +78,7 @@ def test_a_run_resumes_to_the_bit(tmp_path: Path, ranks: int, options: dict[str,
 
 def save(path: Path, *steps: int) -> None:
     taken = pycoll.Snapshot(torch.nn.Linear(2, 2), directory=path)
+    taken.load()
     for step in steps:
         taken.save(step)
     taken.close()
@@ -129,12 +130,17 @@ def test_a_writer_prunes_meanwhile(tmp_path: Path, monkeypatch: Any, where: str,
 
 
 def test_a_newer_snapshot_is_neither_skipped_nor_removed(tmp_path: Path) -> None:
-    save(tmp_path, 1, 2)
+    taken = pycoll.Snapshot(torch.nn.Linear(2, 2), directory=tmp_path)
+    taken.save(1)
+    taken.save(2)
+    taken.wait()
     manifest = tmp_path / "000002-step-2" / "manifest.json"
-    manifest.write_text(json.dumps({"format": 3}))
-    with pytest.raises(pycoll.InvalidArgument, match=f"{manifest} has version 3"):
+    manifest.write_text(json.dumps({"format": 4}))
+    with pytest.raises(pycoll.InvalidArgument, match=f"{manifest} has version 4"):
         load(tmp_path)
-    save(tmp_path, 3, 4, 5)
+    for step in (3, 4, 5):
+        taken.save(step)
+    taken.close()
     assert manifest.exists() and load(tmp_path) == 5
 
 

@@ -315,9 +315,9 @@ def test_a_snapshot_finds_the_residuals_of_its_model(tmp_path: Any) -> None:
         snapshot(second.module, "ddp")
         assert saved.state_dict()["residuals"]["weight"].equal(loaded.state_dict()["residuals"]["weight"])
         with pytest.warns(RuntimeWarning, match="pass named_parameters"):
-            snapshot(unnamed, "ddp", 2)
+            snapshot(unnamed, "unnamed", 2)
         with pytest.warns(RuntimeWarning, match="finds no residuals"):
-            snapshot(second, "ddp")
+            snapshot(second, "unnamed")
 
     torch_ranks.run(2, body)
 

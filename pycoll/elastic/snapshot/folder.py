@@ -58,7 +58,7 @@ class Folder:
     Args:
         comm: all ranks.
         path: the folder, on this rank's machine. Made if the one that it is in exists.
-        keep: how many of the newest snapshots it has, and how many of the newest good ones.
+        keep: how many of a run's newest snapshots it has, and how many of the newest good ones.
         private: the folder must be this user's, and others cannot look into it.
         keys: those of the training. A snapshot that they do not open is never removed.
 
@@ -129,26 +129,31 @@ class Folder:
             with lock, suppress(OSError):  # closing is not enough: a loader's forked workers have the file too
                 fcntl.flock(lock, fcntl.LOCK_UN)
 
-    def remove_old(self, complete: set[str], bad: set[str]) -> None:
-        """Leaves the newest of those that are `complete` on some node, and what other processes are writing.
+    def remove_old(self, own: set[str], bad: set[str]) -> None:
+        """Of a run's `own` snapshots, which are complete on some node, leaves the newest.
 
         bad: those that training cannot resume from. They displace none of the others.
         """
-        kept = [name for names in (complete, complete - bad) for name in sorted(names, key=number_of)[-self._keep :]]
-        self.remove_all_but(kept, max(map(number_of, complete)))
+        kept = [name for names in (own, own - bad) for name in sorted(names, key=number_of)[-self._keep :]]
+        for name, path in snapshots_in(self.path).items():
+            if name in own and name not in kept and not self._is_foreign(path):
+                self._remove(name, path)
 
     def remove_all_but(self, kept: Collection[str], newest: int) -> None:
         """newest: complete snapshots with a higher number have come since `kept` were chosen, and stay."""
         for name, path in snapshots_in(self.path).items():
-            if name in kept or (path.name == name and number_of(name) > newest) or self._is_foreign(path):
-                continue
-            with suppress(FileNotFoundError):  # another writer was first
-                if path.name == name:  # first it is no longer complete, then it is gone
-                    shutil.rmtree(self.unfinished(name), ignore_errors=True)
-                    shutil.rmtree(path.rename(self.unfinished(name)), ignore_errors=True)
-                elif lock := _take_lock(path, is_new=False):
-                    with lock:
-                        shutil.rmtree(path, ignore_errors=True)
+            if name not in kept and (path.name != name or number_of(name) <= newest) and not self._is_foreign(path):
+                self._remove(name, path)
+
+    def _remove(self, name: str, path: Path) -> None:
+        """Leaves what another process is writing."""
+        with suppress(FileNotFoundError):  # another writer was first
+            if path.name == name:  # first it is no longer complete, then it is gone
+                shutil.rmtree(self.unfinished(name), ignore_errors=True)
+                shutil.rmtree(path.rename(self.unfinished(name)), ignore_errors=True)
+            elif lock := _take_lock(path, is_new=False):
+                with lock:
+                    shutil.rmtree(path, ignore_errors=True)
 
     def _is_foreign(self, path: Path) -> bool:
         """Whether a snapshot is one that this training cannot load, although nothing is wrong with it."""

@@ -22,6 +22,7 @@ from ...runtime.security.encrypted_streams import EncryptedReader
 from .folder import all_or_none, complete_in, not_finite_in, number_of, snapshots_in
 from .manifest import MANIFEST, METADATA, File, Manifest, NewerSnapshot
 from .peer_memory import memory_of
+from .run import of_other_runs, runs_in
 from .transfer import Transfer, transfer
 
 _MOST_OPEN = 256  # files of a snapshot; many systems let a process have 1024
@@ -78,20 +79,24 @@ class NoneIntact(Error):
     """There are snapshots, but each lacks a file."""
 
 
-def recover(comm: Communicator, disk: Path, keys: Keys, passed_over: set[str], *, is_quiet: bool) -> Found | None:
+def recover(
+    comm: Communicator, disk: Path, keys: Keys, passed_over: set[str], *, is_quiet: bool, run: str | None = None
+) -> Found | None:
     """The newest complete snapshot that has all of its files somewhere; None if there is no snapshot. Collective.
 
     One whose weights are not finite is taken only if no other one loads. The caller closes the result.
     passed_over: gets the names of those that are damaged. Unless `is_quiet`, they are named in a warning too.
+    run: the caller's. If that has snapshots here, others do not count.
 
     Raises:
         NoneIntact: there are snapshots, but all are damaged.
+        SeveralRuns: there are snapshots of several runs, and none of `run`.
         InvalidArgument: the directory cannot be read, a later release has written the newest snapshot, or `keys` do
             not open it.
     """
     damaged: dict[str, str] = {}
     deadline, warns = time.monotonic() + comm.timeout, comm.rank == 0 and not is_quiet
-    names, diverged = _names(comm, disk)
+    names, diverged = _names(comm, disk, run)
     while name := next((name for name in sorted(names, key=diverged.__contains__) if name not in damaged), None):
         with ExitStack() as failing:
             found = failing.enter_context(Found(keys))
@@ -102,7 +107,7 @@ def recover(comm: Communicator, disk: Path, keys: Keys, passed_over: set[str], *
                     text = "Snapshot: loading %s in %s, because the weights are not finite in %s"
                     log.warning(text, name, disk, ", ".join(newer))
                 return found
-        names, diverged = _names(comm, disk)
+        names, diverged = _names(comm, disk, run)
         if name in names:
             damaged[name] = why
             passed_over.add(name)
@@ -118,18 +123,19 @@ def recover(comm: Communicator, disk: Path, keys: Keys, passed_over: set[str], *
     return None
 
 
-def _names(comm: Communicator, disk: Path) -> tuple[list[str], set[str]]:
-    """Of the complete snapshots on any disk, the newest first; "." if the directory is a snapshot itself. And those of
-    them whose weights are not finite."""
+def _names(comm: Communicator, disk: Path, run: str | None) -> tuple[list[str], set[str]]:
+    """Of one run's complete snapshots on any disk, the newest first; "." if the directory is a snapshot itself. And
+    those whose weights are not finite."""
     # Memory helps out with files, but names are those of disks: who empties the directory wants to begin anew.
     with agreement(comm, "Snapshot"):
         try:
-            mine, marked = complete_in(disk), not_finite_in(disk)
+            mine, marked, runs = complete_in(disk), not_finite_in(disk), runs_in(disk)
             is_one = (disk / MANIFEST).exists() and (disk / METADATA).exists()
         except OSError as error:
             raise InvalidArgument(f"Snapshot: rank {comm.rank} cannot read {disk}: {error.strerror}") from error
-    every, diverged, are_one = zip(*comm.allgather_object((mine, marked, is_one)), strict=True)
-    names = sorted(set(itertools.chain(*every)), key=lambda name: (number_of(name), name), reverse=True)
+    every, diverged, of_runs, are_one = zip(*comm.allgather_object((mine, marked, runs, is_one)), strict=True)
+    others = of_other_runs(disk, {name: its for each in of_runs for name, its in each.items()}, run)
+    names = sorted(set(itertools.chain(*every)) - others, key=lambda name: (number_of(name), name), reverse=True)
     return names or ["."] * any(are_one), set(itertools.chain(*diverged))
 
 

@@ -1,4 +1,4 @@
-"""The manifest of a snapshot: its step, its ranks, and what each of its files must be."""
+"""The manifest of a snapshot: its run, its step, its ranks, and what each of its files must be."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from ...runtime.security.data_keys import WRAP_BYTES, Cipher, Keys
 
 MANIFEST = "manifest.json"
 METADATA = ".metadata"  # torch.distributed.checkpoint's table of all tensors
-PLAIN_FORMAT, ENCRYPTED_FORMAT = 1, 2
+FORMAT = 3
+_PLAIN_FORMAT, _ENCRYPTED_FORMAT = 1, 2  # These name no run.
 
 
 class NewerSnapshot(InvalidArgument):
@@ -63,6 +64,7 @@ class Manifest:
     ranks: int
     files: Mapping[str, File]
     encryption: Encryption | None = None
+    run: str = ""  # All snapshots that name none count as one run.
 
     def text(self) -> str:
         """JSON; "sha256" is the hash of all the rest."""
@@ -88,8 +90,10 @@ class Manifest:
 
     def _content(self) -> dict[str, Any]:
         files = {name: vars(file) for name, file in sorted(self.files.items())}
-        about = {"format": PLAIN_FORMAT, "step": self.step, "ranks": self.ranks, "files": files}
-        return {**about, "format": ENCRYPTED_FORMAT, "name": self.encryption.name} if self.encryption else about
+        about = {"format": _PLAIN_FORMAT, "step": self.step, "ranks": self.ranks, "files": files}
+        if self.encryption:
+            about |= {"format": _ENCRYPTED_FORMAT, "name": self.encryption.name}
+        return {**about, "format": FORMAT, "run": self.run} if self.run else about
 
     def _context(self) -> bytes:
         return f"pycoll manifest {_seal(self._content())}".encode()
@@ -104,7 +108,7 @@ class Manifest:
         # The format comes first, because a later one may be sealed in another way.
         version = about.get("format", 1)
         try:
-            check_version("Snapshot", path, version, ENCRYPTED_FORMAT)
+            check_version("Snapshot", path, version, FORMAT)
         except InvalidArgument as error:
             raise (NewerSnapshot if _is_whole(version, 1) else InvalidArgument)(str(error)) from None
         for key, least in (("step", 0), ("ranks", 1)):
@@ -115,10 +119,14 @@ class Manifest:
         if not isinstance(files, dict) or METADATA not in files or not all(map(_is_file, files, files.values())):
             cause = f'"files" is not a table of the bytes and sha256 of {METADATA} and the files beside it'
             raise damaged("Snapshot", path, cause)
+        run = about.get("run") if version == FORMAT else ""
+        if not isinstance(run, str):
+            raise damaged("Snapshot", path, f'"run" is {run!r:.40}, wanted a text')
         if about.pop("sha256", None) != _seal(about):
             raise damaged("Snapshot", path, "its checksum does not match its content")
-        manifest = Manifest(about["step"], about["ranks"], {name: File(**file) for name, file in files.items()})
-        return manifest if version == PLAIN_FORMAT else _with_encryption(manifest, about, path)
+        files = {name: File(**file) for name, file in files.items()}
+        manifest = Manifest(about["step"], about["ranks"], files, run=run)
+        return _with_encryption(manifest, about, path) if version == _ENCRYPTED_FORMAT or "key" in about else manifest
 
 
 def _with_encryption(manifest: Manifest, about: Mapping[str, Any], path: Path) -> Manifest:

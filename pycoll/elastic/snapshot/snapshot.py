@@ -36,6 +36,7 @@ from . import gradients
 from .folder import Folder, Refusal
 from .loading import NoneIntact, recover
 from .peer_memory import memory_of, move_to_disk, peer_memory
+from .run import Run, SeveralRuns
 from .saved import Saved, state_for
 from .weights import infinite_weights, weights_among
 from .writers import Writers
@@ -73,8 +74,9 @@ class Snapshot:
         directory: the same path on all ranks, on a shared or a node-local file system. The first save() creates it,
             but its parent must exist.
         comm: the communicator, by default ``pycoll.init()``.
-        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete. Those that
-            load() has found damaged, or whose weights are not finite, displace no good one.
+        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete, if this
+            object has written it or has loaded a snapshot of its run. Those that load() has found damaged, or whose
+            weights are not finite, displace no good one.
         timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
             communicator's.
         encrypt: a key file, 32 bytes, or a list of these of which the first writes and all read; the same on all ranks.
@@ -124,7 +126,7 @@ class Snapshot:
         self._saves = 0  # on the present communicator
         self._has_warned = False  # of a rank that this communicator has lost
         self._saved = self._has_loaded = False
-        self._damaged: set[str] = set()  # the snapshots that load() has passed over
+        self._run = Run()
         self._met = threading.Event()  # all ranks have called save() for the latest snapshot
         self._staging = Staging()
         self._thread: threading.Thread | None = None
@@ -137,6 +139,7 @@ class Snapshot:
         errors. A Snapshot follows its own communicator without this call."""
         self._switch(comm)
         self._writers.follow(comm)
+        self._run.share(comm)
 
     def save(self, step: int, *, batches: int | None = None) -> None:
         """Starts a snapshot of the current state. All ranks call it at the same step.
@@ -211,21 +214,24 @@ class Snapshot:
 
         Raises:
             Error: there are snapshots, but none is intact.
-            InvalidArgument: an object to be loaded was not saved, DTensors were sharded in another way, a later
-                release has written the snapshot, or the keys of `encrypt` do not open it.
+            InvalidArgument: the directory has snapshots of several runs, an object to be loaded was not saved,
+                DTensors were sharded in another way, a later release has written the snapshot, or the keys of
+                `encrypt` do not open it.
             Any exception from an object's load_state_dict() if its state does not match.
         """
         self._follow()
         self.wait()
         self._has_loaded, is_joining = True, self._writers.lineage.outside
+        run = self._run
+        run.share(self._comm)
         try:
-            found = recover(self._comm, self._path, self._keys, self._damaged, is_quiet=is_joining)
-        except NoneIntact:
+            found = recover(self._comm, self._path, self._keys, run.damaged, is_quiet=is_joining, run=run.id)
+        except (NoneIntact, SeveralRuns):
             if not is_joining:
                 raise
             found = None
         if is_joining:
-            self._damaged.clear()  # Other machines have the rest of them.
+            run.damaged.clear()  # Other machines have the rest of them.
         if found is None:
             return None
         with found, agreement(self._comm, "Snapshot"):
@@ -256,7 +262,8 @@ class Snapshot:
         if not found.has_diverged:
             self._masks |= infinite_weights(self._things)
         step = found.manifest.step
-        if not is_joining:
+        if not is_joining:  # A rank that joins belongs to the members' run, whatever its disk has.
+            run.id = found.manifest.run
             record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
         return step
 
@@ -361,7 +368,7 @@ class Snapshot:
                 if self._folders is None:
                     disk = Folder(self._comm, self._path, self._keep, keys=self._keys)
                     self._folders = disk, peer_memory(self._comm, self._path)
-                write(self._comm, *self._folders, state, self._damaged)
+                write(self._comm, *self._folders, state, self._run)
         except Refusal as error:
             self._error = Error(f"{what}: {error}")
         except Error as error:

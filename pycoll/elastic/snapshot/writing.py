@@ -36,43 +36,50 @@ from .folder import (
 )
 from .manifest import MANIFEST, METADATA, Encryption, File, Manifest
 from .peer_memory import keep_for_peers
+from .run import Run, runs_in
 from .weights import first_not_finite
 
 
-def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State, damaged: set[str]) -> None:
-    """Collective. Where it raises, the snapshots before are there as they were. damaged: those that did not load.
+def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State, run: Run) -> None:
+    """Collective. Where it raises, the snapshots before are there as they were.
 
     Raises Refusal that says who could not write and why, or MismatchError where ranks save different steps, on all
     ranks; PeerFailed or Timeout.
     """
     with agreement(comm, "Snapshot") as facts:
         facts.update({"the step": state.step, "what all ranks have": state.common})
+    is_first = run.begin(comm)
     led = [folder for folder in (disk, memory) if folder and folder.leads]
     with all_or_none(comm, "read", disk.path):
         numbers = [number_of(name) for folder in led for name in snapshots_in(folder.path)]
         names, marked = (complete_in(disk.path), not_finite_in(disk.path)) if disk.leads else ([], [])
-        mine = max(numbers, default=0), names, [*marked, *damaged], first_not_finite(state)
-    highest, every, known, diverged = zip(*comm.allgather_object(mine), strict=True)
+        ours = [name for name, its in runs_in(disk.path).items() if its == run.id] if disk.leads else []
+        mine = max(numbers, default=0), names, ours, [*marked, *run.damaged], first_not_finite(state)
+    highest, every, of_run, known, diverged = zip(*comm.allgather_object(mine), strict=True)
     name, complete = name_of(max(highest) + 1, state.step), {name for names in every for name in names}
+    own = {name for names in of_run for name in names}
+    if is_first and complete and comm.rank == 0:
+        text = "Snapshot: %s has snapshots of another run; they are kept, and have to be moved before this one resumes"
+        log.warning(text, disk.path)
     bad, weight = {name for names in known for name in names}, next(filter(None, diverged), "")
     if weight:
         bad.add(name)
-        if comm.rank == 0 and complete - bad:
+        if comm.rank == 0 and own - bad:
             text = "Snapshot: '%s' is not finite at step %d, so %s is kept, and load() prefers it"
-            log.warning(text, weight, state.step, max(complete - bad, key=number_of))
+            log.warning(text, weight, state.step, max(own - bad, key=number_of))
     for folder in led:
         with _tidying(comm, folder):
             folder.remove_all_but(complete, 0 if folder is disk else max(highest))
     part = part_of(comm, state)
     try:
-        _write_all(comm, disk, memory, name, part, is_finite=not weight)
+        _write_all(comm, disk, memory, name, part, run=run, is_finite=not weight)
         record(comm, "snapshot written", folder=disk.path / name, step=state.step, encrypted=bool(disk.keys.writer))
         for folder in led:
             with _tidying(comm, folder):
                 if folder is memory:
                     folder.begin(name)  # where there was no room, it has nothing
                     folder.finish(name)
-                folder.remove_old({*complete, name}, bad)
+                folder.remove_old({*own, name}, bad)
     except Refusal:
         for folder in led:
             folder.discard(name)
@@ -91,7 +98,7 @@ def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
 
 
 def _write_all(
-    comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors, *, is_finite: bool
+    comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors, *, run: Run, is_finite: bool
 ) -> None:
     """Until the snapshot is complete on disks."""
     folder = disk.unfinished(name)
@@ -114,7 +121,7 @@ def _write_all(
             tables[METADATA] = _metadata(folder, everything, data_key)
             about = {file: about for each in parts for file, about in each.items()}
             about[METADATA] = File.at(folder / METADATA)
-            manifest = Manifest(step_of(name), comm.size, about, encryption)
+            manifest = Manifest(step_of(name), comm.size, about, encryption, run.id or "")
             tables[MANIFEST] = (manifest.tagged(data_key) if data_key else manifest).text().encode()
     tables = comm.broadcast_object(tables)
     with all_or_none(comm, "write to", folder):

@@ -107,7 +107,7 @@ def on_grow(step, handover, _given):
     log("step", step=step, member=member, members=comm.members, **facts, **state())
 
 
-def on_written(_result, comm, _disk, _memory, written, _damaged):
+def on_written(_result, comm, _disk, _memory, written, _run):
     log("complete", step=written.step, hosts=list(dict.fromkeys(comm.hosts)))
 
 
