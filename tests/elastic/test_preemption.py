@@ -136,14 +136,15 @@ def test_survivors_save_without_a_handover(tmp_path):
     assert [name.partition("-")[2] for name in names_in(tmp_path)] == ["step-3"]
 
 
-@pytest.mark.parametrize("bad", [float("nan"), float("-inf")])
-def test_weights_that_are_not_finite_displace_no_good_snapshot(tmp_path, bad):
+@pytest.mark.parametrize("first", [float("nan"), float("-inf")])
+def test_weights_that_are_not_finite_displace_no_good_snapshot(tmp_path, first):
     def body(comm):
         show_warnings()
         model = torch.nn.Linear(4, 4)
         model.register_buffer("mask", torch.tensor(float("-inf")))
         taken = pycoll.Snapshot(model, directory=tmp_path, keep=1)
         for step in range(1, 6):
+            bad = first if step == 3 else float("nan")
             model.bias.data[1] = bad if step > 2 and comm.rank == 1 else step
             taken.save(step)
         assert taken.load() == 2 and model.bias[1] == 2
@@ -156,6 +157,21 @@ def test_weights_that_are_not_finite_displace_no_good_snapshot(tmp_path, bad):
     said = run_group(2, body)[0]
     assert "'model.bias' is not finite at step 5, so 000002-step-2 is kept" in said
     assert "loading 000002-step-2" in said and names_in(tmp_path) == ["000006-step-6"]
+
+
+def test_infinities_that_persist_without_nan_are_masks(tmp_path):
+    def body(comm):
+        model = torch.nn.ParameterList(torch.zeros(4) for _ in range(3))
+        taken = pycoll.Snapshot(model, directory=tmp_path)
+        taken.save(0)
+        for step, pruned in enumerate(model, start=1):
+            pruned.data[1] = float("-inf")
+            taken.save(step)
+        taken.close()
+        assert pycoll.Snapshot(model, directory=tmp_path).load() == 3
+
+    run_group(2, body)
+    assert names_in(tmp_path) == ["000003-step-2", "000004-step-3"]
 
 
 @pytest.mark.parametrize(("name", "bad"), [("bias", "nan"), ("bias", "inf"), ("weight", "nan")])

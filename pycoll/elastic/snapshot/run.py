@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,10 +20,12 @@ class Run:
 
     id: str | None = None  # None until it has saved or loaded
     damaged: set[str] = field(default_factory=set)  # the snapshots that load() has passed over
+    infinite_since: int | None = None  # the first step of the latest snapshots that have infinities and no NaN
 
     def share(self, comm: Communicator) -> None:
-        """Tells the id to the ranks that have joined. Collective."""
-        self.id = next((each for each in comm.allgather_object(self.id) if each is not None), None)
+        """Tells the ranks that have joined what the others know. Collective."""
+        every = comm.allgather_object((self.id, self.infinite_since))
+        self.id, self.infinite_since = next((each for each in every if each[0] is not None), every[0])
 
     def begin(self, comm: Communicator) -> bool:
         """Draws an id unless some rank has one, and returns whether it did. Collective."""
@@ -31,6 +33,19 @@ class Run:
         if is_new := self.id is None:
             self.id = comm.broadcast_object(os.urandom(8).hex())
         return is_new
+
+    def diverged_weight(self, step: int, found: Sequence[tuple[str, str]]) -> str:
+        """The name of a weight that shows divergence at this step, or "". found: each rank's first_not_finite().
+
+        An overflow turns into NaN as training goes on. Infinities that do not are masks.
+        """
+        with_nan, infinite = (next(filter(None, names), "") for names in zip(*found, strict=True))
+        if with_nan or not infinite:
+            self.infinite_since = None
+            return with_nan
+        if self.infinite_since is None:
+            self.infinite_since = step
+        return infinite if step == self.infinite_since else ""
 
 
 class SeveralRuns(InvalidArgument):

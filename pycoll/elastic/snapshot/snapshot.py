@@ -263,7 +263,7 @@ class Snapshot:
             self._masks |= infinite_weights(self._things)
         step = found.manifest.step
         if not is_joining:  # A rank that joins belongs to the members' run, whatever its disk has.
-            run.id = found.manifest.run
+            run.id, run.infinite_since = found.manifest.run, found.manifest.step if found.has_diverged else None
             record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
         return step
 

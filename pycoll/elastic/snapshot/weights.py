@@ -32,14 +32,13 @@ def infinite_weights(things: Mapping[str, Any]) -> set[str]:
     return {name for name, part in parts.items() if not lacks_storage(part) and any(map(math.isinf, _extremes(part)))}
 
 
-def first_not_finite(state: State) -> str:
-    """The name of one of this rank's weights that has NaN, or an infinity that is no mask; "" if there is none."""
+def first_not_finite(state: State) -> tuple[str, str]:
+    """The names of one of this rank's weights with NaN, and of one with an infinity that is no known mask; or ""."""
     tensors = state.share | state.others
-    for name in state.weights:
-        extremes = _extremes(tensors[name])
-        if any(math.isnan(each) or (math.isinf(each) and name not in state.masks) for each in extremes):
-            return name
-    return ""
+    extremes = {name: _extremes(tensors[name]) for name in state.weights}
+    with_nan = (name for name, its in extremes.items() if any(map(math.isnan, its)))
+    infinite = (name for name, its in extremes.items() if any(map(math.isinf, its)) and name not in state.masks)
+    return next(with_nan, ""), next(infinite, "")
 
 
 def _parameters(things: Mapping[str, Any]) -> Iterator[tuple[str, torch.nn.Parameter]]:

@@ -55,13 +55,13 @@ def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State,
         names, marked = (complete_in(disk.path), not_finite_in(disk.path)) if disk.leads else ([], [])
         ours = [name for name, its in runs_in(disk.path).items() if its == run.id] if disk.leads else []
         mine = max(numbers, default=0), names, ours, [*marked, *run.damaged], first_not_finite(state)
-    highest, every, of_run, known, diverged = zip(*comm.allgather_object(mine), strict=True)
+    highest, every, of_run, known, not_finite = zip(*comm.allgather_object(mine), strict=True)
     name, complete = name_of(max(highest) + 1, state.step), {name for names in every for name in names}
     own = {name for names in of_run for name in names}
     if is_first and complete and comm.rank == 0:
         text = "Snapshot: %s has snapshots of another run; they are kept, and have to be moved before this one resumes"
         log.warning(text, disk.path)
-    bad, weight = {name for names in known for name in names}, next(filter(None, diverged), "")
+    bad, weight = {name for names in known for name in names}, run.diverged_weight(state.step, not_finite)
     if weight:
         bad.add(name)
         if comm.rank == 0 and own - bad:
