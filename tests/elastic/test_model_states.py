@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.growing_training import run
 from support.launch import run_group
 
 torch = pytest.importorskip("torch")
@@ -119,6 +120,23 @@ def test_dtensors_resume_as_they_were_sharded_or_are_refused(tmp_path: Path) -> 
 
     run_group(2, two)
     run_group(1, one)
+
+
+def test_a_conjugated_weight_is_saved_and_handed_over(tmp_path: Path) -> None:
+    def body(comm: Any, me: int, _: Any) -> None:
+        wanted = torch.tensor([1 - 2j, 3 - 4j])
+        model = torch.nn.ParameterList([(wanted.conj().resolve_conj() * (me == 0)).conj()])
+        assert model[0].is_conj()
+        handover, step = pycoll.Handover(model, comm=comm), 0
+        while handover.comm.size < 2:
+            step = handover.grow(step)
+        assert torch.equal(model[0], wanted)
+        taken = pycoll.Snapshot(model, directory=tmp_path, comm=handover.comm)
+        taken.save(1)
+        model[0].detach().zero_()
+        assert taken.load() == 1 and torch.equal(model[0], wanted)
+
+    run(1, 1, body)
 
 
 USES = [

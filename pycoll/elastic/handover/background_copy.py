@@ -31,7 +31,7 @@ class BackgroundCopy:
     @staticmethod
     def takes(tensors: Collection[torch.Tensor]) -> bool:
         """Whether they lie as it needs them."""
-        return all(tensor.device.type == "cpu" and tensor.is_contiguous() for tensor in tensors)
+        return all(each.is_cpu and each.is_contiguous() and not (each.is_conj() or each.is_neg()) for each in tensors)
 
     def read(self, number: int) -> np.ndarray:
         """A piece as it was when the copy began."""

@@ -94,4 +94,4 @@ def _fitted(tensors: Mapping[str, torch.Tensor], shapes: Shapes) -> dict[str, to
 
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().cpu().contiguous()
+    return tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()

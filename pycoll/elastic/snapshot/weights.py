@@ -49,5 +49,5 @@ def _parameters(things: Mapping[str, Any]) -> Iterator[tuple[str, torch.nn.Param
 
 def _extremes(tensor: torch.Tensor) -> list[float]:
     """The minimum and the maximum propagate NaN, and need no array of flags."""
-    values = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
+    values = torch.view_as_real(tensor.detach().resolve_conj()) if tensor.is_complex() else tensor.detach()
     return [each.item() for each in values.aminmax()] if values.numel() and values.dtype in _CHECKED else []
