@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 import functools
 import os
 import sys
@@ -12,7 +13,7 @@ import weakref
 from contextlib import suppress
 from typing import Any
 
-from ..base.uncaught import uncaught_exception
+from ..base.uncaught import end_with, uncaught_exception
 from ..errors import Error
 from ..runtime.bootstrap import tcp_link
 from ..runtime.environment import ancestors, launcher
@@ -68,6 +69,27 @@ def _abort_all(why: str) -> None:
 def forked() -> bool:
     """True in a fork of a rank, which is not a rank."""
     return _pid not in (0, os.getpid())
+
+
+def announce_to_all(error: BaseException) -> None:
+    """Tells the peers of the error that ends this process, before an exit handler waits for something."""
+    for comm in list(live):
+        with suppress(Error):  # It has been closed.
+            announce(comm, error)
+
+
+def fail_at_exit(error: BaseException) -> None:
+    """For an exit handler, whose exceptions Python ignores: the process ends in good order, but with code 1."""
+    end_with(error)
+    if ancestors.is_fork() and "multiprocessing.util" in sys.modules:  # Its finalizers are the last that it runs.
+        sys.modules["multiprocessing.util"].Finalize(None, _exit_from_child, exitpriority=-sys.maxsize)
+    libc = ctypes.CDLL(None)  # Its handlers run when Python has flushed and closed the program's files.
+    libc.__cxa_atexit(libc._exit, ctypes.c_void_p(1), None)
+
+
+def _exit_from_child() -> None:
+    sys.modules["multiprocessing.util"]._flush_std_streams()
+    os._exit(1)
 
 
 def close_all(error: BaseException | None) -> tuple[bool, bool]:

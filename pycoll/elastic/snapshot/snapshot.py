@@ -19,12 +19,13 @@ from ...base.threads import start_thread
 from ...base.uncaught import uncaught_exception
 from ...comm import Communicator, init
 from ...comm.internal import abort
-from ...comm.lifetime import forked
+from ...comm.lifetime import announce_to_all, fail_at_exit
 from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
 from ...runtime.membership.confirmation import LOSSES, confirm
 from ...runtime.membership.lineage import record
 from ...runtime.messages.agreement import agreement, describe
 from ...runtime.messages.requests import announce
+from ...runtime.monitor.child_error import call_at_childs_end, childs_error
 from ...runtime.security.data_keys import Encrypt, Keys
 from ...training.gradients.attached import feedback_of
 from ...training.state.checkpoint import warn_of_loss
@@ -131,7 +132,9 @@ class Snapshot:
         self._staging = Staging()
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
+        self._logged: Error | None = None  # why the latest snapshot has failed, if that was only logged
         _live.add(self)
+        call_at_childs_end(_finish, priority=2)  # before its communicators are closed
         self._writers.lineage.snapshots[str(self._path)] = self
 
     def move(self, comm: Communicator) -> None:
@@ -162,19 +165,22 @@ class Snapshot:
         if self._writers.lineage.outside:  # Its state is not the job's yet, and must not become the newest snapshot.
             log.info("Snapshot: step %d is not saved, because this process has not joined the job yet", step)
             return
+        _last_to_save[self._path] = id(self)
         try:
             with error_context(self._not_saved(step), LOSSES):
                 self._follow()
         except LOSSES as loss:
             if not self._writers.survive_losses:
                 raise
-            self._error = loss
+            self._fail(loss)
             return
         self._await_previous()
         state = self._copy(int(step), batches)
-        self._saved, self._saves = True, self._saves + 1
+        self._saved, self._saves, self._logged = True, self._saves + 1, None
+        _failed.discard(self)
         self._met.clear()
         self._thread = start_thread(f"Snapshot of step {step} of rank {self._comm.rank}", lambda: self._write(state))
+        _threads[self._thread] = self._comm.timeout
 
     def wait(self) -> None:
         """Waits until the latest snapshot is complete. Raises the same errors as save(), and PeerFailed also with
@@ -194,6 +200,7 @@ class Snapshot:
             self._thread = None
         error, self._error = self._error, None
         if error:
+            _failed.discard(self)
             raise error
 
     @property
@@ -268,7 +275,7 @@ class Snapshot:
         return step
 
     def close(self) -> None:
-        """Waits for a snapshot in progress, then closes. Raises the same errors as wait().
+        """Waits for a snapshot in progress, then closes. Raises the same errors as wait() if the last one has failed.
 
         If this object has saved, the replicas move from this machine's memory to its disk. They are not deleted, since
         a job that ends in good order may be about to lose a machine.
@@ -277,8 +284,12 @@ class Snapshot:
             self.wait()
             if self._saved and self._comm.node_rank == 0 and not self._comm.closed:
                 move_to_disk(memory_of(self._path), self._path)
+            if self._logged:
+                raise self._logged
         finally:
+            self._logged = None
             _live.discard(self)
+            _failed.discard(self)
             if self._writers.lineage.snapshots.get(str(self._path)) is self:
                 del self._writers.lineage.snapshots[str(self._path)]
             if self._gradients:
@@ -305,6 +316,8 @@ class Snapshot:
             self.wait()
         except Error as error:
             log.warning("%s", error)
+            self._logged = error
+            _failed.add(self)
         before, own = self._comm, self._writers.duplicate(comm)
         if confirmed:
             confirm(comm)
@@ -370,13 +383,19 @@ class Snapshot:
                     self._folders = disk, peer_memory(self._comm, self._path)
                 write(self._comm, *self._folders, state, self._run)
         except Refusal as error:
-            self._error = Error(f"{what}: {error}")
+            self._fail(Error(f"{what}: {error}"))
         except Error as error:
-            self._error = error
+            self._fail(error)
         except Exception as error:  # of this rank alone: the others wait for it
             announce(self._comm, error)
-            self._error = Error(f"{what}: rank {self._comm.rank} failed: {describe(error)}")
-            self._error.__cause__ = error
+            failure = Error(f"{what}: rank {self._comm.rank} failed: {describe(error)}")
+            failure.__cause__ = error
+            self._fail(failure)
+
+    def _fail(self, error: Exception) -> None:
+        """Leaves the error for the next call, or for the exit."""
+        self._error = error
+        _failed.add(self)
 
     def _meet(self) -> None:
         errors = MismatchError, PeerFailed, Timeout
@@ -397,13 +416,35 @@ _LAST_SECONDS = 10.0  # that a thread gets to find out which ranks have not call
 
 #: Those of this process that may have something to write.
 _live: weakref.WeakSet[Snapshot] = weakref.WeakSet()
+#: Those whose error the program has not seen. They are held, since it may drop them.
+_failed: set[Snapshot] = set()
+#: For each directory, the id() of the one that was last asked to save there.
+_last_to_save: dict[Path, int] = {}
+#: The writers, with their timeouts. One that is inside torch while Python finalizes would abort the process.
+_threads: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
+
+
+def _forget() -> None:
+    """A fork has none of its parent's snapshots."""
+    _live.clear()
+    _threads.clear()
+
+
+os.register_at_fork(after_in_child=_forget)
 
 
 @atexit.register
 def _finish() -> None:
-    """A program that ends well has its last snapshot."""
-    for snapshot in list(_live) if uncaught_exception() is None and not forked() else ():
-        try:
-            snapshot.close()
-        except Error as error:
-            log.warning("%s", error)
+    """A program that ends with code 0 has its last snapshot."""
+    if (cause := uncaught_exception() or childs_error()) is None:
+        for snapshot in list(_live):
+            try:
+                snapshot.close()
+            except Error as error:
+                log.error("%s", error)
+                if _last_to_save.get(snapshot._path) == id(snapshot):
+                    fail_at_exit(error)
+    elif any(thread.is_alive() for thread in _threads):
+        announce_to_all(cause)  # which ends the writers at their next collective
+    for thread, timeout in list(_threads.items()):
+        thread.join(wait_limit(timeout))
