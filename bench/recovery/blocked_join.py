@@ -117,6 +117,7 @@ def be_rank(way: str, folder: Path, rank: int) -> None:
     if way == "handover":
         import torch
 
+        torch.manual_seed(0)
         grow = partial(pycoll.Handover(model=torch.nn.Linear(8, 8), comm=comm).grow, 0)
     if rank < MEMBERS or way != "join":
         grow()

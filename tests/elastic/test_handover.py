@@ -132,7 +132,7 @@ def test_a_member_is_lost_while_the_others_divide_their_log() -> None:
 
         program = Program(comm, pycoll.DistributedOptimizer, 1000)
         image, learn, look = program.handover._image, program.handover._learn, program.handover._look
-        program.handover._image = lambda size: os.kill(os.getpid(), signal.SIGKILL) if me == 0 else image(size)
+        program.handover._image = lambda *given: os.kill(os.getpid(), signal.SIGKILL) if me == 0 else image(*given)
         program.handover._learn, program.handover._look = learn_a_logged_step, serve_until_learnt
         everybody.barrier()
         program.train(3, 5, 0)

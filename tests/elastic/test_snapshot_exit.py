@@ -69,7 +69,9 @@ os._exit(0)
 def test_code_0_means_that_the_last_snapshot_is_there(tmp_path):
     done = run_command([sys.executable, "-c", PROGRAM], 300, cwd=tmp_path)
     ends = ["works 0", "fails 1", "fails, dropped 1", "fails, handled 0", "fails, replaced 0", "raises 1"]
-    assert done.stdout.splitlines() == [*(f"exit handler, {end}" for end in ends), "child works 0", "child fails 1"], done
+    assert done.stdout.splitlines() == [*(f"exit handler, {end}" for end in ends), "child works 0", "child fails 1"], (
+        done
+    )
     assert sorted(path.parent.name for path in tmp_path.glob("*/000001-step-1")) == ["child works", "works"]
     assert "step 1 was not saved" in done.stderr and (tmp_path / "the writer has ended").exists()
 

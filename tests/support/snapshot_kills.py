@@ -38,10 +38,14 @@ class Kill:
         return not self.error and self.complete <= self.loaded <= max(self.begun, self.complete)
 
 
-class Values:
-    """A state that can be told from that of each other step and rank, and a part that all ranks have."""
+class Values(torch.nn.Module):
+    """A state that can be told from that of each other step and rank, and a part that all ranks have.
+
+    As a module without parameters, it loads on any number of ranks.
+    """
 
     def __init__(self, comm: pycoll.Communicator) -> None:
+        super().__init__()
         self._rank, self.step = comm.rank, 0
 
     def state_dict(self) -> dict[str, torch.Tensor]:

@@ -19,10 +19,11 @@ KEY = bytes(range(32))
 KINDS = ("one byte", "swapped ranges", "swapped files", "cut")
 
 
-class Weights:
-    """A state that tells its step and rank."""
+class Weights(torch.nn.Module):
+    """A state that tells its step and rank. As a module without parameters, it loads on any number of ranks."""
 
     def __init__(self, rank: int = 0, elements: int = 10_000) -> None:
+        super().__init__()
         self.rank, self.elements, self.step = rank, elements, 0
 
     def state_dict(self) -> dict[str, torch.Tensor]:

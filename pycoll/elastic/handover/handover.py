@@ -24,6 +24,7 @@ from ...runtime.messages.agreement import agreement
 from ...runtime.monitor.journal import journal
 from ...runtime.monitor.torch_hooks import uncounted
 from ..ownership import has_own_state, tell_apart
+from ..private_state import digests_of
 from ..random_state import RandomState
 from ..state_tree import check_state, rebuild
 from .difference import complete, share_residuals
@@ -32,6 +33,8 @@ from .state_source import Image, StateSource
 from .step_log import StepLog
 
 __all__ = ["Handover"]
+
+_PRIVATE = "private to each member"  # what a newcomer gets in place of such a state
 
 
 class Handover:
@@ -65,7 +68,7 @@ class Handover:
         followers: other objects to notify of membership changes: anything with ``move(comm)``. A Snapshot of the same
             communicator follows without being listed.
         others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword, a learning-rate
-            scheduler for example.
+            scheduler for example. Their state must be the same on all members.
 
     Raises:
         InvalidArgument: an argument is invalid. Raised on all ranks.
@@ -123,7 +126,8 @@ class Handover:
         step: the number of completed steps. Returns `step`; on a newcomer, the members' step.
 
         Raises:
-            InvalidArgument: step is invalid, or the members' state does not match this newcomer's optimizer.
+            InvalidArgument: step is invalid. On a newcomer also: the members' state does not match its optimizer, or
+                an object's state differs between the members, who then go on without this process.
             MismatchError: ranks are at different steps. Raised on all ranks.
             PartitionLost: this rank is not allowed to continue.
         """
@@ -215,8 +219,9 @@ class Handover:
     def _answer(self) -> None:
         """Says to those who ask where they can fetch the state as it is now, or was for the one who asked first."""
         join_server, comm = self._lineage.open_join_server(), self._comm
+        private = self._private(comm)
         if not self._source:
-            image = self._image(comm.size)
+            image = self._image(comm.size, private)
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
             steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
             optimizer = self._things.get("optimizer")
@@ -286,15 +291,26 @@ class Handover:
 
         for what, thing in (self._things | self._only_in_snapshots()).items():
             if what in self._things or what in image.trees:
-                load = getattr(thing, "load_common_state", thing.load_state_dict)
-                load(rebuild(image.trees[what], tensor_of))
+                state = rebuild(image.trees[what], tensor_of)
+                if isinstance(state, str) and state == _PRIVATE:
+                    raise InvalidArgument(
+                        f"Handover: each member has its own state of '{what}', so a new rank cannot get it; give the "
+                        "object a method move(comm) that divides the work anew, and pass it in followers= instead"
+                    )
+                getattr(thing, "load_common_state", thing.load_state_dict)(state)
 
     # All.
 
-    def _image(self, size: int) -> Image:
+    def _private(self, comm: Communicator | ContinuingCommunicator) -> set[str]:
+        """The things whose state differs between members. Collective."""
+        every = comm.allgather_object(digests_of(self._things | self._only_in_snapshots()) if self._members else {})
+        first: dict[str, bytes] = next(filter(None, every), {})
+        return {what for each in every for what, digest in each.items() if first.get(what, digest) != digest}
+
+    def _image(self, size: int, private: set[str]) -> Image:
         things = self._things | self._only_in_snapshots()
         states = {what: getattr(thing, "common_state", thing.state_dict)() for what, thing in things.items()}
-        return Image(*tell_apart(states, things, size))
+        return Image(*tell_apart(states | dict.fromkeys(private, _PRIVATE), things, size))
 
     def _only_in_snapshots(self) -> dict[str, Any]:
         """What Snapshots have by keyword. A newcomer that has called load() gets it here, as its disk may lack it."""
@@ -341,7 +357,7 @@ class Handover:
             _move(each, comm)
         random = RandomState()
         step, seed, counted = comm.broadcast_object((step, random.draw_seed(), journal().steps), root=members[0])
-        image, self._stats["different_bytes"] = complete(comm, self._image(comm.size), members)
+        image, self._stats["different_bytes"] = complete(comm, self._image(comm.size, self._private(comm)), members)
         if image:
             self._load(image)
             journal().steps = max(journal().steps, counted)

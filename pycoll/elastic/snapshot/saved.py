@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
@@ -12,14 +13,19 @@ import torch
 from torch.distributed.checkpoint import DefaultLoadPlanner, FileSystemReader
 from torch.distributed.checkpoint.filesystem import FileSystem
 
+from ...comm import Communicator
 from ...errors import InvalidArgument
 from ...optim import DistributedOptimizer, ShardedOptimizer
+from ...optim.data_parallel import DataParallelOptimizer
 from ...optim.local.optimizer import LocalOptimizer
 from ...optim.sharding.state import by_parameter
 from ...optim.sharding.state_parts import Elements, assemble
 from ...optim.wrapper import OptimizerWrapper
+from ...runtime.messages.agreement import agreement
 from ...training.gradients.attached import ModelFeedback
 from ...training.state.checkpoint import warn_of_loss
+from ...training.state.parameter_names import by_plain_name
+from ..private_state import digest, has_local_steps, may_be_private
 from ..state_tree import rebuild, take_apart
 from .gradients import PendingGradients
 from .loading import Found
@@ -51,6 +57,12 @@ class Saved:
 
     def has(self, what: str) -> bool:
         return f"trees.{what}" in self._table
+
+    def differences(self, what: str) -> set[str]:
+        """The names of the tensors of `what` that were not the same on all ranks, and "" if its pickle was not."""
+        names = {key.partition(".")[2] for key in self._table if re.match(r"rank\d+\.", key)}
+        tensors = {name.removeprefix(f"{what}.") for name in names if name.startswith(f"{what}.")}
+        return tensors | {""} if f"trees.{what}" in names else tensors
 
     def read(self, what: str, rank: int, prune: Prune = lambda state: state) -> Any:
         """What state_dict() of `what` gave on rank `rank` then, of which only what `prune` leaves is read."""
@@ -95,6 +107,49 @@ def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
     state = _state_for(saved, what, thing, rank, size)
     check_shards(what, state, thing, rank, size, saved.ranks)
     return state
+
+
+def check_replicated(comm: Communicator, saved: Saved, things: Mapping[str, Any]) -> None:
+    """Raises InvalidArgument if the number of ranks has changed and some state is each rank's own. Collective."""
+    if saved.ranks == comm.size:
+        return
+    with agreement(comm, "Snapshot"):
+        doubted = {what: thing for what, thing in things.items() if may_be_private(thing)}
+        objects = {what: thing for what, thing in doubted.items() if not isinstance(thing, torch.nn.Module)}
+        private = [what for what in objects if _state_differed(saved, what)]
+        modules = [what for what in doubted if what not in objects and _parameters_differed(saved, what, things[what])]
+        private += modules if modules and not _were_replicas(saved, things) else []
+        # What one rank has saved cannot differ, so the objects have to show it as they are now.
+        present = {what: digest(thing.state_dict()) for what, thing in objects.items() if saved.ranks == 1}
+    every = comm.allgather_object(present)
+    private += [what for what in present if any(each[what] != every[0][what] for each in every)]
+    if private:
+        raise InvalidArgument(
+            f"Snapshot: each rank has its own state of '{private[0]}', so that of {saved.ranks} ranks does not load on "
+            f"{comm.size}; resume on {saved.ranks}, or load with a Snapshot that lacks '{private[0]}'"
+        )
+
+
+def _state_differed(saved: Saved, what: str) -> bool:
+    if not saved.differences(what):
+        return False
+    first = digest(saved.read(what, 0))
+    return any(digest(saved.read(what, rank)) != first for rank in range(1, saved.ranks))
+
+
+def _parameters_differed(saved: Saved, what: str, module: torch.nn.Module) -> bool:
+    """Buffers do not count, as under DistributedDataParallel."""
+    parameters = by_plain_name(name for name, _ in module.named_parameters(remove_duplicate=False))
+    return not parameters.keys().isdisjoint(by_plain_name(saved.differences(what)))
+
+
+def _were_replicas(saved: Saved, things: Mapping[str, Any]) -> bool:
+    """Whether models differed only by local steps. A program that merely evaluates has no optimizer that tells."""
+    if has_local_steps(things.values()):
+        return True
+    if isinstance(things.get("optimizer"), DataParallelOptimizer) or not saved.has("optimizer"):
+        return False
+    return "pycoll" in saved.read("optimizer", 0, list)
 
 
 def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:

@@ -38,7 +38,7 @@ from .folder import Folder, Refusal
 from .loading import NoneIntact, recover
 from .peer_memory import memory_of, move_to_disk, peer_memory
 from .run import Run, SeveralRuns
-from .saved import Saved, state_for
+from .saved import Saved, check_replicated, state_for
 from .weights import infinite_weights, weights_among
 from .writers import Writers
 from .writing import write
@@ -62,7 +62,7 @@ class Snapshot:
 
     :meth:`save` copies the state to host memory and returns; background threads write it, using their own communicator.
     A snapshot gets its final name only when all ranks' parts are on disk, so a crash at any moment leaves the last
-    complete one intact. It loads on any number of ranks. Construction is collective. Nothing but save() changes
+    complete one intact. It loads on other numbers of ranks too. Construction is collective. Nothing but save() changes
     the directory, so another process may load from it while a training writes there.
 
     In a job with ``on_failure="continue"`` it follows the members as they are lost and join. With a :class:`Handover`,
@@ -222,8 +222,8 @@ class Snapshot:
         Raises:
             Error: there are snapshots, but none is intact.
             InvalidArgument: the directory has snapshots of several runs, an object to be loaded was not saved,
-                DTensors were sharded in another way, a later release has written the snapshot, or the keys of
-                `encrypt` do not open it.
+                the number of ranks has changed and each has its own state of an object, DTensors were sharded in
+                another way, a later release has written the snapshot, or the keys of `encrypt` do not open it.
             Any exception from an object's load_state_dict() if its state does not match.
         """
         self._follow()
@@ -241,24 +241,15 @@ class Snapshot:
             run.damaged.clear()  # Other machines have the rest of them.
         if found is None:
             return None
-        with found, agreement(self._comm, "Snapshot"):
-            saved = Saved(found)
-            things = {what: thing for what, thing in self._things.items() if what != gradients.NAME or saved.has(what)}
-            for what in things:
-                if not saved.has(what):
-                    raise InvalidArgument(f"Snapshot: {found.path} has no '{what}'")
-            for what, state in self._feedback().items():
-                if saved.has(what):
-                    things[what] = state
-                else:
-                    lack = f"finds no residuals for the model's {type(state).__name__} in {found.path}"
-                    warn_of_loss("Snapshot", self._comm.rank, f"{lack}, so they are not restored")
-            # Two ranks with the same random numbers would be one: those that are new keep their own.
-            if self._comm.rank >= saved.ranks:
-                del things["random"]
-            rank, size = self._comm.rank, self._comm.size
+        rank, size = self._comm.rank, self._comm.size
+        with found:
+            with agreement(self._comm, "Snapshot"):
+                saved = Saved(found)
+                things = self._things_in(saved, found.path)
             try:
-                states = {what: state_for(saved, what, thing, rank, size) for what, thing in things.items()}
+                with agreement(self._comm, "Snapshot"):
+                    states = {what: state_for(saved, what, thing, rank, size) for what, thing in things.items()}
+                check_replicated(self._comm, saved, things)
             except InvalidArgument:
                 if is_joining and saved.ranks > 1:  # Some states do not load on another number of ranks.
                     return None
@@ -355,6 +346,23 @@ class Snapshot:
             advice = "pass named_parameters to pycoll.torch.state"
             warn_of_loss("Snapshot", self._comm.rank, f"omits the residuals of compress_hook; to keep them, {advice}")
         return {f"feedback-{i}": state for i, state in enumerate(found) if state._has_names}
+
+    def _things_in(self, saved: Saved, path: Path) -> dict[str, Any]:
+        """Those that this rank loads. Raises InvalidArgument if the snapshot lacks one that was passed."""
+        things = {what: thing for what, thing in self._things.items() if what != gradients.NAME or saved.has(what)}
+        for what in things:
+            if not saved.has(what):
+                raise InvalidArgument(f"Snapshot: {path} has no '{what}'")
+        for what, state in self._feedback().items():
+            if saved.has(what):
+                things[what] = state
+            else:
+                lack = f"finds no residuals for the model's {type(state).__name__} in {path}"
+                warn_of_loss("Snapshot", self._comm.rank, f"{lack}, so they are not restored")
+        # Two ranks with the same random numbers would be one: those that are new keep their own.
+        if self._comm.rank >= saved.ranks:
+            del things["random"]
+        return things
 
     def _copy(self, step: int, batches: int | None) -> State:
         """The state in host memory. No rank waits for another one here."""
