@@ -53,12 +53,19 @@ def load(folder: Path, replica: Replica, scheduler: Any) -> None:
     """Loads what save() or a plain Trainer has written; raises on all ranks what one cannot load. Collective."""
     optimizer = replica.optimizer
     with agreement(replica.comm, _RESUME) as facts:
-        saved = _read_ranks(folder, replica)
+        saved, is_whole = _read_ranks(folder, replica)
         facts["the optimizer that saved the checkpoint"] = kind = saved[0].get("kind") if saved else None
-        if kind == type(optimizer).__name__:
+    are_whole = all(replica.comm.allgather_object(is_whole))
+    with agreement(replica.comm, _RESUME):
+        if kind != type(optimizer).__name__:
+            _load_plain(folder, replica, f"the state of a {kind}" if kind else "no state of pycoll's")
+        elif are_whole or not isinstance(optimizer, ShardedOptimizer):
             _load_own(folder, replica, saved)
-        else:
-            _load_plain(folder, replica, kind)
+        else:  # optimizer.pt has what the missing shards had, but for residuals.
+            optimizer.load_state_dict(_read(folder / OPTIMIZER_NAME, replica))
+            if "pycoll" in saved[0].part("optimizer").state:
+                lack = f"lacks some ranks' files in {folder}, so the codecs' residuals start from zero"
+                warn_of_loss("ShardedOptimizer", replica.comm.rank, lack)
         if (folder / SCHEDULER_NAME).exists():
             scheduler.load_state_dict(_read(folder / SCHEDULER_NAME, replica))
 
@@ -73,29 +80,37 @@ def _load_own(folder: Path, replica: Replica, saved: list[Entries]) -> None:
     optimizer.load_state_dict(states if len(states) > 1 else states[0])
 
 
-def _load_plain(folder: Path, replica: Replica, kind: str | None) -> None:
+def _load_plain(folder: Path, replica: Replica, found: str) -> None:
     optimizer, rank = replica.optimizer, replica.comm.rank
     who, has_plain = type(optimizer).__name__, (folder / OPTIMIZER_NAME).exists()
     if has_plain:
         plain = _read(folder / OPTIMIZER_NAME, replica)
         (optimizer if isinstance(optimizer, ShardedOptimizer) else optimizer.optimizer).load_state_dict(plain)
-    found = f"the state of a {kind}" if kind else "no state of pycoll's"
     kept = "the model and the wrapped optimizer's state" if has_plain else "the model"
     warn_of_loss(who, rank, f"finds {found} in {folder}, so it resumes with {kept} alone")
 
 
-def _read_ranks(folder: Path, replica: Replica) -> list[Entries]:
-    """This rank's file if as many ranks have saved, so that hosts need not share the folder. Otherwise all files."""
+def _read_ranks(folder: Path, replica: Replica) -> tuple[list[Entries], bool]:
+    """This rank's file if as many ranks have saved, and otherwise all files; and whether none of those is missing.
+
+    The files of a lost host are left out. A rank whose own file is missing reads another rank's instead.
+    """
     comm, counts = replica.comm, set(_files(folder).values())
     if not counts:
-        return []
+        return [], True
     ranks = comm.size if comm.size in counts else max(counts)
+    wanted = [comm.rank] if ranks == comm.size else range(ranks)
+    there = [rank for rank in range(ranks) if _path(folder, rank, ranks).exists()]
+    found = [rank for rank in wanted if rank in there]
     saved = []
-    for rank in [comm.rank] if ranks == comm.size else range(ranks):
+    for rank in found or there[:1] or wanted:
         # Of other ranks' files only residuals, or parts of shards, are needed.
         state = _read(_path(folder, rank, ranks), replica, mmap=rank != comm.rank % ranks)
         saved.append(Entries(_RESUME, lift_trainer(state), comm.rank).versioned())
-    return saved
+    if isinstance(replica.optimizer, LocalOptimizer) and len(found) < len(wanted):
+        lack = f"lacks some ranks' files in {folder}, so their steps since the last synchronization are lost"
+        warn_of_loss(type(replica.optimizer).__name__, comm.rank, lack)
+    return saved, len(found) == len(wanted)
 
 
 def _path(folder: Path, rank: int, ranks: int) -> Path:

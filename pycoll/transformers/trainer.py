@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,6 +16,7 @@ from ..optim.distributed import DistributedOptimizer
 from ..optim.local.optimizer import LocalOptimizer
 from ..optim.wrapper import OptimizerWrapper
 from . import checkpoint
+from .fetching import fetched
 from .replica import Replica
 from .step_collectives import StepCollectives, known_causes, metrics_of_this_rank
 
@@ -122,11 +123,17 @@ class _Overrides(transformers.Trainer):
     _pycoll_local_metrics: bool
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        self._pycoll_collectives = StepCollectives()
-        try:
+        with ExitStack() as stack:
+            stack.callback(self._pycoll.leave_training)
+            resume = args[0] if args else kwargs.get("resume_from_checkpoint")
+            if resume and self.args.world_size > 1:
+                folder = stack.enter_context(fetched(self._pycoll.comm, resume, self.args.output_dir))
+                if args:
+                    args = folder, *args[1:]
+                else:
+                    kwargs["resume_from_checkpoint"] = folder
+            self._pycoll_collectives = StepCollectives()
             return super().train(*args, **kwargs)
-        finally:
-            self._pycoll.leave_training()
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         self._pycoll.evaluated_parameters = None

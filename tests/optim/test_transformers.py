@@ -4,6 +4,7 @@ import importlib
 import importlib.util
 import os
 import re
+import shutil
 import subprocess
 import sys
 import warnings
@@ -236,6 +237,33 @@ def test_another_number_of_ranks_resumes(runs, tmp_path):
         on_ranks(size, until(steps), tmp_path)
 
 
+def test_rank_0s_disk_is_enough_to_resume(runs, tmp_path):
+    """Each rank has a disk of its own. The second one is still there, is replaced by an empty one, or is gone."""
+    kinds = {name: RUNS[name][0] for name in ("int8", "error reset", "Sharded", "DiLoCo")}
+
+    def train(comm, name, steps, resumes=True):
+        disk = tmp_path / str(comm.rank) / name
+        trainer = runs.trainer(disk, kinds[name], max_steps=steps, save_steps=2, lr_scheduler_type="constant")
+        trainer.train(resume_from_checkpoint=resumes)
+        assert {int(state["step"]) for state in trainer.optimizer.state.values()} == {steps}
+        runs.assert_same_on_all_ranks(comm, trainer)
+        return trainer
+
+    def two(comm):
+        for name in kinds:
+            whole = train(comm, name, 3, resumes=False)
+            if comm.rank == 0:
+                shutil.rmtree(tmp_path / "0" / name / "checkpoint-3")
+            with runs.no_loss():
+                runs.assert_same(train(comm, name, 3), whole)
+            if comm.rank == 1:
+                shutil.rmtree(tmp_path / "1" / name)
+            train(comm, name, 4)
+
+    on_ranks(2, two, tmp_path)
+    on_ranks(1, lambda comm: [train(comm, name, 5) for name in kinds], tmp_path)
+
+
 def test_checkpoints_of_others_resume_with_a_warning_and_damaged_ones_do_not(runs, tmp_path):
     def body(comm):
         ways = [None, *(RUNS[name][0] for name in ("int8", "Sharded", "DiLoCo")), None]
@@ -247,12 +275,11 @@ def test_checkpoints_of_others_resume_with_a_warning_and_damaged_ones_do_not(run
             assert {int(state["step"]) for state in trainer.optimizer.state.values()} == {steps}
             comm.barrier()
         file = tmp_path / "checkpoint-2" / "pycoll-1-of-2.pt"
-        for damage in (lambda: file.write_bytes(file.read_bytes()[:100]), file.unlink):
-            if comm.rank == 0:
-                damage()
-            comm.barrier()
-            with pytest.raises(pycoll.InvalidArgument, match=r"rank 1 wanted the state in .*pycoll-1-of-2\.pt, got"):
-                runs.trainer(tmp_path, ways[1]).train(resume_from_checkpoint=str(file.parent))
+        if comm.rank == 0:
+            file.write_bytes(file.read_bytes()[:100])
+        comm.barrier()
+        with pytest.raises(pycoll.InvalidArgument, match=r"rank 1 wanted the state in .*pycoll-1-of-2\.pt, got"):
+            runs.trainer(tmp_path, ways[1]).train(resume_from_checkpoint=str(file.parent))
 
     on_ranks(2, body, tmp_path)
 
