@@ -66,6 +66,8 @@ class Batches:
 
     _ledger: Ledger
     _used: int
+    _is_resuming = False  # from load_state_dict() until the next pass
+    _is_in_order = True  # Its loader delivers batches as it has taken them.
 
     def __init__(
         self,
@@ -99,12 +101,16 @@ class Batches:
         # What an earlier loader had prefetched and not delivered comes again.
         self._handed, self._pass_begin = self._used, self._used
         self.epoch = self._plan.epoch
-        return _Pass(self, loader_of(self, sys._getframe(1), self._plan.position(self._used), self._member))
+        loader = loader_of(self, sys._getframe(1), self._plan.position(self._used), self._member)
+        self._is_resuming, self._is_in_order = False, loader is None or loader.is_in_order
+        return _Pass(self, loader)
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts epoch `epoch` from its first batch. Samples that lost ranks left for later stay due, unless this goes
-        back."""
+        """Starts epoch `epoch` from its first batch, unless a position in it has just been loaded. Samples that lost
+        ranks left for later stay due, unless this goes back."""
         now, done, again = self._plan.position(self._used)
+        if self._is_resuming and epoch == now:
+            return
         if (epoch, 0) < (now, done):
             self._begin(self._plan.at(Position(int(epoch), 0, [])))
         else:
@@ -117,8 +123,15 @@ class Batches:
         by a DataLoader. Pass it if something else prefetches. members: the members whose share of the last step counts;
         pass `optimizer.members` if ranks may be lost. The other members' samples, from that step on, are repeated at
         the end of the epoch.
+
+        Raises InvalidArgument within a pass of a DataLoader with ``in_order=False``.
         """
         used = self._used
+        if not self._is_in_order and self._pass_begin < used < len(self._plan):
+            raise InvalidArgument(
+                "Batches: a DataLoader with in_order=False has no position within an epoch; pass in_order=True, or "
+                "save between epochs"
+            )
         if steps is not None:
             least, most = max(-self._pass_begin, 0), len(self._plan) - self._pass_begin
             used = self._pass_begin + check_whole("Batches", "steps", steps, least, most)
@@ -151,6 +164,7 @@ class Batches:
             raise saved.wrong("done", f"at most the epoch's {self._epochs.count + len(places)} samples")
         again = self._epochs.order(epoch)[places].tolist() if places else []
         self._begin(self._plan.at(Position(epoch, done, again), defers=bool(again)))
+        self._is_resuming = True
 
     def move(self, comm: Communicator, members: Collection[int] | None = None) -> None:
         """Redistributes the rest of the epoch after a lost rank or ``comm.grow()``; a running ``for`` loop continues.

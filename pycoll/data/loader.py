@@ -36,6 +36,7 @@ class Loader:
         self._loader = weakref.ref(loader)
         self.begin()
         self.prefetches: int = loader.num_workers * (loader.prefetch_factor or 0)
+        self.is_in_order: bool = not self.prefetches or getattr(loader, "in_order", True)
         # The seed is part of the generator's state, so a resumed run has the same.
         self._seed = torch.initial_seed()
         self._seeds_workers = bool(self.prefetches) and loader.generator is None and loader.worker_init_fn is None

@@ -129,6 +129,26 @@ def test_gradients_that_the_program_averages() -> None:
     run(3, 0, body, lost=frozenset({1}))
 
 
+def test_set_epoch_keeps_a_position_that_was_just_loaded() -> None:
+    batches = pycoll.data.Batches(8, 4, pycoll.init(), shuffle=False)
+    batches.load_state_dict({**batches.state_dict(), "epoch": 1, "done": 4})
+    for wanted in ([[4, 5, 6, 7]], [[0, 1, 2, 3], [4, 5, 6, 7]]):
+        batches.set_epoch(1)
+        assert list(batches) == wanted
+
+
+def test_a_loader_out_of_order_has_a_position_only_between_epochs() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        batches = pycoll.data.Batches(8, 2, comm)
+        loader = iter(torch.utils.data.DataLoader(range(8), batch_sampler=batches, num_workers=1, in_order=False))
+        next(loader)
+        with pytest.raises(pycoll.InvalidArgument, match="pass in_order=True"):
+            batches.state_dict()
+        assert len(list(loader)) == 3 and batches.state_dict()["epoch"] == 1
+
+    run(1, 0, lambda comm, *_: body(comm))
+
+
 def test_set_epoch_keeps_what_is_due() -> None:
     batches = pycoll.data.Batches(8, 4, pycoll.init(), shuffle=False)
     batches.load_state_dict({**batches.state_dict(), "epoch": 1, "again": [5]})
