@@ -122,6 +122,27 @@ def test_dtensors_resume_as_they_were_sharded_or_are_refused(tmp_path: Path) -> 
     run_group(1, one)
 
 
+def test_gradients_that_cannot_be_saved_are_refused(tmp_path: Path) -> None:
+    def body(comm: Any) -> None:
+        dist.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
+        whole, sharded = network(), fully_shard(network())
+        averaging = pycoll.DistributedOptimizer(torch.optim.SGD(whole.parameters()), whole.named_parameters())
+        for model, optimizer in ((whole, averaging), (sharded, torch.optim.SGD(sharded.parameters()))):
+            taken = pycoll.Snapshot(model, optimizer, directory=tmp_path / type(optimizer).__name__)
+            sharded.set_requires_gradient_sync(False)
+            model(torch.ones(2, 4)).sum().backward()
+            with pytest.raises(pycoll.InvalidArgument, match=r"call save\(\) after step\(\)"):
+                taken.save(0)
+            if model is sharded:
+                sharded.set_requires_gradient_sync(True)
+                model(torch.ones(2, 4)).sum().backward()
+            optimizer.step()
+            taken.save(1)
+            taken.close()
+
+    run_group(2, body)
+
+
 def test_a_conjugated_weight_is_saved_and_handed_over(tmp_path: Path) -> None:
     def body(comm: Any, me: int, _: Any) -> None:
         wanted = torch.tensor([1 - 2j, 3 - 4j])

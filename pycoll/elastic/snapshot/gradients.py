@@ -7,7 +7,9 @@ from typing import Any
 
 import torch
 
+from ...errors import InvalidArgument
 from ...optim.data_parallel import DataParallelOptimizer
+from ...runtime.torch_internals.fsdp import holds_back_gradients
 from ..state_tree import parameters_of
 
 NAME = "rank_gradients"  # in a snapshot; no user's object can have a name that begins with "rank"
@@ -16,8 +18,8 @@ NAME = "rank_gradients"  # in a snapshot; no user's object can have a name that 
 class PendingGradients:
     """Those that have changed since the optimizer's last step. After a step there are none, and nothing is saved."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self._optimizer = optimizer
+    def __init__(self, model: Any, optimizer: torch.optim.Optimizer) -> None:
+        self._model, self._optimizer = model, optimizer
         self._stepped: dict[int, tuple[weakref.ref[torch.Tensor], int]] = {}
         self._note()
         me = weakref.ref(self)
@@ -29,8 +31,13 @@ class PendingGradients:
         self._hook = optimizer.register_step_post_hook(note)
 
     def state_dict(self) -> dict[int, torch.Tensor]:
+        """Raises InvalidArgument while there are gradients that cannot be saved."""
         if isinstance(self._optimizer, DataParallelOptimizer) and self._optimizer._buckets.is_started:
-            return {}  # They are being averaged in place.
+            raise InvalidArgument(
+                "Snapshot: gradients are being averaged; call save() after step(), or accumulate inside no_sync()"
+            )
+        if isinstance(self._model, torch.nn.Module) and holds_back_gradients(self._model):
+            raise InvalidArgument("Snapshot: fully_shard holds back accumulated gradients; call save() after step()")
         gradients = self._gradients()
         same = all(self._is_as_stepped(i, gradient) for i, gradient in gradients.items())
         # zero_grad(set_to_none=False) changes them too.

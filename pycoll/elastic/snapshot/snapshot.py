@@ -118,7 +118,7 @@ class Snapshot:
         self._masks = infinite_weights(self._things)
         self._gradients = None
         if isinstance(optimizer, torch.optim.Optimizer):
-            self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(optimizer)
+            self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(model, optimizer)
         self._things["random"] = RandomState()
         self._keywords = {what: thing for what, thing in others.items() if thing is not None}
         self._path, self._keep = Path(directory).absolute(), keep
@@ -155,6 +155,7 @@ class Snapshot:
                 prefetched more; ``data.state_dict(batches)`` is saved.
 
         Raises:
+            InvalidArgument: there are gradients that are being averaged, or that FSDP2 holds back.
             Error: the previous snapshot failed; the message names the rank and the cause. The snapshot before it is
                 intact, and the next call starts a new one.
             PeerFailed, Timeout: a rank was lost or did not arrive while the previous snapshot was being written. This

@@ -35,6 +35,17 @@ def modules_of(parameters: list[Any]) -> list[Any]:
     return list(dict.fromkeys(module for module, parameter, _ in _sharded_parameters() if id(parameter) in wanted))
 
 
+def holds_back_gradients(model: Any) -> bool:
+    """Whether backward passes without synchronization have left gradients that are not in the parameters' grad."""
+    states = [module._get_fsdp_state() for module in model.modules() if hasattr(type(module), "_get_fsdp_state")]
+    groups = [group for state in states for group in param_groups_of(state)]
+    held = [getattr(group, "_partial_reduce_output", None) for group in groups]
+    for parameter in (each for group in groups for each in group.fsdp_params):
+        held.append(getattr(parameter, "unsharded_accumulated_grad", None))
+        held.append(getattr(getattr(parameter, "_unsharded_param", None), "grad", None))
+    return any(each is not None for each in held)
+
+
 def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
     """The module, the DTensor and the original shape of each."""
     if "torch.distributed.fsdp._fully_shard" not in sys.modules:

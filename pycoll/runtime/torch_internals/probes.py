@@ -125,7 +125,8 @@ def _fsdp() -> None:
     _require_names(f"{folder}/_fsdp_state.py", "_insert_module_state", "_fsdp_param_group", "fsdp_params")
     _require_names(f"{folder}/_fsdp_state.py", "FSDPState", "_pre_backward", "_state_ctx", "all_states", "_modules")
     _require_names(f"{folder}/_fsdp_state.py", "post_backward_final_callback_queued")
-    _require_names(f"{folder}/_fsdp_param_group.py", "reduce_grads", "all_reduce_grads")
+    _require_names(f"{folder}/_fsdp_param_group.py", "reduce_grads", "all_reduce_grads", "_partial_reduce_output")
+    _require_names(f"{folder}/_fsdp_param.py", "unsharded_accumulated_grad", "_unsharded_param")
     _require_names(f"{folder}/_fsdp_param.py", "_orig_size", "sharded_param", "_sharded_local_tensor", "_module_info")
     if _uses(f"{folder}/_fully_shard.py", "set_custom_reduce_scatter"):  # Otherwise compress_fsdp refuses this torch.
         variables = [code.co_varnames + code.co_cellvars for code in _code_in(f"{folder}/_fsdp_collectives.py")]
