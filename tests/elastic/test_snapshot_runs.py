@@ -50,6 +50,14 @@ def test_runs_in_one_directory_keep_apart(tmp_path, encrypt):
     assert steps_in(tmp_path) == [900, 1000]
 
 
+def test_a_new_snapshot_of_the_same_model_continues_its_run_at_later_steps(tmp_path):
+    model = torch.nn.Linear(2, 2)
+    for step in (10, 20, 30, 1):
+        with closing(pycoll.Snapshot(model, directory=tmp_path, keep=1)) as taken:
+            save(taken, step)
+    assert steps_in(tmp_path) == [1, 30]
+
+
 def test_a_run_whose_load_has_failed_deletes_nothing(tmp_path):
     with opened(tmp_path) as first:
         save(first, 100)

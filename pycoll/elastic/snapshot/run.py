@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+
+import torch
 
 from ...comm import Communicator
 from ...errors import InvalidArgument
@@ -19,6 +22,7 @@ class Run:
     """What a Snapshot knows of its run."""
 
     id: str | None = None  # None until it has saved or loaded
+    step: int = 0  # that it has saved or loaded last
     damaged: set[str] = field(default_factory=set)  # the snapshots that load() has passed over
     infinite_since: int | None = None  # the first step of the latest snapshots that have infinities and no NaN
 
@@ -34,6 +38,16 @@ class Run:
             self.id = comm.broadcast_object(os.urandom(8).hex())
         return is_new
 
+    def arrive(self, step: int, model: object, directory: Path) -> None:
+        """Notes a step that is saved or was loaded. A new Snapshot goes on with the run of its model's previous one in
+        that directory, if its first step is a later one."""
+        self.step = step
+        if isinstance(model, torch.nn.Module):
+            earlier = _runs.setdefault(model, {}).get(directory)
+            if self.id is None and earlier and earlier.step < step:
+                self.id, self.damaged, self.infinite_since = earlier.id, earlier.damaged, earlier.infinite_since
+            _runs[model][directory] = self
+
     def diverged_weight(self, step: int, found: Sequence[tuple[str, str]]) -> str:
         """The name of a weight that shows divergence at this step, or "". found: each rank's first_not_finite().
 
@@ -46,6 +60,9 @@ class Run:
         if self.infinite_since is None:
             self.infinite_since = step
         return infinite if step == self.infinite_since else ""
+
+
+_runs: weakref.WeakKeyDictionary[torch.nn.Module, dict[Path, Run]] = weakref.WeakKeyDictionary()
 
 
 class SeveralRuns(InvalidArgument):

@@ -75,9 +75,9 @@ class Snapshot:
         directory: the same path on all ranks, on a shared or a node-local file system. The first save() creates it,
             but its parent must exist.
         comm: the communicator, by default ``pycoll.init()``.
-        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete, if this
-            object has written it or has loaded a snapshot of its run. Those that load() has found damaged, or whose
-            weights are not finite, displace no good one.
+        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete, if both
+            are of one run; see docs/snapshots.md. Those that load() has found damaged, or whose weights are not finite,
+            displace no good one.
         timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
             communicator's.
         encrypt: a key file, 32 bytes, or a list of these of which the first writes and all read; the same on all ranks.
@@ -177,6 +177,7 @@ class Snapshot:
             return
         self._await_previous()
         state = self._copy(int(step), batches)
+        self._run.arrive(state.step, self._things.get("model"), self._path)
         self._saved, self._saves, self._logged = True, self._saves + 1, None
         _failed.discard(self)
         self._met.clear()
@@ -263,6 +264,7 @@ class Snapshot:
         step = found.manifest.step
         if not is_joining:  # A rank that joins belongs to the members' run, whatever its disk has.
             run.id, run.infinite_since = found.manifest.run, found.manifest.step if found.has_diverged else None
+            run.arrive(step, self._things.get("model"), self._path)
             record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
         return step
 
