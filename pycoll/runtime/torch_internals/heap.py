@@ -31,6 +31,6 @@ def _visible(kinds: tuple[type, ...]) -> list[Any]:
         types |= subclasses
         new += subclasses
     objects: list[Any] = []
-    fill = filter(None, map(objects.extend, map(gc.get_objects, [None])))
+    fill: Iterable[Any] = filter(None, map(objects.extend, map(gc.get_objects, [None])))
     choose = compress(objects, map(types.__contains__, map(type, objects)))
     return list(chain(fill, choose, iter(objects.clear, None)))
