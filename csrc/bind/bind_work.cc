@@ -3,7 +3,7 @@
 namespace pycoll::bind {
 
 PyWork::~PyWork() {
-  if (!work || !unheeded || work->done()) return;
+  if (!work || !unheeded || birth.in_fork() || work->done()) return;
   const py::error_scope raised;  // the program may be on its way out with an exception, which says more
   if (raised.type) return;
   try {

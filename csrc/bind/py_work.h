@@ -10,6 +10,8 @@
 #include "bind/parse.h"
 #include "bind/py_frames.h"
 #include "core/error.h"
+#include "core/fork.h"
+#include "core/thread_stack.h"
 #include "core/work.h"
 
 namespace pycoll::bind {
@@ -21,8 +23,10 @@ template <class Thing>
 std::shared_ptr<Thing> held_by_core(Thing&& thing) {
   return {new Thing(std::move(thing)), [](Thing* last) {
             if (!Py_IsInitialized()) return;
-            const py::gil_scoped_acquire locked;
-            delete last;
+            on_thread_stack([last] {
+              const py::gil_scoped_acquire locked;
+              delete last;
+            });
           }};
 }
 
@@ -39,6 +43,7 @@ struct PyWork {
   std::string site = {};  // of the call, in the user's program
   double since = Deadline::now();
   bool unheeded = false;  // it is the user's own, who has not asked how it goes yet
+  Birth birth;
 
   PyWork() = default;
   PyWork(PyWork&&) = default;
@@ -49,6 +54,7 @@ struct PyWork {
   void wait(const py::object& timeout) { wait_for(timeout, "wait", false); }
   void synchronize(const py::object& timeout) { wait_for(timeout, "synchronize", true); }
   bool done() {
+    check_not_inherited("done");
     unheeded = false;
     work->hurry();
     if (work->ended()) arrays.reset();
@@ -93,6 +99,11 @@ struct PyWork {
   // Seconds past its deadline in which an operation's kernels give up, and its own error is raised.
   static constexpr double kGivingUp = 3;
 
+  // A fork lacks the thread that would end the operation.
+  void check_not_inherited(const char* name) const {
+    PYCOLL_CHECK_AS(Error, !birth.in_fork() || work->ended(), name, ": this process is a fork of the rank that called ",
+                    what(), ", and a fork of a rank is not a rank; wait for the operation before the fork");
+  }
   void release() {
     const auto kept = std::move(ordering->kept);
     streams.keep_only(array);
@@ -100,6 +111,7 @@ struct PyWork {
   // Arrays of a device: the host waits for the device if `on_host`, or if one has no stream; else the current streams
   // do.
   void wait_for(const py::object& timeout, const char* name, bool on_host) {
+    check_not_inherited(name);
     unheeded = false;
     const double seconds = timeout.is_none() ? Work::kForever : number(timeout, name, "timeout");
     const Deadline deadline = Deadline::after(seconds);

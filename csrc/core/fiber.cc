@@ -3,7 +3,10 @@
 #include <sys/mman.h>
 
 #include <cstdint>
+#include <exception>
 #include <new>
+
+#include "core/thread_stack.h"
 
 #ifdef __has_feature
 #define PYCOLL_HAS_FEATURE(name) __has_feature(name)
@@ -29,7 +32,25 @@ namespace {
 // Only the pages that are touched take memory. The guard covers a page of any size.
 constexpr size_t kFiberStack = 2 << 20, kFiberGuard = 64 << 10;
 
+thread_local Fiber* running_fiber = nullptr;
+// What that fiber has yielded for. Its resume() calls it, and goes on with the fiber.
+thread_local std::function<void()> fiber_request;
+
 }  // namespace
+
+void on_thread_stack(const std::function<void()>& function) {
+  if (!running_fiber) return function();
+  std::exception_ptr error;
+  fiber_request = [&] {
+    try {
+      on_thread_stack(function);
+    } catch (...) {
+      error = std::current_exception();
+    }
+  };
+  running_fiber->yield();
+  if (error) std::rethrow_exception(error);
+}
 
 Fiber::Fiber() {
   void* const memory = mmap(nullptr, kFiberGuard + kFiberStack, PROT_READ | PROT_WRITE,
@@ -63,11 +84,17 @@ void Fiber::enter(unsigned high, unsigned low) {
 }
 
 void Fiber::resume() {
-  [[maybe_unused]] void* fake_stack = nullptr;
-  PYCOLL_IF_ASAN(__sanitizer_start_switch_fiber(&fake_stack, stack_, kFiberStack));
-  PYCOLL_IF_TSAN(tsan_caller_ = __tsan_get_current_fiber(); __tsan_switch_to_fiber(tsan_own_, 0));
-  swapcontext(&caller_, &own_);
-  PYCOLL_IF_ASAN(__sanitizer_finish_switch_fiber(fake_stack, nullptr, nullptr));
+  for (;;) {
+    Fiber* const outer = std::exchange(running_fiber, this);
+    [[maybe_unused]] void* fake_stack = nullptr;
+    PYCOLL_IF_ASAN(__sanitizer_start_switch_fiber(&fake_stack, stack_, kFiberStack));
+    PYCOLL_IF_TSAN(tsan_caller_ = __tsan_get_current_fiber(); __tsan_switch_to_fiber(tsan_own_, 0));
+    swapcontext(&caller_, &own_);
+    PYCOLL_IF_ASAN(__sanitizer_finish_switch_fiber(fake_stack, nullptr, nullptr));
+    running_fiber = outer;
+    if (!fiber_request) return;
+    std::exchange(fiber_request, nullptr)();
+  }
 }
 
 void Fiber::yield() {

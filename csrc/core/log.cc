@@ -2,11 +2,17 @@
 
 #include <atomic>
 
+#include "core/thread_stack.h"
+
 namespace pycoll {
 namespace {
 
 // Not an inline variable: each shared object would have one of its own.
 std::atomic<LogHook> log_hook{nullptr};
+
+void call_log_hook(const char* level, const std::string& sentence) {
+  if (const LogHook hook = log_hook.load(std::memory_order_relaxed)) on_thread_stack([&] { hook(level, sentence); });
+}
 
 }  // namespace
 
@@ -15,11 +21,11 @@ void set_log_hook(LogHook hook) {
 }
 
 void log_info(const std::string& sentence) {
-  if (const LogHook hook = log_hook.load(std::memory_order_relaxed)) hook("info", sentence);
+  call_log_hook("info", sentence);
 }
 
 void log_warning(const std::string& sentence) {
-  if (const LogHook hook = log_hook.load(std::memory_order_relaxed)) hook("warning", sentence);
+  call_log_hook("warning", sentence);
 }
 
 }  // namespace pycoll
