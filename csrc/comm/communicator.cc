@@ -199,6 +199,7 @@ void Communicator::begin_overlapping(Call& call, const std::shared_ptr<Work>& wo
 void Communicator::end_overlapping(FiberCall& fiber) {
   const std::shared_ptr<Work> work = fiber.take_work();
   std::exception_ptr error = fiber.error();
+  if (error && !fiber.call().compression.codec) ++encoded_;  // as in collective()
   fiber.end_event(failure_ ? trace::Outcome::failed : trace::outcome_of(error), work->blocked());
   messages().account(fiber.wire_bytes());
   try {
@@ -236,6 +237,8 @@ void Communicator::end_overlapping(FiberCall& fiber) {
   } catch (const Suspension&) {
     throw;
   } catch (...) {
+    // A peer's call may have had a codec, and all ranks must go on with the same count.
+    if (!call.compression.codec) ++encoded_;
     if (call.trace)
       trace_->end(trace::outcome_of(std::current_exception()), call.enqueued, blocked(),
                   collective_bytes() - bytes_before_);

@@ -56,6 +56,11 @@ bool Overlap::needs_turn(const Call& call) const {
 
 bool Overlap::admit(const Call& call) {
   if (failure_ || running_.size() == kTags || needs_turn(call)) return false;
+  // RandomK needs the same step on all ranks. A call without a codec counts for it only if that call fails.
+  const Compression& how = call.compression;
+  const bool counts = how.codec && !how.step && how.codec->properties().allreduce == codec::Allreduce::random_k;
+  const auto is_plain = [](const Running& each) { return !each.slot->fiber->call().compression.codec; };
+  if (counts && std::ranges::any_of(running_, is_plain)) return false;
   const size_t array_bytes = array_bytes_of(call), wire_bytes = wire_bytes_of(call, array_bytes);
   size_t arrays = array_bytes, behind_oldest = wire_bytes;
   for (const Running& each : running_) {
