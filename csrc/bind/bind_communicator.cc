@@ -3,6 +3,7 @@
 #include "bind/bind.h"
 #include "bind/gil.h"
 #include "bind/parse.h"
+#include "bind/queued_arrays.h"
 #include "bind/short_call.h"
 #include "comm/communicator.h"
 #include "device/peer_memory.h"
@@ -68,6 +69,10 @@ void add_region(Communicator& self, uint32_t id, const std::shared_ptr<Segment>&
   self.add_region(id, std::move(region), {});
 }
 
+void await_users(const Communicator& self, uintptr_t begin, uintptr_t end, bool is_written, uintptr_t stream) {
+  QueuedArrays::await(self, {begin, end, is_written}, reinterpret_cast<DeviceRuntime::Stream>(stream));
+}
+
 void add_peer_memory(Communicator& self, uint32_t id, const std::shared_ptr<PeerMemory>& memory) {
   self.add_region(id, {memory, memory->parts(), memory->bytes()}, memory->device());
 }
@@ -92,6 +97,7 @@ void bind_communicator(py::module_& m) {
            py::arg("round_trip") = 0.0, py::arg("is_lower_bound") = true)
       .def("_warm_up", &Communicator::warm_up, py::call_guard<GilRelease>())
       .def("_await_idle", &Communicator::await_idle, py::arg("seconds"), py::call_guard<GilRelease>())
+      .def("_await_users", &await_users, py::arg("begin"), py::arg("end"), py::arg("is_written"), py::arg("stream"))
       .def("_close", &Communicator::close, py::call_guard<GilRelease>())
       .def("_await_devices", &await_devices)
       .def("_hand_over", &Communicator::hand_over, py::call_guard<GilRelease>())

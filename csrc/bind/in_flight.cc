@@ -1,5 +1,6 @@
 #include "bind/in_flight.h"
 
+#include "bind/gil.h"
 #include "bind/py_frames.h"
 
 namespace pycoll::bind {
@@ -10,22 +11,33 @@ std::string describe_at(const Signature& signature, const std::string& site) {
 
 std::vector<InFlight::Operation> InFlight::operations_;
 
-void InFlight::add(const std::shared_ptr<Work>& work, Footprint memory, const Signature& signature, std::string site) {
+void InFlight::add(const Communicator& communicator, const std::shared_ptr<Work>& work, Footprint memory,
+                   const Signature& signature, std::string site) {
   if (memory.empty()) return;
   if (operations_.size() == kWatched) operations_.erase(operations_.begin());
-  operations_.push_back({work, std::move(memory), signature, std::move(site)});
+  operations_.push_back({&communicator, work, std::move(memory), signature, std::move(site)});
 }
 
-void InFlight::compare(const Call& call, int rank) {
+void InFlight::compare(const Call& call, const Communicator& communicator) {
   std::erase_if(operations_, [](const Operation& each) {
     const auto work = each.work.lock();
-    return !work || work->done();
+    return !work || each.generation != forks || work->done();
   });
-  const Footprint own(call, rank, kWatched);
-  for (const auto& [work, its, signature, site] : operations_)
-    if (own.conflicts_with(its))
-      return warn_user(concat(name_of(call.kind), ": got an array that is still used by ", describe_at(signature, site),
-                              "; wait() for that first"));
+  const Footprint own(call, communicator.rank(), kWatched);
+  std::string user;
+  std::vector<std::shared_ptr<Work>> unordered;
+  for (const Operation& each : operations_) {
+    if (!own.conflicts_with(each.memory)) continue;
+    if (user.empty()) user = describe_at(each.signature, each.site);
+    // The core keeps a call behind its own communicator's collectives. Of two receives, either may be the first.
+    if (each.communicator == &communicator && !point_to_point(each.signature.kind)) continue;
+    if (each.signature.kind == Kind::recv && call.kind == Kind::recv) continue;
+    if (auto work = each.work.lock()) unordered.push_back(std::move(work));
+  }
+  if (user.empty()) return;
+  warn_user(concat(name_of(call.kind), ": got an array that is still used by ", user, "; wait() for that first"));
+  const GilRelease unlocked;
+  for (const auto& work : unordered) work->wait(Work::kForever);  // The operation has a deadline of its own.
 }
 
 }  // namespace pycoll::bind

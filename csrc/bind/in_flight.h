@@ -1,5 +1,5 @@
-// Operations that the user's program has under way, so that it is warned when it gives their arrays to another one.
-// All of this needs the GIL.
+// Operations that the user's program has under way, so that a call that is given their arrays warns, and waits for
+// them. All of this needs the GIL.
 #pragma once
 #include <memory>
 #include <string>
@@ -18,20 +18,23 @@ class InFlight {
  public:
   static constexpr size_t kWatched = 32;  // the latest operations, and the first arrays of each: a call stays cheap
 
-  static void add(const std::shared_ptr<Work>& work, Footprint memory, const Signature& signature, std::string site);
-  // Warns if the call writes what one under way uses, or uses what that writes.
+  static void add(const Communicator& communicator, const std::shared_ptr<Work>& work, Footprint memory,
+                  const Signature& signature, std::string site);
+  // Warns and waits if the call writes what one under way uses, or uses what that writes.
   static void check(const Call& call, const Communicator& communicator) {
-    if (!operations_.empty()) compare(call, communicator.rank());
+    if (!operations_.empty()) compare(call, communicator);
   }
 
  private:
   struct Operation {
+    const Communicator* communicator;
     std::weak_ptr<Work> work;
     Footprint memory;
     Signature signature;
     std::string site;
+    uint32_t generation = forks;  // A fork inherits the operation, but never ends it.
   };
-  static void compare(const Call& call, int rank);
+  static void compare(const Call& call, const Communicator& communicator);
   static std::vector<Operation> operations_;
 };
 

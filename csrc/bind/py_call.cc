@@ -8,6 +8,7 @@
 #include "bind/gil.h"
 #include "bind/parse.h"
 #include "bind/py_feedback.h"
+#include "bind/queued_arrays.h"
 #include "comm/plan.h"
 
 namespace pycoll::bind {
@@ -113,11 +114,13 @@ PyWork PyCall::submit(Object result) {
   if (call_.device.is_host()) work.arrays = kept;
   std::optional<Footprint> memory;
   if (work.unheeded) memory.emplace(call_, communicator_.rank(), InFlight::kWatched);
+  auto spans = QueuedArrays::spans_of(call_, communicator_.rank());
   {
     const GilRelease unlocked;
     work.work = communicator_.submit(std::move(call_), kept);
   }
-  if (memory) InFlight::add(work.work, std::move(*memory), work.signature, work.site);
+  QueuedArrays::add(communicator_, work.work, std::move(spans));
+  if (memory) InFlight::add(communicator_, work.work, std::move(*memory), work.signature, work.site);
   return work;
 }
 

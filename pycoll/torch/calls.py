@@ -14,6 +14,7 @@ from ..comm.refusal import share
 from ..errors import Error, InvalidArgument
 from ..runtime.torch_internals.dynamo import not_traced, on_methods
 from . import profile
+from .order import CallOrder
 from .staging import Staging
 from .work import Done, Work, seconds_of
 
@@ -30,6 +31,7 @@ class Calls:
     """
 
     _comm: Communicator
+    _order: CallOrder
     _coalesced: list[Work] | None = None  # since _start_coalescing
 
     def _run(
@@ -49,7 +51,10 @@ class Calls:
             profile.leave_with(work, mark)
         if not opts.asyncOp:
             work.wait()
-        elif self._coalesced is not None:
+            return work
+        if staging:
+            staging.precede_later_calls(work)
+        if self._coalesced is not None:
             self._coalesced.append(work)
         return work
 

@@ -12,7 +12,7 @@ from ..comm.refusal import refusing
 from . import sparse
 from .calls import Call, Calls, Tensors
 from .reduce_op import operator_of, reduce_into
-from .staging import Staging, apart, only, width
+from .staging import Staging, only, width
 from .work import Work
 
 
@@ -25,13 +25,15 @@ class Collectives(Calls):
 
     @refusing
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
-        staging = Staging("all_reduce")
+        staging = Staging("all_reduce", self._order)
         x = staging.one_of(tensors, 0)
         if x.layout is not torch.strided:
             return self._run(
                 "all_reduce", opts, [sparse.allreduce(self._comm, tensors, opts, staging)], tensors, staging
             )
         operator = operator_of(staging.operation, opts.reduceOp, x.dtype)
+        for each in tensors if len(tensors) > 1 else ():
+            staging.await_values(each, is_written=True)
         array = staging.update(x)
         for other in tensors[1:]:
             reduce_into(staging.operation, array, staging.read(other), operator["op"])
@@ -39,7 +41,7 @@ class Collectives(Calls):
         return self._run("all_reduce", opts, [partial(self._comm.allreduce, array, **operator)], tensors, staging)
 
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
-        staging = Staging("all_reduce_coalesced")
+        staging = Staging("all_reduce_coalesced", self._order)
         by_dtype: dict[torch.dtype, Tensors] = {}
         for tensor in tensors:
             by_dtype.setdefault(tensor.dtype, []).append(staging.update(tensor))
@@ -52,7 +54,7 @@ class Collectives(Calls):
 
     @refusing
     def reduce(self, tensors: Tensors, opts: Any = None) -> Work:
-        staging = Staging("reduce")
+        staging = Staging("reduce", self._order)
         x = only(staging.operation, tensors)
         array = staging.update(x) if self._comm.rank == opts.rootRank else staging.read(x)
         call = partial(
@@ -62,14 +64,14 @@ class Collectives(Calls):
 
     @refusing
     def reduce_scatter(self, outputs: Tensors, inputs: list[Tensors], opts: Any = None) -> Work:
-        staging = Staging("reduce_scatter")
+        staging = Staging("reduce_scatter", self._order)
         out = only(staging.operation, outputs)
         chunks = staging.one_each(only(staging.operation, inputs), self._comm.size)
         counts = [t.numel() for t in chunks]
         staging.want(out, chunks[0].dtype, counts[self._comm.rank])
         call = partial(
             self._comm.reduce_scatter,
-            *apart(
+            *staging.apart(
                 staging.read_all(staging.unwrap(chunks, written=False)),
                 staging.write(out),
                 sum(counts[: self._comm.rank]),
@@ -86,12 +88,12 @@ class Collectives(Calls):
         return self._reduce_scatters("reduce_scatter_tensor_coalesced", outputs, inputs, opts)
 
     def _reduce_scatters(self, name: str, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
-        staging = Staging("reduce_scatter_tensor")
+        staging = Staging("reduce_scatter_tensor", self._order)
 
         def prepare(out: torch.Tensor, x: torch.Tensor) -> Call:
             staging.want(x, out.dtype, out.numel() * self._comm.size)
             operator = operator_of(staging.operation, opts.reduceOp, x.dtype)
-            arrays = apart(staging.read(x), staging.write(out), out.numel() * self._comm.rank)
+            arrays = staging.apart(staging.read(x), staging.write(out), out.numel() * self._comm.rank)
             return partial(self._comm.reduce_scatter, *arrays, **operator)
 
         return self._run(name, opts, self._each(staging, prepare, outputs, inputs), outputs, staging)
@@ -100,7 +102,7 @@ class Collectives(Calls):
 
     @refusing
     def broadcast(self, tensors: Tensors, opts: Any = None) -> Work:
-        staging = Staging("broadcast")
+        staging = Staging("broadcast", self._order)
         x = staging.one_of(tensors, opts.rootTensor if len(tensors) > 1 else 0)
         array = staging.read(x) if self._comm.rank == opts.rootRank else staging.update(x)
         for other in tensors:
@@ -111,26 +113,26 @@ class Collectives(Calls):
 
     @refusing
     def gather(self, outputs: list[Tensors], inputs: Tensors, opts: Any = None) -> Work:
-        staging = Staging("gather")
+        staging = Staging("gather", self._order)
         x, out, result = only(staging.operation, inputs), None, []
         if self._comm.rank == opts.rootRank:
             result = staging.one_each(only(staging.operation, outputs), self._comm.size)
             for place in result:
                 staging.want(place, x.dtype, x.numel())
             out = staging.write_all(staging.unwrap(result, written=True))
-        call = partial(self._comm.gather, *apart(staging.read(x), out), root=opts.rootRank)
+        call = partial(self._comm.gather, *staging.apart(staging.read(x), out), root=opts.rootRank)
         return self._run("gather", opts, [call], result, staging)
 
     @refusing
     def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: Any = None) -> Work:
-        staging = Staging("scatter")
+        staging = Staging("scatter", self._order)
         out, x = only(staging.operation, outputs), None
         place = staging.write(out)
         if self._comm.rank == opts.rootRank:
             chunks = staging.one_each(only(staging.operation, inputs), self._comm.size)
             for chunk in chunks:
                 staging.want(chunk, out.dtype, out.numel())
-            x, _ = apart(
+            x, _ = staging.apart(
                 staging.read_all(staging.unwrap(chunks, written=False)), place, place.numel() * self._comm.rank
             )
         call = partial(self._comm.scatter, x, place, root=opts.rootRank)
@@ -151,14 +153,14 @@ class Collectives(Calls):
         return self._allgathers("all_gather_coalesced", by_input, inputs, opts)
 
     def _allgathers(self, name: str, outputs: list[Tensors], inputs: Tensors, opts: Any) -> Work:
-        staging = Staging(name)
+        staging = Staging(name, self._order)
 
         def prepare(places: Tensors, x: torch.Tensor) -> Call:
             staging.one_each(places, self._comm.size)
             staging.want(x, places[0].dtype, places[self._comm.rank].numel())
             counts = _uneven([t.numel() * width(t) for t in places])
             out = staging.write_all(staging.unwrap(places, written=True))
-            return partial(self._comm.allgather, *apart(staging.read(x), out), counts=counts)
+            return partial(self._comm.allgather, *staging.apart(staging.read(x), out), counts=counts)
 
         calls = self._each(staging, prepare, outputs, inputs)
         return self._run(name, opts, calls, [t for places in outputs for t in places], staging)
@@ -176,25 +178,27 @@ class Collectives(Calls):
         return self._allgather_singles("all_gather_into_tensor_coalesced", outputs, inputs, opts)
 
     def _allgather_singles(self, name: str, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
-        staging = Staging("all_gather_into_tensor")
+        staging = Staging("all_gather_into_tensor", self._order)
 
         def prepare(out: torch.Tensor, x: torch.Tensor) -> Call:
             staging.want(out, x.dtype, x.numel() * self._comm.size)
             own = staging.read(x)
-            return partial(self._comm.allgather, *apart(own, staging.write(out), -own.numel() * self._comm.rank))
+            return partial(
+                self._comm.allgather, *staging.apart(own, staging.write(out), -own.numel() * self._comm.rank)
+            )
 
         result = self._gathered(outputs[0]) if name == "_all_gather_base" else outputs
         return self._run(name, opts, self._each(staging, prepare, outputs, inputs), result, staging)
 
     @refusing
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
-        staging = Staging("all_to_all")
+        staging = Staging("all_to_all", self._order)
         staging.one_each(inputs, self._comm.size)
         staging.one_each(outputs, self._comm.size)
         staging.want(inputs[0], outputs[0].dtype, inputs[0].numel())
         call = partial(
             self._comm.alltoall,
-            *apart(staging.read_all(inputs), staging.write_all(outputs)),
+            *staging.apart(staging.read_all(inputs), staging.write_all(outputs)),
             send_counts=[t.numel() * width(t) for t in inputs],
             recv_counts=[t.numel() * width(t) for t in outputs],
         )
@@ -209,11 +213,11 @@ class Collectives(Calls):
         input_split_sizes: Sequence[int] = (),
         opts: Any = None,
     ) -> Work:
-        staging = Staging("all_to_all_single")
+        staging = Staging("all_to_all_single", self._order)
         staging.want(input, output.dtype, input.numel())
         sent = staging.split(input, input_split_sizes, "input", self._comm.size)
         received = staging.split(output, output_split_sizes, "output", self._comm.size)
-        arrays = apart(staging.read(input), staging.write(output))
+        arrays = staging.apart(staging.read(input), staging.write(output))
         call = partial(self._comm.alltoall, *arrays, send_counts=sent, recv_counts=received)
         return self._run("all_to_all", opts, [call], [output], staging)
 

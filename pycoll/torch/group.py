@@ -28,6 +28,7 @@ from ..runtime.torch_internals.frames import called_by_destroy, called_by_sharde
 from ..runtime.torch_internals.gloo_backend import BackendView
 from ..runtime.torch_internals.held_by_cpp import can_count, keep
 from .monitored_barrier import monitored_barrier
+from .order import CallOrder
 from .plain import PlainCalls
 from .work import as_seconds
 
@@ -50,6 +51,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
 
     def _adopt(self, store: Any, session: str, comm: Communicator) -> None:
         self._comm, self._store = comm, dist.PrefixStore(session, store)
+        self._order = CallOrder(comm)
         self.session, self._ranks = session, comm.size
         self._barriers = self._splits = 0
         live_as_group(comm)

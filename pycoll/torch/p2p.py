@@ -20,7 +20,7 @@ class Messages(Collectives):
     """send and recv. Messages of one rank and one tag arrive in the order sent."""
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
-        x, staging = only("send", tensors), Staging("send")
+        x, staging = only("send", tensors), Staging("send", self._order)
         sent = staging.read(x)
         call = partial(call_core, self._comm, "send", sent, None, sent, False, root=dst, tag=tag, lenient=True)
         return self._begin("send", call, tensors, staging)
@@ -34,7 +34,7 @@ class Messages(Collectives):
         return self._receive("recvAnySource", tensors, ANY_SOURCE, tag)
 
     def _receive(self, name: str, tensors: Tensors, source: int, tag: int) -> Work:
-        staging = Staging(name)
+        staging = Staging(name, self._order)
         out = staging.update(only(name, tensors))  # A shorter message leaves the rest as it is.
         call = partial(call_core, self._comm, "recv", None, out, out, False, root=source, tag=tag, lenient=True)
         return self._begin(name, call, tensors, staging)

@@ -41,7 +41,7 @@ class PlainCalls(Dispatching):
         self, operation: str, opts: Any, x: Any, out: Any, result: Tensors, op: str | None = None, root: int = 0
     ) -> Work | None:
         """None if the call is not ordinary, and nothing has happened."""
-        if opts.timeout != _NO_TIMEOUT:
+        if opts.timeout != _NO_TIMEOUT or self._order.pending:
             return None
         if opts.asyncOp:
             begun = call_plain(self._comm, operation, x, out, op, root, 0, False, OBSERVERS)
@@ -52,7 +52,7 @@ class PlainCalls(Dispatching):
 
     def _general(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work | None:
         """The same for what lies ready, but needs more of the core than call_plain() passes on."""
-        if opts.timeout != _NO_TIMEOUT or has_mode() or watched():
+        if opts.timeout != _NO_TIMEOUT or has_mode() or watched() or self._order.pending:
             return None
         try:
             begun = call(self._comm, operation, x, out, None, not opts.asyncOp, **options)
@@ -63,6 +63,8 @@ class PlainCalls(Dispatching):
 
     def _message(self, operation: str, x: Any, out: Any, peer: int, tag: int) -> Work | None:
         """dist.send and dist.recv call isend or irecv, which call the group, and then wait at once."""
+        if self._order.pending:
+            return None
         blocking = self._coalesced is None and torch_caller(3) == operation
         begun = call_plain(self._comm, operation, x, out, None, peer, tag, blocking, OBSERVERS)
         if begun is None:

@@ -28,6 +28,8 @@ def allreduce(comm: Communicator, tensors: list[torch.Tensor], opts: Any, stagin
         raise InvalidArgument(
             f"all_reduce: got a {x.layout} tensor on {x.device}, wanted SUM of torch.sparse_coo on cpu or cuda"
         )
+    for tensor in tensors:
+        staging.await_values(tensor, is_written=True)
     mine = sum(tensors[1:], x).detach()
     total = _Sum(comm, (mine if can_reach(x) else mine.cpu()).coalesce())
     staging.copy_later(x, lambda: total.result().to(x.device))

@@ -17,6 +17,7 @@ from ..base.device_arrays import check_storage, has_kernels
 from ..base.logger import log
 from ..errors import DeviceError, InvalidArgument
 from ..runtime.torch_internals.modes import copy_by_subclass, handles_operators, unobserved
+from .order import CallOrder
 
 #: Element types that the core knows. Others can be moved, as bytes, but not reduced.
 KNOWN = {
@@ -77,17 +78,6 @@ def _overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
     return distance < x.nbytes if distance >= 0 else -distance < y.nbytes
 
 
-def apart(x: torch.Tensor, out: torch.Tensor | None, in_place: int | None = None) -> tuple[torch.Tensor, Any]:
-    """Input and output of a call, with a copy of the input if the output would overwrite it.
-
-    in_place: by so many elements the output begins behind the input where the core can work in place.
-    """
-    if out is None or not _overlap(x, out):
-        return x, out
-    fits = in_place is not None and out.data_ptr() - x.data_ptr() == in_place * x.element_size()
-    return x if fits else x.clone(), out
-
-
 def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list[int] | None:
     """Elements for each rank, or None if the sizes do not fit. They are rows, and none means equal parts."""
     shape = tensor.shape
@@ -102,12 +92,16 @@ def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list
 
 
 class Staging:
-    """The tensors of one operation. What is not usable in place is copied: here before, by `copy_back` after it."""
+    """The tensors of one operation. What is not usable in place is copied: here before, by `copy_back` after it.
 
-    __slots__ = ("_copies", "_wrapped", "inputs", "operation")
+    Each tensor first waits for the earlier collectives that the core would not know to be using it.
+    """
 
-    def __init__(self, operation: str) -> None:
-        self.operation = operation
+    __slots__ = ("_copies", "_order", "_targets", "_wrapped", "inputs", "operation")
+
+    def __init__(self, operation: str, order: CallOrder) -> None:
+        self.operation, self._order = operation, order
+        self._targets: list[torch.Tensor] = []  # the caller's tensors that copy_back() uses
         self._copies: list[tuple[torch.Tensor, Any]] = []
         self._wrapped: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.inputs: list[torch.Tensor] = []  # what is read
@@ -116,19 +110,32 @@ class Staging:
         """For operations that read the tensor."""
         self.inputs.append(tensor)
         if lies_ready(tensor):
+            self._order.before_use(tensor)
             return tensor  # The core checks the storage of what it is given.
         self._want_storage(tensor)
+        if _is_viewable(tensor):
+            self._order.before_use(tensor)
+        else:
+            self.await_values(tensor)
         return _read(tensor)
+
+    def await_values(self, tensor: torch.Tensor, *, is_written: bool = False) -> None:
+        """For a tensor that is read before the call, and maybe written after it."""
+        self._order.before_use(tensor)
+        self._order.before_copy(tensor, is_written=is_written)
 
     def write(self, tensor: torch.Tensor) -> torch.Tensor:
         """For operations that overwrite the tensor: in place, or new memory of unknown contents."""
         if lies_ready(tensor):
+            self._order.before_use(tensor)
             return tensor
         self._want_storage(tensor)
-        if can_reach(tensor) and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
+        self._order.before_use(tensor)
+        if _is_viewable(tensor):
             return _as_known(tensor.detach())
         copy = torch.empty(tensor.shape, dtype=tensor.dtype, device=_place(tensor))
         self._copies.append((tensor, copy))
+        self._targets.append(tensor)
         return _as_known(copy)
 
     def update(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -136,17 +143,32 @@ class Staging:
         self.inputs.append(tensor)
         place = self.write(tensor)
         if self._copies and self._copies[-1][0] is tensor:
+            self._order.before_copy(tensor, is_written=True)
             self._copies[-1][1].copy_(tensor.detach())
         return place
+
+    def apart(self, x: torch.Tensor, out: torch.Tensor | None, in_place: int | None = None) -> tuple[torch.Tensor, Any]:
+        """Input and output of a call, with a copy of the input if the output would overwrite it.
+
+        in_place: by so many elements the output begins behind the input where the core can work in place.
+        """
+        if out is None or not _overlap(x, out):
+            return x, out
+        if in_place is not None and out.data_ptr() - x.data_ptr() == in_place * x.element_size():
+            return x, out
+        self._order.before_copy(x)
+        return x.clone(), out
 
     def unwrap(self, tensors: list[torch.Tensor], *, written: bool) -> list[torch.Tensor]:
         """Plain copies in place of wrapper subclasses, which torch's dispatcher overlooks in lists of lists."""
         plain = list(tensors)
         for index, tensor in enumerate(tensors):
             if type(tensor) is not torch.Tensor and handles_operators(tensor):
+                self._order.before_use(tensor)
                 plain[index] = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
                 if written:
                     self._wrapped.append((tensor, plain[index]))
+                    self._targets.append(tensor)
                 else:
                     copy_by_subclass(plain[index], tensor)
         return plain
@@ -156,14 +178,22 @@ class Staging:
         self._want_one_type(tensors)
         self.inputs += tensors
         joined = _joined(tensors)
-        return torch.cat([_read(t).flatten() for t in tensors]) if joined is None else joined
+        if joined is not None:
+            self._order.before_use(joined)
+            return joined
+        for tensor in tensors:
+            self.await_values(tensor)
+        return torch.cat([_read(t).flatten() for t in tensors])
 
     def write_all(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
         """Memory for the elements of all tensors, one after the other."""
         self._want_one_type(tensors)
+        for tensor in tensors:
+            self._order.before_use(tensor)
         joined = _joined(tensors)
         if joined is not None:
             return joined
+        self._targets += tensors
         counts = [t.numel() for t in tensors]
         whole = torch.empty(sum(counts), dtype=tensors[0].dtype, device=_place(tensors[0]))
         for tensor, part in zip(tensors, whole.split_with_sizes(counts), strict=True):
@@ -172,7 +202,9 @@ class Staging:
 
     def copy_later(self, tensor: torch.Tensor, source: torch.Tensor | Callable[[], torch.Tensor]) -> None:
         """copy_back() also fills this tensor, after those before it."""
+        self._order.before_use(tensor)
         self._copies.append((tensor, source))
+        self._targets += [tensor] if callable(source) else [tensor, source]
 
     @property
     def is_on_host(self) -> bool:
@@ -184,10 +216,18 @@ class Staging:
         """True if copy_back() has something to do."""
         return bool(self._copies or self._wrapped)
 
+    def precede_later_calls(self, work: Any) -> None:
+        """Until copy_back(), later calls on the tensors that it uses wait for this Work."""
+        if self.has_copies:
+            self._order.add(id(self), work, self._targets)
+            if not self.has_copies:  # Another thread has copied them meanwhile.
+                self._order.discard(id(self))
+
     def copy_back(self) -> None:
         """What was written into copies goes into the tensors."""
         if self.has_copies:
             unobserved(self._copy)  # The thread that gets here may be in any mode, and is not always the caller.
+            self._order.discard(id(self))
 
     def _copy(self) -> None:
         for tensor, source in self._copies:
@@ -250,6 +290,12 @@ class Staging:
 def _place(tensor: torch.Tensor) -> torch.device:
     """Where a copy of the tensor lies that the core can use."""
     return tensor.device if can_reach(tensor) else torch.device("cpu")
+
+
+def _is_viewable(tensor: torch.Tensor) -> bool:
+    """Whether the core can use a view of the tensor."""
+    is_dense = tensor.layout is torch.strided and tensor.is_contiguous()
+    return can_reach(tensor) and is_dense and not (tensor.is_conj() or tensor.is_neg())
 
 
 def _read(tensor: torch.Tensor) -> torch.Tensor:

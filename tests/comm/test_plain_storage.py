@@ -5,6 +5,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
+from pycoll.torch.order import CallOrder  # noqa: E402
 from pycoll.torch.staging import Staging  # noqa: E402
 
 
@@ -53,8 +54,8 @@ def test_is_refused_before_python_reads_it(words, make):
             lambda x: pycoll.codec.encode(x, "int8"),
             lambda x: pycoll.codec.encode(good, "int8", residual=x),
             pycoll.codec.decode,
-            lambda x: Staging("gather").read_all([good, x]),
-            lambda x: Staging("gather").write_all([x, good]),
+            lambda x: Staging("gather", CallOrder(comm)).read_all([good, x]),
+            lambda x: Staging("gather", CallOrder(comm)).write_all([x, good]),
         ):
             with pytest.raises(pycoll.InvalidArgument, match=words):
                 call(make())
@@ -68,7 +69,7 @@ def test_the_backend_copies_no_freed_tensor(use):
     strided = torch.ones(8)[::2]
     strided.untyped_storage().resize_(0)
     with pytest.raises(pycoll.InvalidArgument, match="broadcast: got a tensor whose storage was freed"):
-        use(Staging("broadcast"), strided)
+        use(Staging("broadcast", CallOrder(None)), strided)
 
 
 @pytest.mark.parametrize("kind", ["DistributedOptimizer", "ShardedOptimizer", "DiLoCo"])

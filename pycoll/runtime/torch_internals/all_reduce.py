@@ -64,6 +64,7 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
                 and kind.allreduce is method
                 and "allreduce" not in own.__dict__
                 and c10d._world is world
+                and not own._order.pending
                 and (name := "sum" if op is _SUM else names.get(id(op)))
             ):
                 if not async_op:

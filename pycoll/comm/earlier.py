@@ -1,0 +1,29 @@
+"""Waiting for a communicator's earlier collectives, for code that uses a tensor outside the core."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+
+def span_of(tensor: Any) -> tuple[int, int]:
+    """The addresses from a strided tensor's first byte to behind its last."""
+    begin = tensor.data_ptr()
+    if tensor.is_contiguous():  # as every empty one is
+        return begin, begin + tensor.nbytes
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return begin, begin + (last + 1) * tensor.element_size()
+
+
+def await_users(comm: Any, tensor: Any, *, is_written: bool) -> None:
+    """Waits for the collectives that write the tensor, or that use it if it is to be written.
+
+    For a CUDA tensor it is the current stream that waits. Their errors are left to their own Works.
+    """
+    stream = 0
+    if tensor.is_cuda:
+        cuda = sys.modules["torch"].cuda
+        if cuda.is_current_stream_capturing():  # A graph cannot wait for what is outside it.
+            return
+        stream = cuda.current_stream(tensor.device).cuda_stream
+    comm._await_users(*span_of(tensor), is_written, stream)

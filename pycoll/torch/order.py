@@ -1,0 +1,93 @@
+"""Keeps the order of a group's calls where tensors are copied, since the core sees only the copies.
+
+As in the core, a call waits for earlier collectives, and never for a message.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import defaultdict
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from ..comm import Communicator
+from ..comm.earlier import await_users, span_of
+from ..errors import Error
+from ..runtime.torch_internals.modes import handles_operators
+
+_MOST_WORK = 10_000  # candidates that NumPy may try for an element that two tensors share
+
+
+class CallOrder:
+    """Makes a tensor wait for the earlier collectives of a communicator.
+
+    pending: those whose results have yet to be copied back. Without any, tensors that are used in place need not wait.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self.pending: dict[int, tuple[weakref.ref[Any], dict[int, list[torch.Tensor]]]] = {}
+
+    def add(self, key: int, work: Any, targets: list[torch.Tensor]) -> None:
+        """The Work's copies use these tensors, until the key is discarded or the Work is gone."""
+        pending, by_storage = self.pending, defaultdict(list)
+        for tensor in targets:
+            by_storage[_storage_of(tensor)].append(tensor)
+        pending[key] = weakref.ref(work, lambda _: pending.pop(key, None)), by_storage
+
+    def discard(self, key: int) -> None:
+        self.pending.pop(key, None)
+
+    def before_use(self, tensor: torch.Tensor) -> None:
+        """Waits for the results that go into this tensor. A failure is left to its own Work."""
+        if not self.pending:
+            return
+        storage = _storage_of(tensor)
+        for reference, targets in self.pending.copy().values():
+            if storage in targets and any(_share_memory(tensor, x) for x in targets[storage]) and (work := reference()):
+                with suppress(Error):
+                    work._end()
+
+    def before_copy(self, tensor: torch.Tensor, *, is_written: bool = False) -> None:
+        """Waits for the collectives that use this tensor in place."""
+        if _has_address(tensor):
+            await_users(self._comm, tensor, is_written=is_written)
+
+
+def _storage_of(tensor: torch.Tensor) -> int:
+    return tensor.untyped_storage().data_ptr() if _has_address(tensor) else id(tensor)
+
+
+def _has_address(tensor: torch.Tensor) -> bool:
+    is_wrapper = type(tensor) is not torch.Tensor and handles_operators(tensor)
+    return tensor.layout is torch.strided and (tensor.is_cpu or tensor.is_cuda) and not is_wrapper
+
+
+def _share_memory(x: torch.Tensor, y: torch.Tensor) -> bool:
+    """Two columns of a matrix do not, though their spans overlap."""
+    if not (_has_address(x) and _has_address(y)):
+        return x is y
+    (x_begin, x_end), (y_begin, y_end) = span_of(x), span_of(y)
+    if max(x_begin, y_begin) >= min(x_end, y_end):
+        return False
+    try:
+        return bool(np.shares_memory(_addresses(x), _addresses(y), _MOST_WORK))
+    except RuntimeError:  # NumPy's TooHardError
+        return True
+
+
+def _addresses(tensor: torch.Tensor) -> np.ndarray:
+    """An array at the tensor's addresses, whose elements must not be accessed."""
+    size = tensor.element_size()
+    interface = {
+        "version": 3,
+        "data": (tensor.data_ptr(), True),
+        "typestr": f"|V{size}",
+        "shape": tuple(tensor.shape),
+        "strides": tuple(stride * size for stride in tensor.stride()),
+    }
+    return np.asarray(SimpleNamespace(__array_interface__=interface))
