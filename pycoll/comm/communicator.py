@@ -111,7 +111,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         mpi = launcher.load_mpi()
         launcher.initialize(mpi)
         handle = _handle_of(comm)
-        launcher.warn_if_mpi4py_is_alone()
+        launcher.refuse_if_mpi4py_is_alone()
         rendezvous = MpiRendezvous(mpi, handle, settings.timeout)
         return Communicator(make_group(rendezvous, settings, launcher.link_of(mpi, handle, settings)), handle)
 

@@ -7,7 +7,6 @@ import os
 import sys
 import threading
 from contextlib import suppress
-from functools import cache
 from types import ModuleType
 from typing import Any
 
@@ -192,16 +191,14 @@ def mpi4py_size() -> int:
     return mpi.COMM_WORLD.size if mpi and mpi.Is_initialized() and not mpi.Is_finalized() else 1
 
 
-@cache  # It warns once.
-def warn_if_mpi4py_is_alone() -> None:
+def refuse_if_mpi4py_is_alone() -> None:
     """For a communicator that the program takes from mpi4py, whose ranks torchrun or plain srun has started."""
     from .job import find_job
 
     if mpi4py_initialized() and mpi4py_size() == 1 and (job := find_job()) and job.size > 1:
-        log.warning(
-            "from_mpi: the launcher has started %d ranks, but MPI's world has only this one; start them with mpirun or "
-            "srun --mpi=pmix, or use pycoll.init()",
-            job.size,
+        raise TransportError(
+            f"from_mpi: the launcher has started {job.size} ranks, but MPI's world has only this one; start them with "
+            "mpirun or srun --mpi=pmix, or use pycoll.init()"
         )
 
 
