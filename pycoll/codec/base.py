@@ -26,6 +26,7 @@ class Codec(Versioned):
     #: Every element is rounded finely enough to be used without error feedback, as weights are.
     keeps_every_element: bool = False
     #: The codec takes a list of float32 matrices, and runs its own collectives in a method `allreduce`.
+    #: Its `checked_inputs` refuses wrong arguments before that.
     needs_matrices: bool = False
     #: All ranks use the same positions and scales, so a dense allreduce can sum their payloads.
     is_summable: bool = False

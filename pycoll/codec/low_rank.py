@@ -45,7 +45,7 @@ class LowRankRun:
         encoders = options.pop("encoders", comm.size)
         self._how, self._comm, self._options, self._result = how, comm, options, out
         self._feedback = feedback = feedback or Feedback()
-        inputs, outputs, residual = _checked(comm.rank, x, out, feedback.residual)
+        inputs, outputs, residual = checked_arrays(comm.rank, x, out, feedback.residual)
         self._seconds = {"encode": 0.0, "decode": 0.0}
         self._calls: list[tuple[Any, Feedback]] = []
         self._is_long_sent = self._is_done = False
@@ -116,10 +116,6 @@ class LowRankRun:
         self._note()
         self._is_done, self._bucket, self._calls = True, None, []
 
-    def done(self) -> bool:
-        """True after wait()."""
-        return self._is_done
-
     def result(self) -> Any:
         """The array, or list of arrays, with the result; waits for it."""
         self.wait()
@@ -144,7 +140,7 @@ class LowRankRun:
         self._feedback.note(report | {"kept": self._ends[-1]})
 
 
-def _checked(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
+def checked_arrays(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
     """Inputs, outputs and the flat residual, all in one library. Raises InvalidArgument."""
     inputs, outputs = (list(each) if isinstance(each, (list, tuple)) else [each] for each in (x, out))
     arrays, got = [*inputs, *outputs, *([] if residual is None else [residual])], f"allreduce: rank {rank} got"

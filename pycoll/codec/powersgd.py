@@ -22,7 +22,7 @@ from ..runtime.monitor.codec_span import CodecSpan, Phase
 from ..runtime.monitor.group import traced_groups
 from .base import Codec
 from .feedback import Feedback
-from .low_rank import LowRankRun, rank_within
+from .low_rank import LowRankRun, checked_arrays, rank_within
 
 
 @dataclass(frozen=True)
@@ -81,13 +81,18 @@ class PowerSGD(Codec):
             'use a codec such as "int8"'
         )
 
-    def allreduce(self, comm: Any, x: Any, out: Any, feedback: Feedback | None, wait: bool, **options: Any) -> Any:
-        """Implements Communicator.allreduce for this codec. options: op, algo and timeout, for each of its allreduces.
+    def checked_inputs(self, rank: int, x: Any, out: Any, feedback: Feedback | None, op: str) -> list[Any]:
+        """The arrays of x. Raises InvalidArgument unless allreduce() takes these arguments."""
+        if op not in ("sum", "avg"):
+            raise InvalidArgument(f"allreduce: rank {rank} got PowerSGD and op {op}, wanted sum or avg")
+        check = _checked_float32 if self.bits is None else checked_arrays
+        return check(rank, x, out, None if feedback is None else feedback.residual)[0]
 
-        Returns `out`, which may be x; if `wait` is False, a Work-like object.
+    def allreduce(self, comm: Any, x: Any, out: Any, feedback: Feedback | None, wait: bool, **options: Any) -> Any:
+        """Runs this codec's allreduces. options: op, algo and timeout, for each of them.
+
+        Returns `out`, which may be x; if `wait` is False, an object whose wait() starts the second allreduce.
         """
-        if options["op"] not in ("sum", "avg"):
-            raise InvalidArgument(f"allreduce: rank {comm.rank} got PowerSGD and op {options['op']}, wanted sum or avg")
         run = (_Run if self.bits is None else LowRankRun)(self, comm, x, out, feedback, options)
         return run.result() if wait else run
 
@@ -118,12 +123,10 @@ class _Run:
 
     def _make_p(self, x: Any, out: Any) -> None:
         how, comm, feedback = self._how, self._comm, self._feedback
-        inputs = [_plain(array, comm.rank) for array in _listed(x)]
-        self._outputs = [_plain(array, comm.rank) for array in _listed(out)]
+        inputs, self._outputs, whole = _checked_float32(comm.rank, x, out, feedback.residual if feedback else None)
         self._library = _library_of(inputs)
-        if [a.shape for a in inputs] != [a.shape for a in self._outputs]:
-            raise InvalidArgument(f"allreduce: rank {comm.rank} got out arrays whose shapes differ from the inputs'")
-        residuals = self._split(feedback, inputs)
+        ends = [0, *itertools.accumulate(map(_count, inputs))]
+        residuals = [None if whole is None else whole[begin:end] for begin, end in itertools.pairwise(ends)]
         self._kept = feedback is not None and feedback.residual is not None
         # What this rank means to send; where a residual is kept, in its memory.
         self._matrices: list[Any] = []
@@ -221,20 +224,6 @@ class _Run:
         report = {"wire_bytes": wire_bytes, "sent": numbers, "kept": elements, "dense_payloads": 0}
         self._feedback.note({**seconds, **report})
 
-    def _split(self, feedback: Feedback | None, arrays: list[Any]) -> list[Any]:
-        """The residual's part of each array."""
-        if feedback is None or feedback.residual is None:
-            return [None] * len(arrays)
-        rank, counts = self._comm.rank, [_count(array) for array in arrays]
-        whole = _plain(feedback.residual, rank).reshape(-1)
-        if _count(whole) != sum(counts):
-            raise InvalidArgument(
-                f"allreduce: rank {rank} got a residual of {_count(whole)} elements for {sum(counts)}"
-            )
-        if _library_of([whole, *arrays]) is not self._library:
-            raise InvalidArgument(f"allreduce: rank {rank} got a residual on another device than its arrays")
-        return [whole[end - count : end] for count, end in zip(counts, itertools.accumulate(counts), strict=True)]
-
     def _first_guess(self, how: PowerSGD) -> list[Any]:
         random = np.random.Generator(np.random.Philox(how.seed))
         return [
@@ -253,14 +242,25 @@ class _Run:
             begin += _count(part)
         return flat, views
 
-    def done(self) -> bool:
-        """True after wait()."""
-        return self._done
-
     def result(self) -> Any:
         """The array, or list of arrays, with the result; waits for it."""
         self.wait()
         return self._result
+
+
+def _checked_float32(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
+    """Inputs, outputs and the flat residual. Raises InvalidArgument."""
+    inputs, outputs = ([_plain(array, rank) for array in _listed(each)] for each in (x, out))
+    if [a.shape for a in inputs] != [a.shape for a in outputs]:
+        raise InvalidArgument(f"allreduce: rank {rank} got out arrays whose shapes differ from the inputs'")
+    if residual is None:
+        return inputs, outputs, None
+    whole, count = _plain(residual, rank).reshape(-1), sum(map(_count, inputs))
+    if _count(whole) != count:
+        raise InvalidArgument(f"allreduce: rank {rank} got a residual of {_count(whole)} elements for {count}")
+    if _library_of([whole, *inputs]) is not _library_of(inputs):
+        raise InvalidArgument(f"allreduce: rank {rank} got a residual on another device than its arrays")
+    return inputs, outputs, whole
 
 
 def _listed(x: Any) -> list[Any]:

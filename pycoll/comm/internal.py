@@ -3,13 +3,30 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
+from ..errors import InvalidArgument
 from ..runtime.environment.link_speed import LinkSpeed
 from ..runtime.environment.patience import Patience, limits_of, patience_of
 from .communicator import Communicator
+from .factored import options_for
 
 #: abort(comm, why) makes all ranks' operations raise. call(comm, ...) starts an operation, as _core.pyi describes.
 abort, call = Communicator._abort, Communicator._call
+
+
+def start_factored_mean(comm: Communicator, matrices: list[Any], *, codec: Any, feedback: Any, **given: Any) -> Any:
+    """Starts to average in place with a codec that needs matrices, and returns without waiting.
+
+    The result's wait() starts another allreduce, so all ranks must call it at the same place among their collectives.
+    """
+    if not isinstance(comm, Communicator):  # A ContinuingCommunicator has a thread for it.
+        return comm.allreduce(matrices, op="avg", wait=False, codec=codec, feedback=feedback, **given)
+    try:
+        return codec.allreduce(comm, matrices, matrices, feedback, False, **options_for(comm, codec, op="avg", **given))
+    except InvalidArgument as error:
+        comm._share(error)
+        raise
 
 
 def await_devices(comm: Communicator) -> None:

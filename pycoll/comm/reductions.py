@@ -9,7 +9,8 @@ from .._core import Work
 from ..base import lazy
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts
-from .encoding import checked_codec, chunk_encoding, codecs, encoders_of
+from .encoding import checked_codec, chunk_encoding, codecs
+from .factored import factored_allreduce
 from .types import Algorithm, Array, Counts, Op
 
 if TYPE_CHECKING or lazy.is_eager():  # typing.get_type_hints() looks for them here.
@@ -76,7 +77,8 @@ class Reductions(_core.Communicator):
         out: the output array; default: in place, into x.
         algo: see pycoll.algorithms("allreduce"); default: chosen by measurement. timeout: seconds; default: the
         communicator's.
-        wait: False returns a Work at once; x must then not be accessed until the Work is done.
+        wait: False returns a Work at once; x must then not be accessed until the Work is done. With PowerSGD, the
+        operation has ended by then.
         codec: the compression, such as pycoll.Int8() or its name, "int8" (f32, f16 or bf16; sum, avg or premul_sum);
         the same on all ranks. If nodes have several ranks, only traffic between nodes is compressed, unless
         `intra_node` is set.
@@ -91,16 +93,8 @@ class Reductions(_core.Communicator):
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
         if codec is not None and getattr(codec, "needs_matrices", False):  # several allreduces
-            if self._settings.invariant:  # type: ignore[attr-defined]
-                raise InvalidArgument(
-                    f"allreduce: rank {self.rank} got {codec!r}, wanted no codec with PYCOLL_INVARIANT=1"
-                )
-            if algo == "direct" and self.transport != "shm":
-                algo = None  # Over a network it fits only the codec's short allreduces, where it is the default.
-            more = {}
-            if getattr(codec, "has_encoded_factors", False):
-                more = {"step": step, "intra_node": intra_node, "encoders": encoders_of(self, intra_node=intra_node)}
-            return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout, **more)  # type: ignore[union-attr]
+            options = {"op": op, "algo": algo, "timeout": timeout, "step": step, "intra_node": intra_node}
+            return factored_allreduce(self, codec, x, result, feedback=feedback, wait=wait, **options)
         return self._call(
             "allreduce",
             x,

@@ -14,6 +14,7 @@ from support.waiting import until
 
 import pycoll
 from pycoll.cli.timeline.summary import summarize
+from pycoll.comm.internal import start_factored_mean
 from pycoll.runtime.monitor.breakdown import breakdown, shares_of
 from pycoll.runtime.monitor.codec_span import CodecSpan
 from pycoll.runtime.monitor.events import ALL_SUMS
@@ -74,7 +75,7 @@ def test_a_span_counts_once_and_not_while_it_sleeps():
 def test_powersgd_is_in_events_report_and_timeline():
     def body(comm):
         x, feedback = np.ones((256, 128), np.float32), pycoll.Feedback(256 * 128)
-        work = comm.allreduce(x, codec="powersgd:2", feedback=feedback, wait=False)
+        work = start_factored_mean(comm, [x], codec=pycoll.PowerSGD(2), feedback=feedback)
         other = comm.allreduce(np.ones(100_000), wait=False)
         time.sleep(0.1)
         begin = time.perf_counter()

@@ -19,7 +19,7 @@ from .fingerprint import fingerprint
 
 
 @contextmanager
-def agreement(comm: Communicator, subject: str) -> Iterator[dict[str, object]]:
+def agreement(comm: Communicator, subject: str, timeout: float | None = None) -> Iterator[dict[str, object]]:
     """Raises on all ranks what the block raises on one, and compares the facts that it collects. Collective.
 
     ::
@@ -33,6 +33,7 @@ def agreement(comm: Communicator, subject: str) -> Iterator[dict[str, object]]:
     Args:
         comm: the ranks that must agree.
         subject: opens the sentences; compared as well.
+        timeout: seconds to wait for the other ranks; default: the communicator's.
 
     Yields:
         A dictionary for what must be alike: its name in a sentence, and a text or anything that `fingerprint` takes.
@@ -54,7 +55,7 @@ def agreement(comm: Communicator, subject: str) -> Iterator[dict[str, object]]:
         if refusal:
             raise refusal
         return
-    if _all_equal(comm, mine) and not refusal:
+    if _all_equal(comm, mine, timeout) and not refusal:
         return
     every = comm.allgather_object(mine)
     if any(statement.refusal is not None for statement in every):
@@ -71,10 +72,10 @@ class _Statement(NamedTuple):
     refusal: str | None = None
 
 
-def _all_equal(comm: Communicator, mine: _Statement) -> bool:
+def _all_equal(comm: Communicator, mine: _Statement, timeout: float | None) -> bool:
     """Whether all ranks state the same. None stands for a refusal, so that others see a difference."""
     extremes = extremes_of(mine if mine.refusal is None else None)
-    comm.allreduce(extremes, "max")
+    comm.allreduce(extremes, "max", timeout=timeout)
     return all_equal(extremes)
 
 

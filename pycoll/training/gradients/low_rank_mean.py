@@ -10,6 +10,7 @@ import torch
 
 from ...codec.low_rank import LowRankRun
 from ...comm import Communicator
+from ...comm.internal import start_factored_mean
 from ...errors import Error
 from .compressor import Compressor
 from .layout import is_dense, stored_shape
@@ -35,9 +36,9 @@ class LowRankMean(CompressedMean):
             self._is_first = False
             self._warn_of_masks(options["codec"], comm.rank, matrices)
         if self._overlap is None:
-            return comm.allreduce(matrices, op="avg", wait=False, **options)
+            return start_factored_mean(comm, matrices, **options)
         self._overlap.send_ready()
-        work = LowRankWork(comm.allreduce(matrices, op="avg", wait=False, **options), comm, self._overlap, matrices[0])
+        work = LowRankWork(start_factored_mean(comm, matrices, **options), comm, self._overlap, matrices[0])
         self._overlap.unfinished.append(work)
         return work
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from ...comm import Communicator
+from ...comm.internal import start_factored_mean
 from ...runtime.monitor.codec_span import CodecSpan
 from .compressor import Compressor
 from .store import View
@@ -39,11 +40,13 @@ class CompressedMean:
 def start_encoded(comm: Communicator, flat: Any, matrices: list[torch.Tensor], options: dict[str, Any]) -> Any:
     """As CompressedMean.start(). options: those of an allreduce with a codec."""
     codec = options["codec"]
-    if not codec.needs_matrices or all(matrix.itemsize == 4 for matrix in matrices):
-        return comm.allreduce(matrices if codec.needs_matrices else flat, op="avg", wait=False, **options)
+    if not codec.needs_matrices:
+        return comm.allreduce(flat, op="avg", wait=False, **options)
+    if all(matrix.itemsize == 4 for matrix in matrices):
+        return start_factored_mean(comm, matrices, **options)
     with CodecSpan("encode", codec):
         wide = [matrix.float() for matrix in matrices]
-    return _Widened(comm.allreduce(wide, op="avg", wait=False, **options), wide, matrices)
+    return _Widened(start_factored_mean(comm, wide, **options), wide, matrices)
 
 
 class _Widened:
