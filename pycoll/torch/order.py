@@ -75,7 +75,7 @@ def _share_memory(x: torch.Tensor, y: torch.Tensor) -> bool:
     if max(x_begin, y_begin) >= min(x_end, y_end):
         return False
     try:
-        return bool(np.shares_memory(_addresses(x), _addresses(y), _MOST_WORK))
+        return bool(np.shares_memory(_addresses(x), _addresses(y), max_work=_MOST_WORK))  # type: ignore[arg-type]
     except RuntimeError:  # NumPy's TooHardError
         return True
 
