@@ -1,6 +1,7 @@
 """ShardedOptimizer, and both optimizers where a torch optimizer was: workers/sharded.py, workers/drop_in.py."""
 
 import pytest
+from support.launch import run_group
 from support.starts import Start, over_ranks
 
 torch = pytest.importorskip("torch")
@@ -22,6 +23,21 @@ SOME = [
 )
 def test_sharded(start, case):
     start.check(case)
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_an_unused_parameter_is_stepped_as_in_one_process(set_to_none):
+    def train(wrap):
+        weights = [torch.nn.Parameter(torch.ones(3)) for _ in range(4)]
+        optimizer = wrap(torch.optim.SGD(weights, 0.125, momentum=0.5, weight_decay=0.25))
+        for step in range(3):
+            optimizer.zero_grad(set_to_none)
+            sum(weights[: 1 if step else 3]).sum().backward()
+            optimizer.step()
+            weights[2].requires_grad_(False).grad = None
+        return torch.stack(weights)
+
+    run_group(2, lambda _: torch.testing.assert_close(train(pycoll.ShardedOptimizer), train(lambda plain: plain)))
 
 
 def test_bad_arguments_are_named():

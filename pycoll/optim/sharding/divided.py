@@ -67,6 +67,8 @@ class DividedOptimizer(DataParallelOptimizer):
         self._members: list[int] = []  # that all is divided over
         self._whole = False  # gradients are averages on every rank, not only this rank's pieces
         self._unapplied = False  # pieces have means that they were not updated with
+        self._used: set[int] = set()  # ids of the parameters that would still have a gradient in one process
+        self._zeroes = False  # the last zero_grad() has left them zeros, which an optimizer steps with
         self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
         self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
         self._versions = 0  # of the parameters, as the last step has left them
@@ -168,12 +170,15 @@ class DividedOptimizer(DataParallelOptimizer):
         entries = [entry for bucket in self._buckets for entry in bucket.entries]
         is_edited = self._versions != self._sum_of_versions()
         flags = self._shards.stale, self._overflows(), is_edited, not is_edited
-        present = np.array([*(entry.present for entry in entries), *flags], np.uint8)
+        zeroed = self._used if self._zeroes else ()
+        own = (each.present or (id(each.parameter) in zeroed and each.parameter.requires_grad) for each in entries)
+        present = np.array([*own, *flags], np.uint8)
         self._comm.allreduce(present, "max")
         *somewhere, stale, overflowed, edited, unedited = present.tolist()
         self._overflowed, self._edits_differ = bool(overflowed), bool(edited and unedited)
         for entry, found in zip(entries, somewhere, strict=True):
             entry.present = bool(found)
+        self._used, self._zeroes = {id(entry.parameter) for entry in entries if entry.present}, False
         for bucket in self._buckets:
             bucket.finish()
         for work in [work for bucket in self._buckets for work in bucket.copy_means()]:
