@@ -23,6 +23,7 @@ from ..runtime.torch_internals.dynamo import not_traced
 from ..training.gradients.loss_scaling import share_overflow_
 from ..training.gradients.saved import heir_of
 from ..training.state.checkpoint import full_state, gather_states, states_of
+from ..training.state.checksums import INTERVAL
 from ..training.state.parameter_names import match_names
 from ..training.state.state_dicts import VERSION, Entries
 from .arguments import check_arrays, check_saved, check_wait
@@ -93,7 +94,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
             self._hooks.add(parameter for _, parameter in self.server.named_parameters)
         # Workers that share their overflows skip step() together. Any other must call it, to be counted.
         self._step_supports_amp_scaling = self._continues or not takes_means
-        self._has_stepped = False
+        self._has_stepped, self._steps = False, 0
         self._known = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         self._groups = len(optimizer.param_groups)
         self._watch = self.server._working("PSOptimizer").watch() if self.is_worker else EditWatch([])
@@ -146,7 +147,16 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._pending = pending
         if not self._delay:
             self._await_pull()
+            self._share_buffers()
         return loss
+
+    def _share_buffers(self) -> None:
+        """Where workers step together, the first one's buffers hold for all, as under DistributedOptimizer."""
+        if (workers := self._workers) and workers.size > 1 and self.server.mode.averages and not self._continues:
+            self._steps += 1
+            if self._steps % INTERVAL == 0:  # Training may have begun to change another buffer.
+                self.server._buffers.note_mismatch()
+            self.server._buffers.end_step(lambda work: work(workers))
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
         if self._continues or not self._workers:

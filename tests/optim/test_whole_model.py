@@ -221,3 +221,18 @@ def test_buffers_follow_the_first_survivor(wrap):
         optimizer.close()
 
     run_group(3, body, killed=[0])
+
+
+def test_workers_of_a_synchronous_server_train_with_the_first_ones_buffers():
+    def body(comm):
+        wanted, model = Model(comm.rank), Model(comm.rank)
+        train(comm, wanted, [DistributedOptimizer(sgd(wanted), None, comm)], 4)
+        with pycoll.PSOptimizer(sgd(model), model.named_parameters(), comm) as optimizer:
+            train(comm, model, [optimizer], 4)
+            torch.testing.assert_close(model.state_dict(), wanted.state_dict())
+        late = Model(comm.rank, first=2)
+        with pycoll.PSOptimizer(sgd(late), late.named_parameters(), comm) as optimizer:
+            train(comm, late, [optimizer], 32)
+            assert "center.mean" not in differing(comm, late)
+
+    run_group(2, body)
