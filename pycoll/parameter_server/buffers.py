@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
+from ..comm import Communicator
 from ..optim.shared_model import SharedModel
 
 
@@ -15,6 +16,21 @@ class Buffers(SharedModel):
     def __init__(self, given: Sequence[torch.Tensor]) -> None:
         super().__init__("ParameterServer")
         self._given = {str(i): tensor for i, tensor in enumerate(given)}
+        self._versions_at_start: dict[str, int] = {}
+
+    def start(self, comm: Communicator, served: Sequence[torch.Tensor], named: Sequence[torch.Tensor]) -> None:
+        """Gives all ranks rank 0's buffers and frozen layers. Collective."""
+        self.broadcast(comm, served, named)
+        self._versions_at_start = self._versions()
+
+    def loaded(self) -> dict[str, torch.Tensor]:
+        """The frozen parameters that no server holds, and that the script has written to since the start."""
+        keys = (key for key, version in self._versions().items() if version != self._versions_at_start.get(key))
+        return {key: memory for key in keys if (memory := self._memory(self._entries[key])) is not None}
+
+    def _versions(self) -> dict[str, int]:
+        frozen = {key: each.tensor for key, each in self._entries.items() if not (each.is_buffer or each.trainable)}
+        return {key: each._version for key, each in frozen.items() if each is not None and not each.is_inference()}
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """They are no copies."""
@@ -22,13 +38,15 @@ class Buffers(SharedModel):
         return self._given | {key: memory for key, memory in found.items() if memory is not None}
 
     def assign(self, values: Mapping[str, torch.Tensor]) -> None:
-        """Takes another rank's tensors(). Training may have given a buffer another shape there, or its first value."""
-        own = self.tensors()
+        """Takes another rank's tensors() and loaded(). A buffer may have another shape there, or its first value."""
+        own, loaded = self.tensors(), self.loaded()
         for key, value in values.items():
             if key in self._given:
                 own[key].detach().copy_(value)
             elif (entry := self._entries.get(key)) and (module := entry.module()) is not None:
                 if key in own and (own[key].dtype, own[key].shape) == (value.dtype, value.shape):
                     self._write(entry, value)
-                else:
+                elif entry.is_buffer:
                     setattr(module, entry.attribute, value.clone())
+                elif key not in loaded:
+                    self._write(entry, value)

@@ -137,7 +137,7 @@ class ParameterServer(Ending):
         whole = [parameter for _, parameter in every + others]
         broadcast_model(comm, whole, 0)
         self._buffers = Buffers(given)
-        self._buffers.broadcast(comm, whole, whole)
+        self._buffers.start(comm, parameters, whole)
         broadcast_state_dict(comm, optimizer, 0)
         note_first_broadcast(comm)
         self._pieces = pieces = self._settings.cut(self._named, optimizer)
@@ -311,7 +311,8 @@ class ParameterServer(Ending):
         overdue = None
         try:
             if self._worker is not None:
-                self._worker.leave(self._buffers.tensors())
+                loaded = {} if 0 in self._settings.workers else self._buffers.loaded()  # A worker loads its own.
+                self._worker.leave(self._buffers.tensors() | loaded)
                 overdue = self._finish("close", self.is_server or wait)
         except BaseException as error:
             self._fail(error)

@@ -222,6 +222,23 @@ def test_a_dedicated_server_ends_with_the_whole_model_of_one_process(thaws):
     run_group(2, body)
 
 
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_dedicated_server_ends_with_the_frozen_layers_that_a_worker_has_loaded(is_named):
+    def body(comm):
+        net, saved = Net(0), Net(1).state_dict()
+        named = [(name, p) for name, p in net.named_parameters() if is_named or p.requires_grad]
+        inner = torch.optim.SGD(net.norm.parameters(), 0.1)
+        with pycoll.PSOptimizer(inner, named, comm, servers=[0], workers=[1]) as ps:
+            if ps.is_worker:
+                net.load_state_dict(saved)
+                ps.step()
+            else:
+                ps.serve()
+        torch.testing.assert_close(net.state_dict(), saved)
+
+    run_group(2, body)
+
+
 def test_weights_that_the_script_loads_after_its_last_step_keep_their_buffers():
     stepped = Flags()
 
