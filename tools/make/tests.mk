@@ -106,6 +106,9 @@ differential: $(OPENMPI)/build $(OPENMPI)/test ## 30,000 random torch.distribute
 option-differential: $(OPENMPI)/build $(OPENMPI)/test ## 300 random scripts of DDP and FSDP2, on plain Gloo and under --codec; root
 	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m option_differential $(DIFFERENTIAL)
 
+optimizer-differential: $(OPENMPI)/build $(OPENMPI)/test ## 300 random training scripts, under pycoll's optimizers and in one process
+	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m optimizer_differential $(DIFFERENTIAL)
+
 APPS ?=
 apps-test: $(OPENMPI)/build .venvs/apps/.stamps/setup .venvs/oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
 	cd tests && ../.venvs/apps/bin/python -m applications --oldest ../.venvs/oldest-torch/bin/python $(APPS)
