@@ -113,6 +113,20 @@ def test_all_start_as_rank_0_and_local_steps_end_with_one_model():
     run_group(2, body)
 
 
+def test_layers_with_a_tied_weight_start_as_rank_0s():
+    def body(comm):
+        torch.manual_seed(comm.rank)
+        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+        model[1].weight = model[0].weight
+        for layer in model:
+            layer.bias.requires_grad_(False)
+            layer.register_buffer("mask", torch.rand(4, 4))
+        DistributedOptimizer(torch.optim.SGD([model[0].weight], 0.1), None, comm).close()
+        assert not differing(comm, model)
+
+    run_group(2, body)
+
+
 def test_a_model_is_found_in_a_frozen_heap():
     def body(comm):
         model = Model(comm.rank)

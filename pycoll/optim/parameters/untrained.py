@@ -81,6 +81,8 @@ def find_untrained(trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor
                 trainable = frozenset(id(each) for each in layer.parameters() if each.requires_grad)
                 for path, module in layer.named_modules(prefix=name):
                     found += [(f"{start} {path}.{entry.attribute}", entry) for entry in entries_of(module, trainable)]
+    counts = Counter(key for key, _ in found)  # Layers with a tied weight differ only in their paths.
+    found = [(key if counts[key] == 1 else f"{key} {entry.name}", entry) for key, entry in found]
     counts = Counter(key for key, _ in found)  # Ranks could not tell two like modules around one layer apart.
     return {key: entry for key, entry in found if counts[key] == 1}
 
