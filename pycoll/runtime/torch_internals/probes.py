@@ -196,7 +196,8 @@ def _all_reduce() -> None:
         seen.append(group)
         raise NotImplementedError
 
-    with _mock_world(allreduce=lambda *_: _Done(), _comm=property(communicator)) as group:
+    order = SimpleNamespace(pending={})
+    with _mock_world(allreduce=lambda *_: _Done(), _comm=property(communicator), _order=order) as group:
         add_fast_path(type(group), type(group).allreduce, {})
         with suppress(NotImplementedError):
             dist.all_reduce(torch.ones(1))
