@@ -15,7 +15,7 @@ from .journal import journal
 
 _OTHERS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
 _MOST_RANGES = 1_000_000  # after which no further profile is joined
-_counting = threading.local()
+_installing, _counting = threading.Lock(), threading.local()
 os.register_at_fork(after_in_child=lambda: vars(_counting).clear())  # A child counts its own optimizer's steps.
 #: Optimizers whose steps are not the rank's.
 uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -24,9 +24,10 @@ uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
 def install() -> None:
     """May be called again and again. Does not import torch."""
     if "torch.optim.optimizer" in sys.modules:
-        _count_steps()
-        if journal().keeps_history:
-            _join_profiler()
+        with _installing:  # Ranks that are threads come here together, and a second hook would count each step twice.
+            _count_steps()
+            if journal().keeps_history:
+                _join_profiler()
 
 
 def note_step(optimizer: object, *_: Any) -> None:

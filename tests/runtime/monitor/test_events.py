@@ -158,6 +158,21 @@ def test_training_is_measured_without_a_line(name, options, value):
     run_group(2, body)
 
 
+def test_threads_that_begin_together_install_one_hook():
+    def register(hook):
+        hooks.append(hook)
+        time.sleep(0.05)  # The other thread gets its turn.
+
+    def body(comm):
+        sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook = register
+        pycoll.runtime.monitor.torch_hooks._count_steps.cache_clear()
+        pycoll.loopback.run(2, lambda _: None)
+        assert len(hooks) == 1
+
+    hooks = []
+    run_group(1, body)
+
+
 def test_steps_are_counted_after_a_fork_and_after_an_optimizer_is_replaced():
     def stepped():
         optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), 0.1)
