@@ -439,7 +439,7 @@ def what_differs_is_reported_by_name():
     refused("adapted buckets to different data", model)
     vars(model)["extras"] = {"critic": [critic := sgd()]}
     fit(model, 1, callbacks=[SyncCallback()])  # It is not used.
-    step = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_: critic._iterations.assign_add(1))
+    step = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_, **__: critic._iterations.assign_add(1))
     refused(r"model\.extras\.critic\.0 is a plain", model, step)
     model.compile(DistributedOptimizer(sgd()), keras.losses.MeanSquaredError(reduction="sum"))
     refused("reduction='sum'", model)
