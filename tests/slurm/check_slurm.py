@@ -89,7 +89,7 @@ def test_the_table_is_read():
 def test_commands_of_the_manual(slurm, options, command, network):
     code, said = job(slurm, "sbatch", options, command)
     assert code == 0 and f"sum 8 on {slurm.nodes} over {network.lower()}" in said, said
-    assert "pycoll rank" not in said, "a rank has warned"
+    assert said.count("pycoll rank") == said.count("without encryption") == (network == "MPI"), said
 
 
 def test_script_of_the_manual(slurm):
