@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from typing import TypeVar
@@ -61,6 +62,9 @@ def run(size: int, function: Callable[[Communicator], T], timeout: float | None 
     def be(rank: int) -> None:
         begin_thread()
         try:
+            # A thread's first operation sets torch's thread pool up, and in a fork it fails if another thread is doing
+            # so. This call does it under the GIL.
+            getattr(sys.modules.get("torch"), "get_num_threads", int)()
             with Communicator(make_group(ThreadRendezvous(rank, table, meeting), settings)) as comm:
                 results[rank] = function(comm)
         except BaseException as error:

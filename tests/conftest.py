@@ -4,6 +4,7 @@ import contextlib
 import gc
 import os
 import re
+import sys
 from collections.abc import Generator
 from importlib.util import find_spec
 from pathlib import Path
@@ -35,6 +36,15 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))
 # In place of a GPU: from here on pycoll finds one, but ranks that a test starts do so only where the test says it.
 if not cuda_stand_in.why_not():
     cuda_stand_in.install()
+
+
+def renew_thread_pool() -> None:
+    """In a fork torch does so on first use, without a lock: of two threads that begin together, one would fail."""
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(torch.get_num_threads())
+
+
+os.register_at_fork(after_in_child=renew_thread_pool)
 
 
 def pytest_configure(config: pytest.Config) -> None:

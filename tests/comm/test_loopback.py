@@ -1,9 +1,11 @@
 """pycoll.loopback: ranks that are threads of this process."""
 
+import sys
 import threading
 
 import numpy as np
 import pytest
+from support.launch import check_command
 
 import pycoll
 from pycoll import loopback
@@ -91,3 +93,22 @@ def test_statistics_have_messages_that_do_not_wait_once_they_are_done():
             {"operations": 2 * (i + 1), "wire_bytes": bytes[i], "saved_bytes": 0, "failures": 0} for i in range(3)
         ]
         assert failures == 1
+
+
+IN_FORKS = """
+import os, torch, pycoll.loopback
+torch.set_num_threads(1)
+x = torch.ones(200_000)
+pycoll.loopback.run(2, lambda _: None)
+for _ in range(12):
+    if not os.fork():
+        pycoll.loopback.run(4, lambda comm: (comm.barrier(), x.sum()), timeout=60)
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
+
+
+def test_ranks_in_a_fork_may_begin_to_use_torch_together():
+    """It needs a program of its own, because conftest.py renews torch's thread pool in every fork."""
+    pytest.importorskip("torch")
+    check_command([sys.executable, "-c", IN_FORKS], 120)
