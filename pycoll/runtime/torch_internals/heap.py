@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import gc
+import threading
 from collections.abc import Iterable
 from itertools import chain, compress
 from typing import Any
+
+_searching = threading.Lock()  # Ranks may be threads, and one must not unfreeze the heap during another's search.
 
 
 def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
@@ -14,11 +17,12 @@ def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
     older: objects that they refer to. If gc.freeze() hides one of these, the frozen objects are searched too.
     """
     older = list(older)
-    found = _visible((kind, *set(map(type, older))))
-    if not set(map(id, older)) <= set(map(id, found)) and gc.get_freeze_count():  # Counting is slow.
-        gc.unfreeze()
-        found = _visible((kind,))
-        gc.freeze()
+    with _searching:
+        found = _visible((kind, *set(map(type, older))))
+        if not set(map(id, older)) <= set(map(id, found)) and gc.get_freeze_count():  # Counting is slow.
+            gc.unfreeze()
+            found = _visible((kind,))
+            gc.freeze()
     return [each for each in found if isinstance(each, kind)]
 
 
