@@ -7,6 +7,7 @@ With --model, an ordinary DDP script fine-tunes all of a pretrained language mod
 PYCOLL_CODEC=auto or each of --codecs, over plain Gloo, with torch's fp16 and PowerSGD hooks, and on one host alone.
 A time is a method's steps to the dense loss, multiplied by its median step on that link after a warm-up. An existing
 --json file is resumed. The exit code is 1 if a peer reaches the dense loss first, or one machine from 100 Mbit/s on.
+--curves times all steps anew, but takes a method's loss curve from an earlier result if its first losses agree.
 A second table has what the second machine gains in tokens a second, and where the time of a step goes. --gain measures
 only that, in a few minutes. Without --codecs, it adds gradient_as_bucket_view=True and DistributedOptimizer.
 
@@ -178,10 +179,13 @@ def parse() -> argparse.Namespace:
     add("--seeds", nargs="+", type=int, default=[0, 1])
     add("--powersgd-ranks", nargs="+", type=int, default=[4, 16, 64], help="of torch's hook")
     add("--sequences", type=int, help="of 128 tokens, on each host in a step (default: 2)")
+    add("--curves", type=Path, metavar="FILE", help="an earlier result, whose loss curves are used again")
     add("--gain", action="store_true", help=f"only measure steps, {GAIN_STEPS} for each seed")
     args = parser.parse_args()
     if not args.model and (args.gain or args.sequences):
         parser.error("--gain and --sequences need --model")
+    if args.curves and (args.gain or not args.model):
+        parser.error("--curves needs --model, and excludes --gain")
     if not args.model and (unknown := set(args.codecs or ()) - set(CODECS.values())):
         parser.error(f"without --model, --codecs takes {', '.join(CODECS.values())}, but got {', '.join(unknown)}")
     return args

@@ -76,14 +76,15 @@ def main() -> None:
     args, targets, results = parse(), Targets(), []
     require_hosts()
     disable_lossless()
+    environment = {"torch": torch.__version__}
     for network in args.networks:
         for method in args.methods:
             results.append(row := measure(network, method, args))
             ratios = f"over the bound {row['step'] / row['bound']:.2f}  sent {row['sent']:.2f}"
             say(f"{network:17} {method:16} step {row['step']:5.2f} s  {ratios}")
+            save(args.json, "pycoll-many-hosts/1", environment, settings=settings_of(args), results=results)
     worst = max((row["step"] / row["bound"] for row in results if not row["method"].startswith("gloo")), default=0)
     targets.check("worst step over its bound", worst, most=args.most)
-    save(args.json, "pycoll-many-hosts/1", {"torch": torch.__version__}, settings=settings_of(args), results=results)
     targets.exit()
 
 

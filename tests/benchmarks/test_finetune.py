@@ -10,7 +10,7 @@ from harness.hosts import missing
 from support.launch import run_command
 from training.finetune import steps
 from training.finetune.results import Results
-from training.finetune.runs import runs_of
+from training.finetune.runs import runs_of, stored_curves
 
 DENSE = [(4, 3.0), (8, 2.0)]
 
@@ -80,6 +80,31 @@ def test_a_job_is_divided_among_its_links_without_its_warm_up():
     assert runs_of(printed, "auto", ["1gbit"], 0)[0]["seconds"] == seconds[4:]
 
 
+@pytest.mark.parametrize(
+    ("method", "losses", "codecs", "rate"),
+    [
+        ("gloo", [(4, 3.001), (6, 9.0)], [], "1gbit"),
+        ("gloo", [(4, 3.0), (8, 2.01)], [], None),
+        ("gloo", [(4, math.nan)], [], None),
+        ("gloo", [(6, 2.5)], [], None),
+        ("powersgd:64", [(4, 3.0)], [], None),
+        ("auto", [(4, 3.0)], ["elias:2"], "100mbit"),
+        ("auto", [(4, 3.0)], ["elias:3"], None),
+    ],
+)
+def test_a_short_run_gets_only_a_curve_that_agrees_with_it(method, losses, codecs, rate):
+    found = RESULTS.continuing(run(method, "20mbit", [1], losses, codecs))
+    assert (found and found["rate"]) == rate
+
+
+def test_curves_of_another_training_are_refused():
+    file = BENCH / "results" / "readme" / "finetune.json"
+    settings = json.loads(file.read_text())["settings"]
+    assert all(each["curve_from"] for each in stored_curves(file, settings | {"rates": ["5mbit"]}).runs)
+    with pytest.raises(ValueError, match="has curves with --sequences 8, expected 2"):
+        stored_curves(file, settings | {"sequences": 2})
+
+
 def test_the_gain_and_the_parts_of_a_step():
     results = Results([run("alone", "none", [2, 2, 3]), run("auto", "100mbit", [2.5, 2.4, 4])])
     assert steps.table(results).splitlines()[2:] == [
@@ -90,7 +115,7 @@ def test_the_gain_and_the_parts_of_a_step():
 
 @pytest.mark.campaign
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
-def test_a_tiny_model_is_measured_and_resumed(tmp_path):
+def test_a_tiny_model_is_measured_resumed_and_timed_anew(tmp_path):
     transformers = pytest.importorskip("transformers")
     words = {"<|endoftext|>": 0, "a": 1, "b": 2, "Ġ": 3}
     transformers.GPT2Tokenizer(vocab=words, merges=[]).save_pretrained(tmp_path)
@@ -108,3 +133,15 @@ def test_a_tiny_model_is_measured_and_resumed(tmp_path):
     assert min(slow["seconds"]) > 0.8 * 8 * slow["bytes"] / 5e6, "the link did not slow down"
     assert results.timed("auto", "5mbit")[0]["logged"] and (tmp_path / "plot.png").exists()
     assert first.stdout.endswith(again.stdout) and again.stdout.startswith("| method |"), again
+
+    stored = json.loads((tmp_path / "runs.json").read_text())
+    stored["runs"] = [each for each in runs if each["method"] != "powersgd:4"]
+    (tmp_path / "curves.json").write_text(json.dumps(stored))
+    options += ["--curves", tmp_path / "curves.json", "--json", tmp_path / "anew.json"]
+    ended = run_command([sys.executable, BENCH / "run.py", "slow_link", *options], 500)
+    anew = Results(json.loads((tmp_path / "anew.json").read_text())["runs"])
+    assert anew.methods == results.methods, ended
+    for method in ("gloo", "alone"):
+        old, new = (each.find(method=method)[0] for each in (results, anew))
+        assert new["losses"] == old["losses"] and new["checked"] and new["seconds"] != old["seconds"]
+    assert "curve_from" not in anew.find(method="powersgd:4")[0] and anew.losses("powersgd:4", "1gbit", 0)

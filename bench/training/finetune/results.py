@@ -4,6 +4,7 @@ A run is the part of a job that had one link. It has a `method`, `rate` and `see
 each step after the job's warm-up, the median `bytes` of a step, the job's `peak_mib`, and what pycoll `logged`.
 `cpu_seconds` are those of the script's thread and of all others. The run on a job's fastest link also has the seconds
 of the `warm_up` steps, and the job's `losses` as pairs of step and held-out loss, if it was evaluated.
+If they come from another file, `curve_from` is the commit that measured them, and `checked` has the job's own losses.
 
 A method is one of the constants below, "powersgd:RANK", or a value of PYCOLL_CODEC.
 """
@@ -26,6 +27,7 @@ ALONE, GLOBAL_BATCH = "alone", "alone-global"
 VIEWS, WRAPPER = "views", "wrapper"
 NAMES = {DENSE: "Gloo", FP16: "fp16 hook", ALONE: "one machine", GLOBAL_BATCH: "one machine, global batch"}
 NAMES |= {VIEWS: "`--codec auto` with bucket views", WRAPPER: '`DistributedOptimizer` with `"auto"`'}
+SAME_LOSS = 5e-4  # relative. For distilgpt2, that is half of what the last step to the dense loss gains.
 Run = dict[str, Any]
 
 
@@ -124,6 +126,15 @@ class Results:
             own = self.find(method=AUTO, rate=rate, seed=seed)
             runs = own + [run for run in runs if any(choices_of(run) == choices_of(each) for each in own)]
         return next((run["losses"] for run in runs if run["losses"]), [])
+
+    def continuing(self, short: Run) -> Run | None:
+        """A run with the method, seed and codecs of a short one, and with its losses where both have some."""
+        for run in self.find(method=short["method"], seed=short["seed"]):
+            curve = dict(run["losses"])
+            same = [math.isclose(loss, curve[at], rel_tol=SAME_LOSS) for at, loss in short["losses"] if at in curve]
+            if same and all(same) and choices_of(run) == choices_of(short):
+                return run
+        return None
 
     def course(self, method: str, rate: str, seed: int) -> Course:
         return Course(self.losses(method, rate, seed), pace_of(self.timed(method, rate)), self.dense_loss(seed))

@@ -13,7 +13,7 @@ from typing import Any
 
 from harness import machine
 from harness.command import fail
-from harness.document import resume, save, settings_of
+from harness.document import load, resume, save, settings_of
 from harness.gloo import KEEP_GLOO
 from harness.hosts import Hosts, Result, as_ranks, bits, output_of, run_on_each
 
@@ -42,8 +42,10 @@ LONGER, LONGER_ALONE = 1.5, 2.5
 WARM_UP, WARM_UP_OF_AUTO = 2, 4
 # Timed steps on each slower link. Those of dense gradients take minutes, and hardly vary.
 PACE_STEPS, DENSE_PACE_STEPS = 3, 2
-SHORT_RUN = 8  # timed steps of a job that is not evaluated
+SHORT_RUN = 5  # timed steps on the fastest link, of a job that needs no curve of its own
+FIRST_EVALUATION = 8  # The script evaluates after this step at the latest.
 STRONGEST = "elias:2"  # On every slower link, "auto" chooses this codec too.
+CURVE = "losses", "curve_from"
 MODEL_FILES = ["config.json", "tokenizer*.json", "vocab.json", "merges.txt", "model*.safetensors*"]
 
 
@@ -54,6 +56,11 @@ def warm_up_of(method: str) -> int:
 def slower_links(method: str, rates: list[str]) -> list[str]:
     """The rates of a job's first steps after its warm-up. The warm-up and all later steps have rates[0]."""
     return [rate for rate in rates[1:] for _ in range(DENSE_PACE_STEPS if method in (DENSE, FP16) else PACE_STEPS)]
+
+
+def short_run(method: str, rates: list[str]) -> int:
+    """The steps that time a method on these links."""
+    return warm_up_of(method) + len(slower_links(method, rates)) + SHORT_RUN
 
 
 def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -> list[Run]:
@@ -70,6 +77,15 @@ def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -
     return runs
 
 
+def stored_curves(path: Path, settings: dict[str, Any]) -> Results:
+    """The runs of a result file. Raises OSError, and ValueError if they are of another training."""
+    document = load(path, SCHEMA)
+    for name in ("model", "text", "sequences", "steps"):
+        if (found := document["settings"].get(name)) != settings[name]:
+            raise ValueError(f"{path} has curves with --{name} {found}, expected {settings[name]}")
+    return Results([{"curve_from": document["environment"]["commit"]} | run for run in document["runs"]])
+
+
 class Measurement:
     """It saves each job, and skips those that the result file already has."""
 
@@ -82,11 +98,12 @@ class Measurement:
         self._sequences = args.sequences or SEQUENCES
         if args.steps <= (setup := max(WARM_UP_OF_AUTO, WARM_UP + PACE_STEPS * (len(self._rates) - 1))):
             fail(f"wanted more than {setup} steps for the warm-up and the slower links, but --steps is {args.steps}")
-        self._settings = settings_of(args, "plot", "timeout", "rate")
+        self._settings = settings_of(args, "plot", "timeout", "rate", "curves")
         self._settings |= {"text": args.text.name, "sequences": self._sequences}
         try:
             self.results = Results(resume(args.json, SCHEMA, self._settings).get("runs", []))
-        except ValueError as error:
+            self._stored = stored_curves(args.curves, self._settings) if args.curves else None
+        except (OSError, ValueError) as error:
             fail(str(error))
         # The hosts have no route to a model hub.
         is_folder = Path(args.model).is_dir()
@@ -96,16 +113,16 @@ class Measurement:
         """pycoll's jobs lie between those of its closest rivals, in case the machine's speed drifts."""
         args = self._args
         for seed in args.seeds:
-            self._job(DENSE, self._rates, seed, ["--evaluate", "--steps", str(args.steps)])
+            self._train(DENSE, self._rates, seed)
             self._alone(seed)
             for codec in args.codecs or [AUTO]:
                 if codec == AUTO:
                     self._train_with_auto(seed)
                 else:
-                    self._job(codec, self._rates, seed, self._training(seed))
-            self._job(FP16, self._rates, seed, self._short_run(FP16, self._rates))
+                    self._train(codec, self._rates, seed)
+            self._job(FP16, self._rates, seed, ["--steps", str(short_run(FP16, self._rates))])
             for rank in args.powersgd_ranks:
-                self._job(f"{POWER_SGD}:{rank}", self._rates, seed, self._training(seed))
+                self._train(f"{POWER_SGD}:{rank}", self._rates, seed)
 
     def run_steps(self) -> None:
         """Short runs of one machine, and of pycoll's codecs or front ends. They take turns, once for each seed."""
@@ -116,23 +133,49 @@ class Measurement:
     def _train_with_auto(self, seed: int) -> None:
         """Its choice depends on the link, so each rate has a job of its own."""
         for rate in self._rates:
-            is_known = any(choices_of(run) == [STRONGEST] for run in self.results.find(method=AUTO, seed=seed))
-            self._job(AUTO, [rate], seed, self._short_run(AUTO, [rate]) if is_known else self._training(seed))
-            if not self.results.losses(AUTO, rate, seed):
-                self.results.runs.remove(*self.results.find(method=AUTO, rate=rate, seed=seed))
-                self._job(AUTO, [rate], seed, self._training(seed))
+            trained = [run for run in self.results.find(method=AUTO, seed=seed) if "curve_from" not in run]
+            if any(choices_of(run) == [STRONGEST] for run in trained):
+                self._job(AUTO, [rate], seed, ["--steps", str(short_run(AUTO, [rate]))])
+                if not self.results.losses(AUTO, rate, seed):
+                    self.results.runs.remove(*self.results.find(method=AUTO, rate=rate, seed=seed))
+            self._train(AUTO, [rate], seed)
 
-    def _short_run(self, method: str, rates: list[str]) -> list[str]:
-        return ["--steps", str(warm_up_of(method) + len(slower_links(method, rates)) + SHORT_RUN)]
+    def _train(self, method: str, rates: list[str], seed: int) -> None:
+        """Until the dense loss, unless a short run agrees with a stored curve."""
+        if self._stored and not self.results.find(method=method, rate=rates[0], seed=seed):
+            runs = self._run(method, rates, seed, self._beginning(short_run(method, rates)))
+            if self._add_with_stored_curve(self._stored, runs):
+                return
+        dense = ["--evaluate", "--steps", str(self._args.steps)]
+        self._job(method, rates, seed, dense if method == DENSE else self._training(seed))
+
+    def _add_with_stored_curve(self, stored: Results, runs: list[Run]) -> bool:
+        """Whether the job's first run has one. Without the dense curve, no other is of use."""
+        first, *others = runs
+        if known := stored.continuing(first):
+            self._add([first | {"checked": first["losses"]} | {key: known[key] for key in CURVE}, *others])
+            return True
+        what = f"{self._args.curves} has no curve of {' '.join([first['method'], *choices_of(first)])}"
+        what += f" and seed {first['seed']} with the steps and losses {first['losses']}"
+        if first["method"] == DENSE:
+            fail(f"{what}; measure without --curves")
+        print(f"{what}, so it is measured", flush=True)
+        return False
+
+    def _beginning(self, steps: int) -> list[str]:
+        """The first steps of a training, with its evaluations."""
+        return ["--evaluate", "--steps", str(self._args.steps), "--most-steps", str(max(steps, FIRST_EVALUATION))]
 
     def _training(self, seed: int, longer: float = LONGER) -> list[str]:
         steps, loss = self._args.steps, self.results.dense_loss(seed)
         return ["--evaluate", "--steps", str(steps), "--until", str(loss), "--most-steps", str(round(steps * longer))]
 
     def _job(self, method: str, rates: list[str], seed: int, options: list[str]) -> None:
+        if not self.results.find(method=method, rate=rates[0], seed=seed):
+            self._add(self._run(method, rates, seed, options))
+
+    def _run(self, method: str, rates: list[str], seed: int, options: list[str]) -> list[Run]:
         """One job times every rate: its link changes between steps, which leaves its losses as they are."""
-        if self.results.find(method=method, rate=rates[0], seed=seed):
-            return
         hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER) else []
         with Hosts(2, rates[0]) as hosts:
             links = itertools.pairwise([rates[0], *slower_links(method, rates), rates[0]])
@@ -141,20 +184,28 @@ class Measurement:
             options = [*options, *hook, "--before", json.dumps(changes)]
             ranks = range(1 if method == ALONE else 2)
             ends = self._start(hosts, as_ranks(hosts, [self._command(host, seed, options) for host in ranks]), method)
-        self._add(runs_of(_printed(ends[0]), method, rates, seed))
+        return runs_of(_printed(ends[0]), method, rates, seed)
 
     def _alone(self, seed: int) -> None:
-        """Both batches at once, so that each shares the memory bus with another process, as the hosts of a job do."""
         if self.results.find(method=ALONE, seed=seed):
             return
-        # With twice the batch, these steps take about as long as the other process trains.
-        doubled = ["--steps", str(WARM_UP + self._args.steps // 2), "--sequences", str(2 * self._sequences)]
-        options = {ALONE: self._training(seed, LONGER_ALONE), GLOBAL_BATCH: doubled}
+        if self._stored:
+            steps = WARM_UP + SHORT_RUN
+            if self._add_with_stored_curve(self._stored, self._run_alone(seed, self._beginning(2 * steps), steps)):
+                return
+        self._add(self._run_alone(seed, self._training(seed, LONGER_ALONE), WARM_UP + self._args.steps // 2))
+
+    def _run_alone(self, seed: int, training: list[str], steps: int) -> list[Run]:
+        """Both batches at once, so that each shares the memory bus with another process, as the hosts of a job do.
+
+        steps: of the global batch, which should take about as long as the other process trains.
+        """
+        options = {ALONE: training, GLOBAL_BATCH: ["--steps", str(steps), "--sequences", str(2 * self._sequences)]}
         alone = ["env", "RANK=0", "WORLD_SIZE=1", "MASTER_ADDR=127.0.0.1", "MASTER_PORT=29500"]
         commands = [[*alone, *self._command(host, seed, each)] for host, each in enumerate(options.values())]
         with Hosts(2, "none") as hosts:
             ends = zip(options, self._start(hosts, commands, ALONE), strict=True)
-        self._add([run for method, end in ends for run in runs_of(_printed(end), method, ["none"], seed)])
+        return [run for method, end in ends for run in runs_of(_printed(end), method, ["none"], seed)]
 
     def _command(self, host: int, seed: int, options: list[str]) -> list[str]:
         cores = machine.cores()
