@@ -262,8 +262,9 @@ def write_policy(folder, join):
 @pytest.mark.parametrize(
     ("role", "join", "sentence"),
     [
-        ("member", None, "it is party 'b' with the role member, wanted party 'server'"),
-        ("client", ["member", "client"], "wanted party 'server'"),
+        ("client", None, "it is party 'b' with the role member, wanted party 'server'"),
+        ("member", None, "wanted party 'server'"),
+        ("client", ["party:server", "party:b"], "wanted party 'server'"),
         ("client", ["party:hub"], "party 'b' with the role member may not be a member"),
     ],
 )

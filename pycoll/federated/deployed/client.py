@@ -48,7 +48,7 @@ _CALL = 10.0  # seconds for one call, until the server has answered the greeting
 _PAUSES = 0.02, 1.0  # seconds between two calls: at first, and at most
 _QUIET = 2.0  # seconds of dialling after which the log says why
 _MOST_CLIENTS = 1 << 20
-_SERVER = "server"  # its name, for parties that have its role, unless their policy has another
+_SERVER = "server"  # the name in its certificate, unless the policy has another
 
 
 class Client:
@@ -123,13 +123,11 @@ class Client:
             raise
 
     def _objection(self, connection: SecureConnection) -> str:
-        """Why the other end is not this party's server; "" if it is. A role tells only if parties lack it."""
+        """Why the other end is not this party's server; "" if it is. Parties and ranks may have the server's role."""
         peer = connection.peer
         if denial := self._guard.denial(peer, ["join"]):
             return denial.sentence
-        policy = self._guard.policy
-        is_named = peer.party == _SERVER or policy.join == (f"party:{peer.party}",)
-        if is_named or not policy.allows(self._guard.identity, "join"):
+        if peer.party == _SERVER or self._guard.policy.join == (f"party:{peer.party}",):
             return ""
         return (
             f"it is {peer}, wanted party {_SERVER!r}; a server of another name needs "

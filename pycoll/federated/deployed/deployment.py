@@ -79,9 +79,10 @@ class Server:
 class Party:
     """A party of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate join` makes one.
 
-    address: "host:port" of the server. identity: a folder of `pycoll keys`, with the role client; by default
-    PYCOLL_IDENTITY. state: a file that keeps its privacy ledger and a codec's residual across restarts, which privacy
-    requires; encrypt: its key. timeout: seconds that it dials in vain before it raises Timeout.
+    address: "host:port" of the server, whose certificate must have the name "server", or the only one under `join` in
+    the party's policy. identity: a folder of `pycoll keys`, with the role client; by default PYCOLL_IDENTITY. state: a
+    file that keeps its privacy ledger and a codec's residual across restarts, which privacy requires; encrypt: its key.
+    timeout: seconds that it dials in vain before it raises Timeout.
 
     budget: it refuses a round that would take its own epsilon at `delta` beyond this; needs `state`. least_noise: it
     refuses a method whose privacy has less noise. See docs/federated-privacy.md.
