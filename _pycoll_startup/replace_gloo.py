@@ -69,6 +69,24 @@ def refuse_earlier_groups() -> None:
         _refuse("Gloo", f"{variable} was set after torch was imported", f"set {variable} before Python starts")
 
 
+def report_groups() -> None:
+    """To be called once, where Gloo is not replaced. Rank 0 of a present or later group on Gloo writes a line."""
+    if not c10d.is_gloo_available() or _gloo_has_tls():
+        return
+    line = f"the traffic of Gloo is not encrypted; {_VARIABLE}=1 encrypts it, and {_VARIABLE}=0 accepts plaintext"
+    configs = getattr(c10d._world, "pg_backend_config", {})
+    if any("gloo" in config and group.rank() == 0 for group, config in list(configs.items())):
+        _say(line)
+    construct = c10d.ProcessGroupGloo.__init__
+
+    def construct_and_report(self: Any, *given: Any, **named: Any) -> None:
+        construct(self, *given, **named)
+        if self.rank() == 0 and not keeps_gloo():
+            _say(line)
+
+    c10d.ProcessGroupGloo.__init__ = construct_and_report
+
+
 def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_backend: Callable[[], object]) -> Any:
     asked, is_first = call.arguments["backend"], call.arguments["group_rank"] == 0
     config = c10d.BackendConfig(asked)

@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from .state import gloo_replaced_by, imports_lazily
+from .state import gloo_replaced_by, imports_lazily, keeps_gloo
+
+_is_encrypted = False  # whether pycoll.init() has made a world that uses TLS
 
 
 @contextmanager
@@ -47,6 +49,8 @@ def register() -> None:
             dist.register_rendezvous_handler("mpi", _meet_by_mpi)
     if gloo_replaced_by():
         replace_gloo()
+    if _is_encrypted:
+        _report_gloo()
     if os.environ.get("PYCOLL_CODEC", "").strip():
         _compress()
     if os.environ.get("PYCOLL_DDP_CODEC", "").strip():
@@ -72,6 +76,21 @@ def secure_gloo() -> None:
 
         refuse_earlier_groups()
         replace_gloo()
+
+
+def note_encryption() -> None:
+    """pycoll encrypts its own traffic, so a process group on Gloo gets a line, unless the user has asked to keep it."""
+    global _is_encrypted
+    _is_encrypted = not (gloo_replaced_by() or keeps_gloo())
+    if _is_encrypted and (dist := sys.modules.get("torch.distributed")) and dist.is_available():
+        _report_gloo()
+
+
+@functools.cache
+def _report_gloo() -> None:
+    from .replace_gloo import report_groups
+
+    report_groups()
 
 
 @functools.cache

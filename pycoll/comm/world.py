@@ -13,6 +13,8 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Literal, overload
 
+from _pycoll_startup.torch import note_encryption
+
 from ..base.arguments import check_name
 from ..base.logger import log, set_rank
 from ..errors import Error, InvalidArgument
@@ -22,6 +24,7 @@ from ..runtime.bootstrap.mpi_link import mpi_link
 from ..runtime.bootstrap.redirect import UnderWay
 from ..runtime.bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
 from ..runtime.bootstrap.store_rendezvous import at_default_store, at_environments_store
+from ..runtime.bootstrap.tcp_link import is_encrypted
 from ..runtime.bootstrap.tcp_rendezvous import TcpRendezvous
 from ..runtime.environment import ancestors, conflicts, launcher, variables
 from ..runtime.environment.job import BY_RANK, Job, find_job, job_at, launchers_id
@@ -213,6 +216,8 @@ def _init(
                 settings = replace(settings, key=settings.key.with_secret_of(Key()))
             _world = _meet_at_rank_0(job_at(rank, size, address), settings, wait)
         set_rank(_world.world_rank(_world.rank))
+        if is_encrypted(_world._roster.tcp_link):
+            note_encryption()
         if _world.rank == 0 and not settings.join and any(_world._node_of):
             from ..runtime.environment.mpi_fallback import warn_of_slow_network  # Other ranks start without it.
 

@@ -2,13 +2,14 @@
 
 import hashlib
 import hmac
+import io
 import os
 import socket
 import stat
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, redirect_stderr
 from pathlib import Path
 
 import pytest
@@ -103,6 +104,35 @@ def test_packets_show_nothing(start, key_file):
     prepare(start)
     run_on_hosts((0, 0, 1), body)
     assert stat.S_IMODE(key_file.stat().st_mode) == 0o600
+
+
+def before_gloo():
+    by_hand()
+    os.environ["MASTER_PORT"] = str(int(os.environ["MASTER_PORT"]) + 1)
+    return beside_gloo()
+
+
+@on_hosts
+@pytest.mark.parametrize(
+    ("start", "variables", "is_told"),
+    [
+        (beside_gloo, {}, True),
+        (before_gloo, {}, True),
+        (by_torch, {}, False),
+        (beside_gloo, {"PYCOLL_REPLACE_GLOO": "0"}, False),
+        (beside_gloo, {"PYCOLL_SECURE": "0"}, False),
+    ],
+)
+def test_a_scripts_own_gloo_group_gets_one_line(start, variables, is_told):
+    def body(rank):
+        os.environ.pop("PYCOLL_REPLACE_GLOO", None)
+        os.environ.update(variables)
+        with redirect_stderr(io.StringIO()) as said:
+            start().barrier()
+        assert said.getvalue().count("the traffic of Gloo is not encrypted") == (is_told and rank == 0)
+
+    prepare(by_torch)
+    run_on_hosts((0, 1), body)
 
 
 @on_hosts
