@@ -71,7 +71,8 @@ class GradientAveraging(Strategy):
     # The hook.
 
     def on_gradient(self, parameter: torch.Tensor) -> None:
-        self.choose_buckets()
+        if self._codec or self._unused:
+            self.choose_buckets()
         is_final = not (self._codec and self._codec.clips("before"))  # That needs the norm of all gradients.
         if self._buckets.receive(parameter, is_final=is_final) and is_final:
             while self._buckets.is_next_full:

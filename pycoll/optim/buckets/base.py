@@ -56,7 +56,7 @@ class Entry:
         if grad is not self.view:
             if grad.dtype != self.view.dtype or grad.shape != self.view.shape or grad.is_cuda != self.view.is_cuda:
                 raise recast_error(self.name)
-            self.view.copy_(self.dense(grad.detach()))
+            self.view.copy_(self.dense(grad.detach()) if grad.requires_grad or grad.is_sparse else grad)
             if grad.is_cuda and not grad.is_sparse:
                 grad.record_stream(torch.cuda.current_stream(grad.device))  # of another one, maybe; it is gone now
             self.parameter.grad = self.view
@@ -80,8 +80,8 @@ class Arrivals:
         self._streams: dict[Any, None] = {}
 
     def note(self, entry: Entry) -> None:
-        if entry.parameter.is_cuda:
-            self._streams[torch.cuda.current_stream(entry.parameter.device)] = None
+        """For a parameter on a GPU."""
+        self._streams[torch.cuda.current_stream(entry.parameter.device)] = None
 
     def join(self) -> None:
         """What the current stream is given from now on comes behind them all."""
@@ -128,8 +128,10 @@ class BucketBase:
         """Raises if somebody has changed gradients since: some may have been averaged then, and others not."""
         if self.waiting < len(self.entries) and self._memory._version != self._version:
             raise self.changed()
-        if self.has_peers and any(entry.ready and self._is_replaced(entry) for entry in self.entries):
-            raise self.changed()
+        for entry in self.entries if self.has_peers else ():
+            is_in_place = entry.parameter.grad is entry.view and entry.view.data_ptr() == entry.address
+            if entry.ready and not is_in_place and self._is_replaced(entry):
+                raise self.changed()
 
     def _is_replaced(self, entry: Entry) -> bool:
         """Whether the optimizer would step with another tensor than the mean. None and zeros only cancel a step."""

@@ -74,7 +74,8 @@ class BucketQueue(Generic[AnyBucket]):
         if self._keeps and is_final:
             bucket.hold(entry)
         bucket.receive(entry)
-        bucket.arrivals.note(entry)
+        if parameter.is_cuda:
+            bucket.arrivals.note(entry)
         return True
 
     @property
