@@ -22,7 +22,7 @@ from ..training.state.equal_tensors import digest_of, is_plain
 from .broadcast import broadcast_tensors
 from .buckets import Named
 from .local.shards import is_dtensor, local
-from .parameters.untrained import IGNORED, Entry, find_untrained
+from .parameters.untrained import IGNORED, Entry, Layer, find_untrained, late_buffers
 
 #: Does collective work on the optimizer's communicator, again if a rank is lost in it, and returns its result.
 Repeat = Callable[[Callable[[Communicator], Any]], Any]
@@ -39,6 +39,7 @@ class SharedModel:
     def __init__(self, who: str) -> None:
         self._who, self._checks = who, on_divergence() != "off"
         self._entries: dict[str, Entry] = {}
+        self._layers: dict[str, Layer] = {}
         self._meshes: list[object] = []
         self._at_start: dict[str, _Contents] = {}
         self._kept: list[tuple[Entry, torch.Tensor]] = []
@@ -51,7 +52,7 @@ class SharedModel:
         self, comm: Communicator, trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor], root: int = 0
     ) -> None:
         """Finds the model of the `given` parameters, and overwrites the rest of it with rank `root`'s. Collective."""
-        self._entries = find_untrained(trained, given)
+        self._entries, self._layers = find_untrained(trained, given)
         self._meshes = list({getattr(each, "device_mesh", None) for each in given})
         own, differing = self._compare(comm, self._entries)
         keys = [key for key in differing if not self._entries[key].trainable]
@@ -60,7 +61,6 @@ class SharedModel:
         self._send(comm, [key for key in keys if self._entries[key].is_buffer], root)
         self._at_start = own | {key: differing[key][root] for key in keys}
         self.restart()
-        self._is_due = bool(own)
 
     def restart(self) -> None:
         """Makes the next step a first one, as it is for a newcomer."""
@@ -69,13 +69,13 @@ class SharedModel:
 
     def buffers(self) -> Iterator[Named]:
         """Those that should be equal between steps, for the replica check."""
-        for key, entry in sorted(self._entries.items()):
+        for key, entry in sorted(self._with_late_buffers().items()):
             if entry.is_shared and not entry.is_only_written and (memory := self._memory(entry)) is not None:
                 yield key, memory
 
     def note_mismatch(self) -> None:
         """The replica check has told all ranks that something may differ."""
-        self._is_due |= bool(self._entries)
+        self._is_due = True
 
     def end_step(self, repeat: Repeat) -> None:
         """Broadcasts the buffers that training changes. Collective.
@@ -117,11 +117,15 @@ class SharedModel:
             for entry, values in present:
                 self._write(entry, values)
 
+    def _with_late_buffers(self) -> dict[str, Entry]:
+        return self._entries | late_buffers(self._layers)
+
     def _copies(self, entries: Iterable[Entry]) -> list[tuple[Entry, torch.Tensor]]:
         return [(entry, memory.clone()) for entry in entries if (memory := self._memory(entry)) is not None]
 
     def _share(self, repeat: Repeat, *, with_statistics: bool) -> None:
         def work(comm: Communicator) -> Any:
+            self._entries = self._with_late_buffers()
             keys = [key for key, entry in self._entries.items() if entry.is_shared or self._is_first]
             own, differing = self._compare(comm, keys, with_statistics=with_statistics)
             self._send(comm, [key for key in differing if self._entries[key].is_shared])

@@ -151,6 +151,36 @@ def test_buffers_that_come_to_matter_later_follow_rank_0():
     run_group(2, body)
 
 
+class Projection(nn.Module):
+    """It draws its buffers in its forward pass number `first`."""
+
+    def __init__(self, first):
+        super().__init__()
+        self.wait = first
+
+    def forward(self, x):
+        self.wait -= 1
+        if self.wait == -1:
+            self.register_buffer("matrix", torch.randn(4, 4))
+            self.register_buffer("own", torch.randn(4))
+        return x @ self.matrix if self.wait < 0 else x
+
+
+@pytest.mark.parametrize(("first", "steps"), [(0, 2), (3, 40)])
+def test_a_buffer_that_a_forward_pass_registers_follows_rank_0(first, steps):
+    def body(comm):
+        for wrap in DistributedOptimizer, ShardedOptimizer, LOCAL[0], pycoll.PSOptimizer:
+            torch.manual_seed(comm.rank)
+            model = nn.Sequential(Projection(first), nn.Linear(4, 1))
+            model._ddp_params_and_buffers_to_ignore = ["0.own"]
+            optimizer = wrap(torch.optim.SGD(model.parameters(), 0.01), model.named_parameters(), comm)
+            train(comm, model, [optimizer], steps)
+            assert differing(comm, model) == {"0.own"}
+            optimizer.close()
+
+    run_group(2, body)
+
+
 def test_constant_buffers_and_statistics_cost_a_step_nothing():
     def body(comm):
         sent = []

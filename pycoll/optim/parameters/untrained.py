@@ -6,6 +6,7 @@ import weakref
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
 
 import torch
 
@@ -13,6 +14,8 @@ from ...training.state.modules import holders_of, members_of, outermost
 
 #: A module's list of the names that DistributedDataParallel leaves to each rank.
 IGNORED = "_ddp_params_and_buffers_to_ignore"
+
+Value = TypeVar("Value")
 
 
 @dataclass(frozen=True)
@@ -49,8 +52,30 @@ class Entry:
         return self.is_running and getattr(self.module(), "training", False)
 
 
-def find_untrained(trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor]) -> dict[str, Entry]:
-    """The entries of the modules around the `given` parameters, without those of given parameters that are trained.
+class Layer(NamedTuple):
+    """A module of those that the ranks train together. known: its buffers when it was found, and ignored names."""
+
+    path: str
+    module: weakref.ref[torch.nn.Module]
+    known: frozenset[str]
+
+
+def late_buffers(layers: dict[str, Layer]) -> dict[str, Entry]:
+    """Those that have been registered since the layers were found, for example in a forward pass."""
+    return {
+        key + attribute: Entry(_join(path, attribute), ref, attribute, True, frozenset())
+        for key, (path, ref, known) in layers.items()
+        if (module := ref()) is not None
+        for attribute, _ in members_of(module, "_buffers")
+        if attribute not in known
+    }
+
+
+def find_untrained(
+    trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor]
+) -> tuple[dict[str, Entry], dict[str, Layer]]:
+    """The entries of the modules around the `given` parameters, without those of given parameters that are trained,
+    and the layers among these modules.
 
     A key is the way from a given parameter to the entry. So it is the same on a rank that has a further module around
     its model, as torch.compile makes one.
@@ -72,19 +97,34 @@ def find_untrained(trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor
                     own = frozenset([id(tensor)] if not is_buffer and tensor.requires_grad else [])
                     yield Entry(name, weakref.ref(module), attribute, is_buffer, trainable or own)
 
-    found: list[tuple[str, Entry]] = []
+    found: list[tuple[str, str, Entry]] = []
+    layers: list[tuple[str, str, Layer]] = []
+
+    def add(key: str, module: torch.nn.Module, trainable: frozenset[int]) -> None:
+        found.extend((key + entry.attribute, entry.name, entry) for entry in entries_of(module, trainable))
+        if not trainable:
+            path = paths.get(id(module), "")
+            known = {name for name, _ in members_of(module, "_buffers")}
+            known |= {name.rpartition(".")[2] for name in ignored if name.rpartition(".")[0] == path}
+            layers.append((key, _join(path, ""), Layer(path, weakref.ref(module), frozenset(known))))
+
     for holder in holders:
         start = min((numbers[id(each)], name) for name, each in holder.named_parameters() if id(each) in numbers)
-        found += [(f"{start} {entry.attribute}", entry) for entry in entries_of(holder, frozenset())]
+        add(f"{start} ", holder, frozenset())
         for name, layer in members_of(holder, "_modules"):
             if layer is not None and id(layer) not in holder_ids:
                 trainable = frozenset(id(each) for each in layer.parameters() if each.requires_grad)
                 for path, module in layer.named_modules(prefix=name):
-                    found += [(f"{start} {path}.{entry.attribute}", entry) for entry in entries_of(module, trainable)]
-    counts = Counter(key for key, _ in found)  # Layers with a tied weight differ only in their paths.
-    found = [(key if counts[key] == 1 else f"{key} {entry.name}", entry) for key, entry in found]
-    counts = Counter(key for key, _ in found)  # Ranks could not tell two like modules around one layer apart.
-    return {key: entry for key, entry in found if counts[key] == 1}
+                    add(f"{start} {path}.", module, trainable)
+    return _by_key(found), _by_key(layers)
+
+
+def _by_key(found: list[tuple[str, str, Value]]) -> dict[str, Value]:
+    """found: keys, each with a name in the model and a value."""
+    counts = Counter(key for key, _, _ in found)  # Layers with a tied weight differ only in their paths.
+    keyed = [(key if counts[key] == 1 else f"{key} {name}", value) for key, name, value in found]
+    counts = Counter(key for key, _ in keyed)  # Ranks could not tell two like modules around one layer apart.
+    return {key: value for key, value in keyed if counts[key] == 1}
 
 
 def _join(path: str, name: str) -> str:
