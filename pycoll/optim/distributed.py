@@ -65,7 +65,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     batch, except for the order of summation. For uneven shares, scale each rank's sum by ranks / samples in total.
 
     Construction is collective: it checks that ranks have the same model, then broadcasts rank 0's parameters, frozen
-    layers, buffers and optimizer state. Buffers that training changes follow rank 0's, except running statistics.
+    layers, buffers and optimizer state. Buffers that training changes follow rank 0's.
 
     Like any ``torch.optim.Optimizer``, it supports learning-rate schedulers, ``state_dict`` and closures. The wrapped
     optimizer is ``optimizer.optimizer``. Clipping (:meth:`clip_grad_norm_`, or torch's functions) and

@@ -43,7 +43,7 @@ class Group:
     def __init__(self, owner: Owner, comm: Communicator, named: list[Named], recovery: StepRecovery | None) -> None:
         self.who, self.comm, self.recovery = type(owner).__name__, comm, recovery
         self._owner: Owner = weakref.proxy(owner)  # Dropping the last reference to an optimizer closes it.
-        self.model = SharedModel(self.who)
+        self.model = SharedModel(self.who, shares_statistics=True)
         self._checksums = Checksums()
         self.doubt_weights()  # A script may load them on one rank before the first step.
         self._options = OptionWatch(self.who, comm, owner.optimizer, self._checksums)
@@ -84,9 +84,11 @@ class Group:
         if self.recovery:
             self.recovery.begin_average(self.comm)
         self._options.count_round(self._owner.own_options)
+        self.model.statistics.post(self.comm)
 
     def end_round(self) -> None:
         """Raises MismatchError on all ranks if their options differ."""
+        self.model.statistics.wait()
         self._options.wait()
         if self.recovery:
             self.recovery.end_average(self.comm)

@@ -1,12 +1,13 @@
 """Keeps a model's buffers and frozen layers equal on all ranks, as DistributedDataParallel does.
 
 All start as rank 0's. The first step compares them, and later the replica check covers the buffers. Only a buffer that
-has been found to differ is broadcast after each step, so a model without one pays nothing.
+has been found to differ, or a running statistic that is being trained, is broadcast in each step, so a model without
+one pays nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ from .broadcast import broadcast_tensors
 from .buckets import Named
 from .local.shards import is_dtensor, local
 from .parameters.untrained import IGNORED, Entry, Layer, find_untrained, late_buffers
+from .running_statistics import RunningStatistics
 
 #: Does collective work on the optimizer's communicator, again if a rank is lost in it, and returns its result.
 Repeat = Callable[[Callable[[Communicator], Any]], Any]
@@ -34,9 +36,13 @@ class _Contents(NamedTuple):
 
 
 class SharedModel:
-    """What only some ranks have, or have in another shape, stays each rank's own."""
+    """What only some ranks have, or have in another shape, stays each rank's own.
 
-    def __init__(self, who: str) -> None:
+    shares_statistics: the owner posts `statistics` in each step. Otherwise a rank keeps its own while it trains them.
+    """
+
+    def __init__(self, who: str, *, shares_statistics: bool = False) -> None:
+        self._shares_statistics = shares_statistics
         self._who, self._checks = who, on_divergence() != "off"
         self._entries: dict[str, Entry] = {}
         self._layers: dict[str, Layer] = {}
@@ -45,6 +51,8 @@ class SharedModel:
         self._kept: list[tuple[Entry, torch.Tensor]] = []
         # These are the same on all ranks.
         self._changing: list[str] = []  # These buffers are broadcast after each step.
+        self._running: set[str] = set()  # These are the keys of `statistics`.
+        self.statistics = RunningStatistics()
         self._suspects: dict[str, _Contents] = {}  # These frozen tensors differed in the first step.
         self._is_due = self._is_first = False
 
@@ -65,12 +73,14 @@ class SharedModel:
     def restart(self) -> None:
         """Makes the next step a first one, as it is for a newcomer."""
         self._changing, self._suspects = [], {}
+        self._running, self.statistics = set(), RunningStatistics()
         self._is_due = self._is_first = True
 
     def buffers(self) -> Iterator[Named]:
         """Those that should be equal between steps, for the replica check."""
         for key, entry in sorted(self._with_late_buffers().items()):
-            if entry.is_shared and not entry.is_only_written and (memory := self._memory(entry)) is not None:
+            is_left_out = key in self._running if self._shares_statistics else entry.is_only_written
+            if entry.is_shared and not is_left_out and (memory := self._memory(entry)) is not None:
                 yield key, memory
 
     def note_mismatch(self) -> None:
@@ -85,7 +95,7 @@ class SharedModel:
         if self._suspects:
             self._check_suspects(repeat)
         if self._is_due:
-            self._share(repeat, with_statistics=False)
+            self._share(repeat, with_statistics=self._shares_statistics)
         elif self._changing:
             repeat(lambda comm: self._send(comm, self._changing))
 
@@ -129,13 +139,22 @@ class SharedModel:
             keys = [key for key, entry in self._entries.items() if entry.is_shared or self._is_first]
             own, differing = self._compare(comm, keys, with_statistics=with_statistics)
             self._send(comm, [key for key in differing if self._entries[key].is_shared])
-            return own, differing
+            return own, differing, self._find_running(comm, own, differing) if self._shares_statistics else set()
 
-        own, differing = repeat(work)
+        own, differing, self._running = repeat(work)
+        self.statistics = RunningStatistics(self._entries[key] for key in sorted(self._running))
         self._suspects |= {key: own[key] for key in differing if self._checks and not self._entries[key].is_shared}
         changing = (key for key in differing if self._entries[key].is_shared and not self._entries[key].is_running)
         self._changing = sorted({*self._changing, *changing} & self._entries.keys())
         self._is_due = self._is_first = False
+
+    def _find_running(self, comm: Communicator, own: dict[str, _Contents], differing: Container[str]) -> set[str]:
+        """The keys of the running statistics that any rank trains, or has trained. Collective."""
+        keys = [key for key in own if own[key].kind and RunningStatistics.takes(self._entries[key])]
+        trained = [
+            key for key in keys if key in self._running or key in differing or self._entries[key].is_only_written
+        ]
+        return set().union(*comm.allgather_object(trained)) if keys else set()
 
     def _check_suspects(self, repeat: Repeat) -> None:
         """Raises for a tensor that some rank still has as it was at the start, and that no rank trains or updates."""

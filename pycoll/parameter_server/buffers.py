@@ -14,7 +14,7 @@ class Buffers(SharedModel):
     """Those of the model's modules, and the tensors that the program has `given`. Keys are the same on all ranks."""
 
     def __init__(self, given: Sequence[torch.Tensor]) -> None:
-        super().__init__("ParameterServer")
+        super().__init__("ParameterServer", shares_statistics=True)
         self._given = {str(i): tensor for i, tensor in enumerate(given)}
         self._versions_at_start: dict[str, int] = {}
 

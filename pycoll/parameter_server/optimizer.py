@@ -156,6 +156,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
             self._steps += 1
             if self._steps % INTERVAL == 0:  # Training may have begun to change another buffer.
                 self.server._buffers.note_mismatch()
+            self.server._buffers.statistics.post(workers)
+            self.server._buffers.statistics.wait()
             self.server._buffers.end_step(lambda work: work(workers))
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:

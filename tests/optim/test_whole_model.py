@@ -78,15 +78,28 @@ def differing(comm, model):
 
 
 def test_training_equals_that_of_ddp():
+    def run(comm, model, norm, optimizer):
+        """It evaluates after training, and again after training on with fixed statistics."""
+        outputs = []
+        for trains_statistics in True, False:
+            model.train()
+            norm.train(trains_statistics)
+            train(comm, model, [optimizer], 3)
+            with torch.no_grad():
+                outputs.append(model.eval()(torch.ones(8, 4)))
+        return outputs
+
     def body(comm):
         wanted = Model(comm.rank)
         wanted.mask = wanted.mask.contiguous()
-        train(comm, nn.parallel.DistributedDataParallel(wanted), [sgd(wanted)], 4)
-        for wrap in AVERAGING:
+        ddp = nn.parallel.DistributedDataParallel(wanted)
+        outputs = run(comm, ddp, wanted.norm, sgd(wanted))
+        for wrap in *AVERAGING, pycoll.PSOptimizer:
             model = Model(comm.rank)
-            train(comm, model, [optimizer := wrap(sgd(model), None, comm)], 4)
-            assert differing(comm, model) == {"norm.running_mean", "norm.running_var"}
-            torch.testing.assert_close(model.state_dict(), model.state_dict() if comm.rank else wanted.state_dict())
+            optimizer = wrap(sgd(model), model.named_parameters(), comm)
+            torch.testing.assert_close(run(comm, model, model.norm, optimizer), outputs)
+            assert not differing(comm, model)
+            torch.testing.assert_close(model.state_dict(), wanted.state_dict())
             optimizer.close()
 
     run_group(2, body, backend="pycoll")
@@ -181,10 +194,11 @@ def test_a_buffer_that_a_forward_pass_registers_follows_rank_0(first, steps):
     run_group(2, body)
 
 
-def test_constant_buffers_and_statistics_cost_a_step_nothing():
+def test_constant_buffers_and_fixed_statistics_cost_a_step_nothing():
     def body(comm):
         sent = []
         for model in Model(0, first=99), nn.ModuleDict({"norm": nn.LayerNorm(4), "head": nn.Linear(4, 1)}):
+            model.norm.eval()
             run = model if isinstance(model, Model) else nn.Sequential(*model.values())
             train(comm, run, [optimizer := DistributedOptimizer(sgd(model), None, comm)], 1)
             before = optimizer.stats()["wire_bytes"]
@@ -261,7 +275,9 @@ def test_buffers_follow_the_first_survivor(wrap):
         if rank.rank == 0:
             os.kill(os.getpid(), signal.SIGKILL)
         train(rank, model, [optimizer], 4)
-        assert differing(comm.shrink(), model) == {"norm.running_mean", "norm.running_var"}
+        assert differing(comm.shrink(), model) == (
+            {"norm.running_mean", "norm.running_var"} if wrap in LOCAL else set()
+        )
         optimizer.close()
 
     run_group(3, body, killed=[0])

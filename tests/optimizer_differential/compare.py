@@ -17,12 +17,10 @@ def differences(script, results, wanted):
     for rank, got in enumerate(results):
         own = wanted[max(rank - first, 0)]
         own = {name: x for name, x in own.items() if rank >= first or not name.startswith("the norm")}
-        statistics = [name for name in own if is_statistic(name)]
+        statistics = [name for name in own if is_statistic(name) and script.wrapper == "LocalSGD"]
         for name, error in _errors(script, got, own, own.keys() - statistics):
             yield f"rank {rank}: {name} is off by {error:.2g}"
-        # A parameter server hands back those of the worker that pushed last.
-        candidates = wanted if script.wrapper == "PSOptimizer" else wanted[:1]
-        if rank == 0 and all(_errors(script, got, each, statistics) for each in candidates):
+        if rank == 0 and _errors(script, got, wanted[0], statistics):
             yield "rank 0 has other running statistics"
 
 

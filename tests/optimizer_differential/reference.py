@@ -56,5 +56,5 @@ def _average_weights_and_share_buffers(replicas, averages):
             parameter.copy_(mean)
     for replica in replicas[1:]:
         for name, buffer in replica.model.named_buffers():
-            if not is_statistic(name):  # Training does not read these, so only rank 0's matter.
+            if not (averages and is_statistic(name)):  # Local steps do not read these, so only rank 0's matter.
                 buffer.copy_(replicas[0].model.get_buffer(name))

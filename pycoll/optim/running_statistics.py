@@ -1,0 +1,43 @@
+"""Broadcasts the running statistics of BatchNorm and its kin in each step, as DistributedDataParallel does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+from ..comm import Communicator
+from .parameters.untrained import Entry
+
+
+class RunningStatistics:
+    """Sends rank 0's in one flat message. They are vectors whose lengths are the same on all ranks."""
+
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        # Asking a module for an attribute would cost more than all the rest.
+        self._places = [(vars(entry.module())["_buffers"], entry.attribute) for entry in entries]
+        self._under_way: tuple[Any, torch.Tensor, list[torch.Tensor]] | None = None
+
+    @staticmethod
+    def takes(entry: Entry) -> bool:
+        tensor = entry.tensor
+        if tensor is None or type(tensor) is not torch.Tensor:
+            return False
+        return entry.is_shared and entry.is_running and tensor.is_floating_point() and tensor.dim() == 1
+
+    def post(self, comm: Communicator) -> None:
+        """Starts the broadcast. Collective, and in order with the communicator's others."""
+        tensors = [tensor for buffers, name in self._places if (tensor := buffers[name]) is not None]
+        if tensors:
+            flat = torch.cat(tensors)
+            self._under_way = comm.broadcast(flat, 0, wait=False), flat, tensors if comm.rank else []
+
+    def wait(self) -> None:
+        """Ends what post() has started, if anything."""
+        if self._under_way:
+            (work, flat, tensors), self._under_way = self._under_way, None
+            work.wait()
+            if tensors:  # Autograd is not told, since a graph that the script has retained may have saved them.
+                parts = flat.split_with_sizes(list(map(torch.Tensor.numel, tensors)))
+                torch._foreach_copy_([tensor.data for tensor in tensors], parts)
