@@ -17,11 +17,25 @@ class Buffers(SharedModel):
         super().__init__("ParameterServer", shares_statistics=True)
         self._given = {str(i): tensor for i, tensor in enumerate(given)}
         self._versions_at_start: dict[str, int] = {}
+        self._seen: dict[str, object] = {}
+        self._changed: set[str] = set()
 
     def start(self, comm: Communicator, served: Sequence[torch.Tensor], named: Sequence[torch.Tensor]) -> None:
         """Gives all ranks rank 0's buffers and frozen layers. Collective."""
         self.broadcast(comm, served, named)
-        self._versions_at_start = self._versions()
+        self._versions_at_start, self._seen = self._versions(), dict(self._at_start)
+
+    def keeps_changing(self) -> str | None:
+        """The name of a buffer that training reads, and that has changed before this call and before the last one.
+
+        A single change may be the loading of a checkpoint.
+        """
+        entries = {key: entry for key, entry in self._with_late_buffers().items() if entry.is_shared}
+        seen, self._seen = self._seen, {key: self._contents(entry) for key, entry in entries.items()}
+        before, self._changed = self._changed, {key for key in entries if self._seen[key] != seen.get(key)}
+        return min(
+            (entries[key].name for key in before & self._changed if not entries[key].is_only_written), default=None
+        )
 
     def loaded(self) -> dict[str, torch.Tensor]:
         """The frozen parameters that no server holds, and that the script has written to since the start."""

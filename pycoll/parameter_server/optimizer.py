@@ -15,6 +15,7 @@ from ..optim.buckets import Named
 from ..optim.checks.bypass import BypassWatch
 from ..optim.parameters import check_none_added
 from ..optim.parameters.hooks import GradientHooks
+from ..optim.parameters.untrained import IGNORED
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
 from ..runtime.messages.agreement import agreement
@@ -84,7 +85,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._rank, self._first = comm.rank, min(settings.workers)
         self._has_residuals = bool(settings.codec)  # Nothing else of the state differs from worker to worker.
         self._continues = settings.on_failure == "continue"
-        takes_means = settings.mode.averages and len(settings.workers) > 1
+        self._takes_means = takes_means = settings.mode.averages and len(settings.workers) > 1
         self._workers = None
         if self._has_residuals or (takes_means and not self._continues):
             self._workers = comm.split(0 if self.is_worker else None)
@@ -147,18 +148,26 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._pending = pending
         if not self._delay:
             self._await_pull()
+        if self._takes_means:
             self._share_buffers()
         return loss
 
     def _share_buffers(self) -> None:
         """Where workers step together, the first one's buffers hold for all, as under DistributedOptimizer."""
-        if (workers := self._workers) and workers.size > 1 and self.server.mode.averages and not self._continues:
-            self._steps += 1
-            if self._steps % INTERVAL == 0:  # Training may have begun to change another buffer.
-                self.server._buffers.note_mismatch()
-            self.server._buffers.statistics.post(workers)
-            self.server._buffers.statistics.wait()
-            self.server._buffers.end_step(lambda work: work(workers))
+        self._steps += 1
+        buffers, is_due = self.server._buffers, self._steps % INTERVAL == 0  # Training may change other buffers now.
+        if (workers := self._workers) and not self._continues:
+            if is_due:
+                buffers.note_mismatch()
+            buffers.statistics.post(workers)
+            buffers.statistics.wait()
+            buffers.end_step(lambda work: work(workers))
+        elif (is_due or self._steps <= 2) and (name := buffers.keeps_changing()):
+            raise InvalidArgument(
+                f"PSOptimizer: training changes buffer '{name}', which the workers of mode \"sync\" cannot share with "
+                f'on_failure="continue"; use DistributedOptimizer, or list it in the model\'s {IGNORED} if each '
+                "worker may have its own"
+            )
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
         if self._continues or not self._workers:

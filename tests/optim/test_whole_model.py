@@ -283,6 +283,30 @@ def test_buffers_follow_the_first_survivor(wrap):
     run_group(3, body, killed=[0])
 
 
+def test_workers_with_a_delay_share_their_buffers():
+    def body(comm):
+        model = Model(comm.rank)
+        with pycoll.PSOptimizer(sgd(model), model.named_parameters(), comm, delay=1) as optimizer:
+            train(comm, model, [optimizer], 3)
+            assert not differing(comm, model) & dict(model.named_buffers()).keys()
+
+    run_group(2, body)
+
+
+def test_workers_that_survive_failures_refuse_a_buffer_that_training_changes_and_reads():
+    def body(comm):
+        model = Model(comm.rank, first=99)
+        with pycoll.PSOptimizer(sgd(model), model.named_parameters(), comm, on_failure="continue") as optimizer:
+            model.load_state_dict(Model(2).state_dict())
+            train(comm, model, [optimizer], 3)
+        model = Model(comm.rank)
+        optimizer = pycoll.PSOptimizer(sgd(model), model.named_parameters(), comm, on_failure="continue")
+        with optimizer, pytest.raises(pycoll.InvalidArgument, match=r"'center\.mean'.* use DistributedOptimizer"):
+            train(comm, model, [optimizer], 2)
+
+    run_group(2, body)
+
+
 def test_workers_of_a_synchronous_server_train_with_the_first_ones_buffers():
     def body(comm):
         wanted, model = Model(comm.rank), Model(comm.rank)
