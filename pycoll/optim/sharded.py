@@ -168,7 +168,7 @@ class ShardedOptimizer(DividedOptimizer):
         if self._buckets.is_averaged:
             self._codecs.compressor.discard_step()
         self.optimizer.zero_grad(set_to_none=set_to_none)
-        self._used, self._zeroes = set() if set_to_none else self._used, not set_to_none
+        self._note_zero_grad(self._parameters.known, set_to_none=set_to_none)
         self._buckets.is_averaged = False
         self._forget()
 

@@ -26,12 +26,13 @@ def test_sharded(start, case):
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_an_unused_parameter_is_stepped_as_in_one_process(set_to_none):
+@pytest.mark.parametrize("by", ["optimizer", "model"])
+def test_an_unused_parameter_is_stepped_as_in_one_process(by, set_to_none):
     def train(wrap):
         weights = [torch.nn.Parameter(torch.ones(3)) for _ in range(4)]
         optimizer = wrap(torch.optim.SGD(weights, 0.125, momentum=0.5, weight_decay=0.25))
         for step in range(3):
-            optimizer.zero_grad(set_to_none)
+            (optimizer if by == "optimizer" else torch.nn.ParameterList(weights)).zero_grad(set_to_none)
             sum(weights[: 1 if step else 3]).sum().backward()
             optimizer.step()
             weights[2].requires_grad_(False).grad = None

@@ -90,7 +90,7 @@ def _hook(owner: weakref.ref[Owner], call: Callable[[Any, torch.Tensor], None]) 
     return on_gradient
 
 
-def _owners_of(parameters: list[torch.Tensor]) -> dict[Owner, list[torch.Tensor]]:
+def owners_of(parameters: list[torch.Tensor]) -> dict[Owner, list[torch.Tensor]]:
     """With their parameters among these, in the order of the first ones, which is the same on all ranks."""
     found: dict[Owner, list[torch.Tensor]] = {}
     for parameter in parameters:
@@ -101,7 +101,7 @@ def _owners_of(parameters: list[torch.Tensor]) -> dict[Owner, list[torch.Tensor]
 
 def _before_clipping(parameters: list[torch.Tensor]) -> Callable[[], None]:
     spent = []
-    for owner, own in _owners_of(parameters).items():
+    for owner, own in owners_of(parameters).items():
         if owner._hooks.are_spent():
             spent.append(owner)
         else:
@@ -115,7 +115,7 @@ def _before_clipping(parameters: list[torch.Tensor]) -> Callable[[], None]:
 
 
 def _before_clipping_by_norm(parameters: list[torch.Tensor]) -> None:
-    for owner in _owners_of(parameters):
+    for owner in owners_of(parameters):
         if not (owner._is_synchronized() or owner._hooks.are_spent()):
             raise InvalidArgument(
                 f"clip_grads_with_norm_: the norm was computed before {type(owner).__name__} had averaged the "
@@ -124,5 +124,5 @@ def _before_clipping_by_norm(parameters: list[torch.Tensor]) -> None:
 
 
 def _before_unscaling(parameters: list[torch.Tensor]) -> None:
-    for owner in _owners_of(parameters):
+    for owner in owners_of(parameters):
         owner._before_unscaling()

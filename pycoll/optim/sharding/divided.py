@@ -17,6 +17,7 @@ from ...errors import Error
 from ...runtime.membership.backup import Kept
 from ...runtime.membership.confirmation import confirm
 from ...runtime.membership.replicas import keepers
+from ...runtime.torch_internals.zero_grad import watch_zero_grad
 from ...training.gradients.auto.auto_codec import read_choice
 from ...training.gradients.auto.link_probe import Workload
 from ...training.gradients.compressor import read_entry
@@ -29,6 +30,7 @@ from ..buckets.timing import BucketTiming
 from ..data_parallel import DataParallelOptimizer
 from ..modes import intercept_modes
 from ..parameters import check_none_added
+from ..parameters.hooks import owners_of
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
 from .compressed_bucket import Codecs, CompressedShardedBucket
 from .norm import invariant_norm
@@ -68,7 +70,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._whole = False  # gradients are averages on every rank, not only this rank's pieces
         self._unapplied = False  # pieces have means that they were not updated with
         self._used: set[int] = set()  # ids of the parameters that would still have a gradient in one process
-        self._zeroes = False  # the last zero_grad() has left them zeros, which an optimizer steps with
+        self._zeroed: set[int] = set()  # of those that zero_grad() has left zeros, which an optimizer steps with
         self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
         self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
         self._versions = 0  # of the parameters, as the last step has left them
@@ -79,6 +81,7 @@ class DividedOptimizer(DataParallelOptimizer):
             self._time_by(self._timing)
         self._start()
         intercept_modes(self.optimizer, self._switch_mode)
+        watch_zero_grad(_note_zero_grad)
 
     # Buckets.
 
@@ -121,6 +124,12 @@ class DividedOptimizer(DataParallelOptimizer):
         return self._codecs.store.tensors()
 
     # A step.
+
+    def _note_zero_grad(self, ids: set[int], *, set_to_none: bool) -> None:
+        """zero_grad() of the optimizer or of a module has found no gradients here, since they are None once sent."""
+        if set_to_none:
+            self._used -= ids
+        self._zeroed = (self._zeroed | ids) & self._used
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         if self._buckets.is_averaged and not self._whole:
@@ -170,15 +179,16 @@ class DividedOptimizer(DataParallelOptimizer):
         entries = [entry for bucket in self._buckets for entry in bucket.entries]
         is_edited = self._versions != self._sum_of_versions()
         flags = self._shards.stale, self._overflows(), is_edited, not is_edited
-        zeroed = self._used if self._zeroes else ()
-        own = (each.present or (id(each.parameter) in zeroed and each.parameter.requires_grad) for each in entries)
+        own = (
+            each.present or (id(each.parameter) in self._zeroed and each.parameter.requires_grad) for each in entries
+        )
         present = np.array([*own, *flags], np.uint8)
         self._comm.allreduce(present, "max")
         *somewhere, stale, overflowed, edited, unedited = present.tolist()
         self._overflowed, self._edits_differ = bool(overflowed), bool(edited and unedited)
         for entry, found in zip(entries, somewhere, strict=True):
             entry.present = bool(found)
-        self._used, self._zeroes = {id(entry.parameter) for entry in entries if entry.present}, False
+        self._used, self._zeroed = {id(entry.parameter) for entry in entries if entry.present}, set()
         for bucket in self._buckets:
             bucket.finish()
         for work in [work for bucket in self._buckets for work in bucket.copy_means()]:
@@ -419,6 +429,12 @@ class DividedOptimizer(DataParallelOptimizer):
             its = _states(bucket, parts, number)
             states.update({piece.own: its[piece.own] for piece in bucket.copies})
         self._shards.give(self._shards.groups(), states, copies=True)
+
+
+def _note_zero_grad(module: torch.nn.Module, set_to_none: bool) -> None:
+    for owner, own in owners_of(list(module.parameters())).items():
+        if isinstance(owner, DividedOptimizer):
+            owner._note_zero_grad(set(map(id, own)), set_to_none=set_to_none)
 
 
 def _states(bucket: ShardedBucket, parts: dict[int, list[Part]], number: dict[int, int]) -> dict[torch.Tensor, State]:

@@ -1,0 +1,24 @@
+"""A hook of Module.zero_grad(), which leaves no trace on a parameter without a gradient."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+import torch
+
+from .dynamo import not_traced
+
+
+@functools.cache
+def watch_zero_grad(note: Callable[[torch.nn.Module, bool], None]) -> None:
+    """From now on `note` follows each call, with the module and set_to_none."""
+    plain = torch.nn.Module.zero_grad
+
+    @not_traced
+    @functools.wraps(plain)
+    def zero_grad(self: torch.nn.Module, set_to_none: bool = True) -> None:
+        plain(self, set_to_none)
+        note(self, set_to_none)
+
+    torch.nn.Module.zero_grad = zero_grad  # type: ignore[method-assign]
