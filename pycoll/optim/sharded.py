@@ -106,7 +106,9 @@ class ShardedOptimizer(DividedOptimizer):
                 gradients = drop_auto_in_shared_memory(gradients, comm)
             self._codecs = Codecs(gradients, weights)
             check_name("ShardedOptimizer", "split", split, ("auto", "elements", "parameters"))
+            if_unknown = None
             if split == "auto":
+                if_unknown = ', or pass split="parameters" if you know that it does not'
                 split = "elements" if is_elementwise(optimizer) else "parameters"
             self._split, self._shards_gradients = split, bool(shard_gradients)
             facts.update(split=split, shard_gradients=self._shards_gradients)
@@ -119,7 +121,7 @@ class ShardedOptimizer(DividedOptimizer):
             if (
                 comm.size > 1 or self.goes_on or isinstance(optimizer, torch.optim.LBFGS)
             ):  # Ranks may join a single one.
-                check_separable("ShardedOptimizer", optimizer)
+                check_separable("ShardedOptimizer", optimizer, "use DistributedOptimizer", if_unknown)
                 if split == "elements":
                     check_elementwise("ShardedOptimizer", optimizer)
         self._shards = Shards(optimizer)

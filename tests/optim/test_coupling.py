@@ -42,6 +42,25 @@ class Sign(torch.optim.SGD):
         return super().step(closure)
 
 
+class Noisy(torch.optim.SGD):
+    def step(self, closure=None):
+        for parameter in (p for group in self.param_groups for p in group["params"]):
+            parameter.data.add_(torch.randn_like(parameter))
+
+
+class NeedsSetUp(torch.optim.SGD):
+    """A trial fails, since it lacks what set_up() adds."""
+
+    def step(self, closure=None):
+        return self.kernels[0](self, closure)
+
+
+def set_up(parameters):
+    optimizer = NeedsSetUp(parameters, lr=0.1)
+    optimizer.kernels = [torch.optim.SGD.step]
+    return optimizer
+
+
 def of_torch(name):
     if not hasattr(torch.optim, name):
         pytest.skip(f"this torch has no {name}")
@@ -83,6 +102,10 @@ def test_an_elementwise_optimizer_of_the_script_s_own_may_be_cut():
     check(Sign, partial(ShardedOptimizer, split="elements"))
 
 
+def test_a_split_vouches_for_an_optimizer_that_no_trial_can_judge():
+    check(set_up, partial(ShardedOptimizer, split="parameters"))
+
+
 def with_options(**options):
     return lambda parameters: Sign([{"params": parameters, **options}])
 
@@ -92,6 +115,8 @@ def with_options(**options):
     ("make", "cause"),
     [
         (partial(Clipped, lr=0), "depending on the others"),
+        (Noisy, "random numbers"),
+        (set_up, "fails in a trial.*kernels"),
         (with_options(d=1e-6), "one step size"),
         (with_options(max_grad_norm=1.0), "norm of all gradients"),
     ],

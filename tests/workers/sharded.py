@@ -360,7 +360,7 @@ def closures_are_evaluated_once():
             closure()
 
     model = Given()
-    optimizer = ShardedOptimizer(Twice(model.parameters(), lr=0.1))
+    optimizer = ShardedOptimizer(Twice(model.parameters(), lr=0.1), split="parameters")
 
     def closure():
         loss = model.loss(0)

@@ -31,8 +31,11 @@ def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
     return type(optimizer) in _ELEMENTWISE
 
 
-def check_separable(who: str, optimizer: torch.optim.Optimizer, remedy: str = "use DistributedOptimizer") -> None:
-    """Raises InvalidArgument if the step of one parameter depends on the others."""
+def check_separable(who: str, optimizer: torch.optim.Optimizer, remedy: str, if_unknown: str | None = "") -> None:
+    """Raises InvalidArgument if the step of one parameter depends on the others.
+
+    if_unknown: follows the remedy where a trial cannot tell. It is None if the script vouches for the optimizer.
+    """
     name, groups = type(optimizer).__name__, optimizer.param_groups
     if is_elementwise(optimizer):
         return
@@ -42,7 +45,11 @@ def check_separable(who: str, optimizer: torch.optim.Optimizer, remedy: str = "u
         cause = "estimates one step size from all parameters"
     elif any(group.get("max_grad_norm") for group in groups):
         cause = "clips by the norm of all gradients (max_grad_norm)"
-    elif _differs(optimizer, [lambda i, x: x if i % 2 else None, lambda i, x: None if i % 2 else x]):
+    elif isinstance(whole := _whole_trial(optimizer), str):
+        if if_unknown is None:
+            return
+        cause, remedy = f"{whole}, so its step of a parameter may depend on the others", remedy + if_unknown
+    elif _differs(optimizer, whole, [lambda i, x: x if i % 2 else None, lambda i, x: None if i % 2 else x]):
         cause = "steps a parameter depending on the others"
     else:
         return
@@ -50,9 +57,11 @@ def check_separable(who: str, optimizer: torch.optim.Optimizer, remedy: str = "u
 
 
 def check_elementwise(who: str, optimizer: torch.optim.Optimizer) -> None:
-    """Raises InvalidArgument if the step of one element depends on the others of its parameter."""
+    """Raises InvalidArgument if a trial shows that the step of one element depends on the others of its parameter."""
     halves: list[Part] = [lambda _, x: x.flatten().chunk(2)[0], lambda _, x: x.flatten().chunk(2)[-1]]
-    if not is_elementwise(optimizer) and _differs(optimizer, halves):
+    if is_elementwise(optimizer) or isinstance(whole := _whole_trial(optimizer), str):
+        return
+    if _differs(optimizer, whole, halves):
         raise InvalidArgument(
             f'{who}: {type(optimizer).__name__} needs whole parameters, which split="elements" cuts; leave split out'
         )
@@ -83,15 +92,17 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, (int, float, str))
 
 
-def _differs(optimizer: torch.optim.Optimizer, parts: list[Part]) -> bool:
-    """Whether a trial ends otherwise if each part has an optimizer of its own. False if it cannot tell, because the
-    optimizer does not run in a trial, or draws random numbers."""
+def _whole_trial(optimizer: torch.optim.Optimizer) -> list[torch.Tensor] | str:
+    """The result of a trial with all tensors, or why there is none to compare with."""
     try:
-        whole = _trial(optimizer, lambda _, x: x)
-        if not _are_close(_trial(optimizer, lambda _, x: x), whole):
-            return False
-    except Exception:
-        return False
+        first, second = (_trial(optimizer, lambda _, x: x) for _ in range(2))
+    except Exception as error:
+        return f"fails in a trial on small tensors ({error!r})"
+    return first if _are_close(second, first) else "ends each trial otherwise, as with random numbers"
+
+
+def _differs(optimizer: torch.optim.Optimizer, whole: list[torch.Tensor], parts: list[Part]) -> bool:
+    """Whether a trial ends otherwise than `whole` if each part has an optimizer of its own."""
     try:
         return not all(
             _are_close(_trial(optimizer, part), [part(*each) for each in enumerate(whole)]) for part in parts
