@@ -16,7 +16,7 @@ OLDEST = {
     CLIPPING: (2, 6),  # torch.nn.utils has get_total_norm.
     "ShardedOptimizer": (2, 5),  # increment_version takes a list.
     STORE: (2, 3),  # A store has check().
-    "DistributedOptimizer": (2, 1),  # Tensors have register_post_accumulate_grad_hook.
+    "DistributedOptimizer": (2, 3),  # Clipping has a decorator, in which it can be patched.
 }
 
 

@@ -22,7 +22,7 @@ from .buckets.queue import BucketQueue
 from .buckets.timing import BucketTiming
 from .group import Group
 from .parameters import check_optimizer
-from .parameters.hooks import GradientHooks
+from .parameters.hooks import GradientHooks, patch_torch
 from .parameters.parameter_set import ParameterSet
 from .recovery import StepRecovery
 from .wrapper import OptimizerWrapper
@@ -44,6 +44,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         self.goes_on = on_failure == "continue"
         check_optimizer(optimizer, DataParallelOptimizer)
         self.optimizer = optimizer
+        patch_torch()
         self._bucket_bytes = check_whole(who, "bucket_bytes", bucket_bytes, 1)
         self._parameters = ParameterSet(optimizer, named_parameters)
         return {

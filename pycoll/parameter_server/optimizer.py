@@ -14,7 +14,7 @@ from ..errors import InvalidArgument
 from ..optim.buckets import Named
 from ..optim.checks.bypass import BypassWatch
 from ..optim.parameters import check_none_added
-from ..optim.parameters.hooks import GradientHooks
+from ..optim.parameters.hooks import GradientHooks, patch_torch
 from ..optim.parameters.untrained import IGNORED
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
@@ -77,6 +77,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
             facts["delay"] = check_whole("PSOptimizer", "delay", delay, 0, 1)
             if isinstance(optimizer, OptimizerWrapper):
                 raise InvalidArgument(f"PSOptimizer: optimizer is a {type(optimizer).__name__} already")
+            patch_torch()
         self.server = ParameterServer(optimizer, named_parameters, comm, **others)
         self.optimizer = optimizer
         self._delay = delay

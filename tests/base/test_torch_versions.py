@@ -28,7 +28,8 @@ def test_a_store_without_check(monkeypatch):
         ("ShardedOptimizer", False, "2.1.2", "2.5"),
         ("ShardedOptimizer", False, "2.10.0a0+git1", None),
         ("DistributedOptimizer", True, "2.5.1", "2.6"),
-        ("DistributedOptimizer", False, "2.1.2", None),
+        ("DistributedOptimizer", False, "2.2.2", "2.3"),
+        ("DistributedOptimizer", False, "2.3.0", None),
         ("DiLoCo", False, "2.1.2", None),
     ],
 )

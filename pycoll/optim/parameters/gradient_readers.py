@@ -28,8 +28,8 @@ def watch_readers(
     with _lock:
         if _watching:
             return
-        _watching = True
         watch_clipping(before_clipping)
         watch_clipping_by_norm(before_clipping_by_norm)
         # If a scaler saw each rank's own gradients, some ranks would skip a step that others make.
         watch_unscaling(before_unscaling)
+        _watching = True

@@ -33,6 +33,11 @@ class Owner(Protocol):
 owners: dict[int, weakref.ref[Owner]] = {}
 
 
+def patch_torch() -> None:
+    """Precedes an owner's GradientHooks. Raises Error if torch's functions that read gradients cannot be patched."""
+    watch_readers(_before_clipping, _before_clipping_by_norm, _before_unscaling)
+
+
 class GradientHooks:
     """Holds neither the optimizer nor the parameters, which must not keep themselves alive through their hooks.
 
@@ -44,7 +49,6 @@ class GradientHooks:
         self._hook = on_gradient and _hook(self._owner, on_gradient)
         self._handles: dict[int, RemovableHandle | None] = {}
         self._spent: list[tuple[weakref.ref[torch.Tensor], int]] = []  # These are gradients and their versions.
-        watch_readers(_before_clipping, _before_clipping_by_norm, _before_unscaling)
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Hooks those of the parameters that have no hook yet."""

@@ -1,7 +1,7 @@
 """All that pycoll monkey-patches in torch, or reads from its stack frames. See docs/torch-patches.md.
 
-A patch checks what it finds. If torch differs, it leaves torch as it is and warns. probes.py tests each one for
-`pycoll doctor`. Importing this package does not import torch.
+A patch checks what it finds. If torch differs, it leaves torch as it is, and raises where a result could be wrong
+without it, or else warns. probes.py tests each one for `pycoll doctor`. Importing this package does not import torch.
 """
 
 from __future__ import annotations
@@ -10,6 +10,15 @@ import functools
 import sys
 
 from ...base.logger import log
+from ...errors import Error
+
+
+def unsupported(action: str, consequence: str) -> Error:
+    """The error for a patch or an inspection that has failed."""
+    return Error(
+        f"cannot {action} in torch {sys.modules['torch'].__version__}, so {consequence}; remove whatever has replaced "
+        "it, or install a torch that pycoll is tested with (see docs/torch-patches.md)"
+    )
 
 
 @functools.cache

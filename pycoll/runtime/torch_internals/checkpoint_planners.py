@@ -18,7 +18,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ...base.logger import level_of_program
-from . import warn_unsupported
+from . import unsupported
 
 #: It marks a dict. In a loaded one it is the only key, and has a tuple of one state for each rank that was read.
 BY_RANK = "pycoll_by_rank"
@@ -60,8 +60,7 @@ def patch_planners(saver: Any, loader: Any) -> None:
     save: Any = getattr(saver, "set_up_planner", None)
     load: Any = getattr(loader, "set_up_planner", None)
     if not save or not load or list(inspect.signature(load).parameters)[1:3] != ["state_dict", "metadata"]:
-        warn_unsupported("patch the checkpoint planners", "torch.distributed.checkpoint will lose residuals")
-        return
+        raise unsupported("patch the checkpoint planners", "torch.distributed.checkpoint would lose residuals")
 
     @functools.wraps(save)
     def set_up_saving(self: Any, state_dict: Any, *args: Any, **kwargs: Any) -> Any:

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from . import warn_unsupported
+from . import unsupported
 
 #: Takes the parameters whose gradients are about to be read. It may return a function to call afterwards.
 Prepare = Callable[[list[torch.Tensor]], Callable[[], None] | None]
@@ -34,7 +34,7 @@ def watch_clipping_by_norm(prepare: Prepare) -> None:
 
 def _watch(name: str, prepare: Prepare) -> None:
     if not _patch(getattr(torch.nn.utils, name), prepare):
-        warn_unsupported(f"patch {name}", "call optimizer.synchronize() before clipping")
+        raise unsupported(f"patch {name}", "clipping would not wait for the averaged gradients")
 
 
 def _patch(decorated: Any, prepare: Prepare) -> bool:

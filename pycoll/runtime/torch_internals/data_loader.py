@@ -6,7 +6,7 @@ import sys
 from types import FrameType
 from typing import Any
 
-from . import warn_unsupported
+from . import unsupported
 
 
 def calling_loader(sampler: object, caller: FrameType) -> Any:
@@ -16,7 +16,7 @@ def calling_loader(sampler: object, caller: FrameType) -> Any:
         return None
     loader = caller.f_locals.get("loader")
     if loader is None:
-        warn_unsupported("inspect the DataLoader", "a resumed run may skip prefetched batches")
+        raise unsupported("inspect the DataLoader", "a resumed run would skip prefetched batches")
     if isinstance(loader, module.DataLoader) and (loader.batch_sampler is sampler or loader.sampler is sampler):
         return loader
     return None

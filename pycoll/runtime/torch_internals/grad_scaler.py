@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from . import warn_unsupported
+from . import unsupported
 
 
 @dataclass
@@ -62,8 +62,7 @@ def watch_unscaling(prepare: Callable[[list[torch.Tensor]], None]) -> None:
     kind = _scaler_class()
     plain = getattr(kind, "unscale_", None)
     if plain is None:
-        warn_unsupported("patch GradScaler.unscale_", "call optimizer.synchronize() before scaler.step()")
-        return
+        raise unsupported("patch GradScaler.unscale_", "ranks would skip different steps")
 
     @functools.wraps(plain)
     def unscale_(self: Any, optimizer: Any) -> None:
@@ -80,12 +79,10 @@ def watch_scalers() -> None:
     with _lock:
         if _watching:
             return
-        _watching = True
         kind, engine = _scaler_class(), torch.autograd.Variable._execution_engine
         has_methods = all(hasattr(kind, name) for name in ("scale", "step", "update"))
         if not (has_methods and hasattr(engine, "queue_callback") and hasattr(torch._C, "_current_graph_task_id")):
-            warn_unsupported("patch GradScaler", "do not combine loss scaling with error feedback")
-            return
+            raise unsupported("patch GradScaler", "residuals would miss changes of the loss scale")
         plain_scale, plain_step, plain_update = kind.scale, kind.step, kind.update
 
         @functools.wraps(plain_scale)
@@ -104,6 +101,7 @@ def watch_scalers() -> None:
             return plain_update(self, *args, **kwargs)
 
         kind.scale, kind.step, kind.update = scale, step, update
+        _watching = True
 
 
 def _marked(scaler: Any, scaled: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Each probe passes with the installed torch and fails with a mock of a changed one. A failed patch warns once."""
+"""Each probe passes with the installed torch and fails with a mock of a changed one. A failed patch raises or warns."""
 
 import logging
 import sys
@@ -11,12 +11,13 @@ from support.launch import run_group
 torch = pytest.importorskip("torch")
 from torch.distributed import distributed_c10d as c10d  # noqa: E402
 
+import pycoll  # noqa: E402
 from pycoll.base.logger import log  # noqa: E402
 from pycoll.cli.doctor import check_patches  # noqa: E402
+from pycoll.optim.parameters import gradient_readers  # noqa: E402
 from pycoll.runtime.torch_internals import (  # noqa: E402
     all_reduce,
     checkpoint_planners,
-    clipping,
     data_loader,
     ddp,
     dynamo,
@@ -54,7 +55,7 @@ def in_fork(body):
         cell.cell_contents, all_reduce._patched = c10d.all_reduce.__wrapped__, False
         for clip in (torch.nn.utils.clip_grad_norm_, torch.nn.utils.clip_grad_value_):
             clip.__closure__[0].cell_contents = clip.__wrapped__
-        grad_scaler._watching = False
+        grad_scaler._watching = gradient_readers._watching = False
         warn_unsupported.cache_clear()
         dynamo.frame_skipper.cache_clear()
         body()
@@ -105,22 +106,41 @@ def end_profile():
 
 def find_loader():
     caller = mock.Mock(f_globals=vars(sys.modules["torch.utils.data.dataloader"]), f_locals={})
-    assert data_loader.calling_loader([], caller) is None
+    data_loader.calling_loader([], caller)
+
+
+def wrap_optimizer():
+    pycoll.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)]))
 
 
 FAILURES = {
     "all_reduce": (CHANGES["all_reduce"], lambda: all_reduce.add_fast_path(object, nothing, {})),
-    "clip_grad_value_": (CHANGES["clipping"], lambda: clipping.watch_clipping(nothing)),
     "Dynamo": (CHANGES["Dynamo"], lambda: dynamo.not_compiled(nothing)),
-    "GradScaler": (("torch.amp.GradScaler", object), grad_scaler.watch_scalers),
-    "unscale_": (("torch.amp.GradScaler", object), lambda: grad_scaler.watch_unscaling(nothing)),
     "DistributedDataParallel": ((f"{DDP}._pre_forward", None), lambda: ddp.watch_ddp(nothing)),
     "profiler": (("torch.autograd.profiler.profile", type("Profile", (), {"__exit__": nothing})), end_profile),
     "backends": (None, frames.named_backends),
     "FSDP2": (None, fsdp.reduced_parameters),
+}
+ERRORS = {
+    "clip_grad_norm_": (("torch.nn.utils.clip_grad_norm_", nothing), wrap_optimizer),
+    "GradScaler": (("torch.amp.GradScaler", object), grad_scaler.watch_scalers),
+    "unscale_": (("torch.amp.GradScaler", object), lambda: grad_scaler.watch_unscaling(nothing)),
     "planners": (None, lambda: checkpoint_planners.patch_planners(object, object)),
     "DataLoader": (None, find_loader),
 }
+
+
+@pytest.mark.parametrize("word", ERRORS)
+def test_a_failed_patch_that_results_depend_on_raises_each_time(word):
+    def body():
+        change, use = ERRORS[word]
+        if change:
+            mock.patch(*change).start()
+        for _ in range(2):
+            with pytest.raises(pycoll.Error, match=f"cannot .*{word}.* install a torch"):
+                use()
+
+    in_fork(body)
 
 
 @pytest.mark.parametrize("word", FAILURES)
