@@ -14,6 +14,8 @@ from typing import Any
 import torch
 
 from ..base.threads import start_thread
+from ..comm.lifetime import forked
+from ..runtime.torch_internals.futures import refuse_waits
 
 _PATIENCE = 0.002  # seconds with futures to complete, and none completed, until a second thread comes
 
@@ -27,7 +29,13 @@ class Completions:
 
     def __init__(self) -> None:
         self._begin()
-        os.register_at_fork(after_in_child=self._begin)  # no thread of ours is there
+        os.register_at_fork(after_in_child=self._begin_in_fork)
+
+    def _begin_in_fork(self) -> None:
+        """No thread of ours is there."""
+        if self._unfinished:
+            refuse_waits(forked)
+        self._begin()
 
     def _begin(self) -> None:
         self._waiting: queue.SimpleQueue[tuple[torch.futures.Future[None], torch.device | None]] = queue.SimpleQueue()
@@ -36,6 +44,14 @@ class Completions:
         self._open: list[None] = []  # one for each future that needs a thread, or has one
         self._behind: queue.SimpleQueue[None] = queue.SimpleQueue()  # not empty where they outnumber the threads
         self._watched = threading.Lock()  # taken for good by whoever starts the watch
+        self._unfinished: set[int] = set()  # the ids of futures, from complete_after() until their callbacks have run
+
+    def complete_after(
+        self, works: Sequence[Any], future: torch.futures.Future[None], device: torch.device | None
+    ) -> None:
+        """complete(), once all of the core's works have ended."""
+        self._unfinished.add(id(future))
+        when_done(works, partial(self.complete, future, device))
 
     def complete(self, future: torch.futures.Future[None], device: torch.device | None = None) -> None:
         """Soon, on another thread. device: a CUDA device of the future's, if it has any."""
@@ -69,6 +85,7 @@ class Completions:
                 with suppress(RuntimeError):  # The device has failed, and the future will say so.
                     torch.cuda.set_device(device)
             future.set_result(None)
+            self._unfinished.discard(id(future))
             del future  # with its tensors
             self._open.pop()
             self._completed += 1

@@ -7,7 +7,6 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +17,7 @@ from ..runtime.torch_internals.dynamo import not_traced, on_methods
 from ..runtime.torch_internals.held_by_cpp import can_count, keep
 from ..runtime.torch_internals.modes import register_work, unobserved
 from ..runtime.torch_internals.operators import owned_by_cpp
-from .completion import completions, when_done
+from .completion import completions
 from .staging import Staging
 
 _begin = dist.Work.__init__
@@ -193,7 +192,7 @@ class Work(dist.Work):
 
     def complete(self, future: torch.futures.Future[Any], device: torch.device | None = None) -> None:
         """Another thread sets the future when the operation has ended, well or not."""
-        when_done(self._parts, partial(completions.complete, future, device))
+        completions.complete_after(self._parts, future, device)
 
 
 @on_methods(not_traced)

@@ -118,6 +118,33 @@ def test_functional_operators():
     run(2, body)
 
 
+def test_a_fork_cannot_wait_for_an_inherited_future():
+    forked = Flags()
+
+    def body(group):
+        (ended := dist.all_reduce(ones(1), async_op=True).get_future()).wait()
+        if group.rank() == 1:
+            forked.wait(0)
+        future, called = dist.all_reduce(ones(1), async_op=True).get_future(), []
+        derived = future.then(called.append)
+        if group.rank() == 0:
+            if not (child := os.fork()):
+                code = 1
+                try:
+                    for wait in (future.wait, derived.wait, lambda: torch.futures.wait_all([ended, future])):
+                        with pytest.raises(pycoll.Error, match="a fork of a rank is not a rank"):
+                            wait()
+                    code = int(ended.wait()[0] != 2 or len(called))
+                finally:
+                    os._exit(code)
+            assert os.waitpid(child, 0)[1] == 0
+            forked.set(0)
+        derived.wait()
+        assert future.wait()[0] == 2
+
+    run(2, body)
+
+
 def test_futures_share_a_thread():
     """But where a callback waits for a future that is behind it."""
     count, most = 200, 10

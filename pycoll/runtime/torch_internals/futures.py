@@ -1,0 +1,29 @@
+"""Makes a fork raise where it would wait for a torch future that only a thread of its parent can complete.
+
+Failing such futures at the fork would run their callbacks a second time, in each worker of a DataLoader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from ...errors import Error
+
+
+def refuse_waits(is_fork: Callable[[], bool]) -> None:
+    """While is_fork(), wait() raises Error for any future that is not done: torch does not tell which follow ours."""
+    future: Any = torch._C.Future
+    wait = future.wait
+
+    def wait_if_done(self: Any) -> Any:
+        if is_fork() and not self.done():
+            raise Error(
+                "wait: this process is a fork of a rank with operations under way, and a fork of a rank is not a rank; "
+                "wait for their futures before the fork"
+            )
+        return wait(self)
+
+    future.wait = wait_if_done
