@@ -95,6 +95,17 @@ def test_shares_mpi_with_mpi4py(launcher, case):
     said_ok(run_ranks(WORKER, 2, launcher, [case]), 2, case, launcher)
 
 
+@pytest.mark.mpi
+@pytest.mark.cold
+@pytest.mark.skipif(not available("mpi"), reason="no MPI")
+def test_from_mpi_refuses_a_world_that_lacks_the_launchers_ranks():
+    pytest.importorskip("mpi4py")
+    program = "from mpi4py import MPI; import pycoll; pycoll.Communicator.from_mpi(MPI.COMM_WORLD)"
+    launched = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    done = alone(["-c", program], **launched)
+    assert "TransportError: from_mpi: the launcher has started 2 ranks" in done.stderr, done
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(not available("torchrun"), reason="no torch")
 def test_torchrun_in_a_shell_of_an_mpi():
