@@ -22,7 +22,7 @@ from ..runtime.membership.backup import Kept, overlap
 from ..runtime.membership.recovery import Recovery
 from .call_streams import CallStreams, streams_of
 from .communicator import Communicator
-from .lifetime import forked
+from .lifetime import refuse_fork
 
 
 class ContinuingWork:
@@ -37,13 +37,13 @@ class ContinuingWork:
 
     def done(self) -> bool:
         """True once the operation has ended, well or not."""
-        _refuse_fork("done", self._future)
+        refuse_fork("done", self._future)
         return self._future.done()
 
     def wait(self, timeout: float | None = None) -> None:
         """Returns when the operation is done; raises what it raised, and Timeout after so many seconds, though the
         operation goes on."""
-        _refuse_fork("wait", self._future)
+        refuse_fork("wait", self._future)
         if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout:g} s; it is still running")
         if self._streams:  # also after a failure, which has restored the arrays
@@ -141,7 +141,7 @@ class ContinuingCommunicator:
     def _drain(self) -> None:
         """Waits for the operations under way, which come before whatever the caller does next."""
         if self._last:
-            _refuse_fork("wait", self._last)
+            refuse_fork("wait", self._last)
             self._last.exception()
 
     def close(self) -> None:
@@ -168,7 +168,7 @@ class ContinuingCommunicator:
         if wait:
             self._drain()
             return self._finish(name, call, chief, _blocking)[0]
-        _refuse_fork(name)
+        refuse_fork(name)
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, thread_name_prefix="pycoll-continue")
         streams = streams_of(_arrays(call.arguments))
@@ -223,12 +223,6 @@ def recovery_of(comm: ContinuingCommunicator) -> Recovery:
     """Returns the communicator's recovery loop, once no operation under way is using it."""
     comm._drain()
     return comm._recovery
-
-
-def _refuse_fork(name: str, future: Future[Any] | None = None) -> None:
-    """A fork lacks the thread that would end the operation."""
-    if forked() and not (future and future.done()):
-        raise Error(f"{name}: this process is a fork of a rank, and a fork of a rank is not a rank")
 
 
 def _blocking(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:

@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..base.uncaught import end_with, uncaught_exception
 from ..errors import Error
@@ -24,6 +24,9 @@ from ..runtime.monitor.child_error import call_at_childs_end, childs_error
 from ..runtime.monitor.journal import journal
 from ..runtime.monitor.observer import observer
 from .closing import await_closed, close_soon, closing, has_collectives, unclosed
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 #: Seconds that operations get at exit while no data move. Nobody here will look at them, but a peer may need them.
 _LAST_SECONDS = 10.0
@@ -69,6 +72,12 @@ def _abort_all(why: str) -> None:
 def forked() -> bool:
     """True in a fork of a rank, which is not a rank."""
     return _pid not in (0, os.getpid())
+
+
+def refuse_fork(name: str, future: Future[Any] | None = None) -> None:
+    """Raises Error in a fork of a rank, which lacks the threads that end operations, unless `future` is done."""
+    if forked() and not (future and future.done()):
+        raise Error(f"{name}: this process is a fork of a rank, and a fork of a rank is not a rank")
 
 
 def announce_to_all(error: BaseException) -> None:

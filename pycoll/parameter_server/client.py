@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ..base.threads import start_thread
+from ..comm.lifetime import refuse_fork
 from ..errors import Error, PeerFailed, Timeout
 from ..runtime.messages.pickling import loads
 from ..runtime.messages.requests import Requester, announce
@@ -36,6 +37,7 @@ class Client:
             self._meeting.join(self.connect)
         self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._error: BaseException | None = None
+        self.has_raised = False  # whether a caller has got that error
         self._thread = start_thread(f"ParameterServer: worker of rank {self.rank}", self._work)
 
     def connect(self) -> None:
@@ -44,9 +46,15 @@ class Client:
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
         """Starts a job behind the others. Its future raises what the first one that failed raised."""
+        refuse_fork("ParameterServer")
         future: Future[T] = Future()
         self._jobs.put((job, future))
         return future
+
+    def result(self, future: Future[T]) -> T:
+        """Waits for a submitted job, and raises its error."""
+        self.has_raised |= future.exception() is not None
+        return future.result()
 
     def ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
         """The reply of each shard, by the number of its first server. Of a job. Asks again when ranks were lost."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import atexit
+import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,6 +19,7 @@ from ..base.uncaught import uncaught_exception
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import Communicator, init
+from ..comm.lifetime import fail_at_exit, forked
 from ..errors import Error, InvalidArgument, PeerFailed, Timeout, error_context
 from ..optim.broadcast import broadcast_model, broadcast_state_dict, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
@@ -25,6 +28,7 @@ from ..optim.parameters.coupling import check_separable
 from ..runtime.membership.recovery import Recovery
 from ..runtime.messages.agreement import agreement
 from ..runtime.messages.requests import announce
+from ..runtime.monitor.child_error import call_at_childs_end, childs_error
 from ..runtime.monitor.journal import journal
 from ..training.gradients.saved import worker_residuals
 from ..training.gradients.warnings import warn_if_sparse
@@ -168,6 +172,10 @@ class ParameterServer(Ending):
         self._closed, self._started_at = False, time.monotonic()
         journal().systems.add(self)
         atexit.register(self._end)
+        # The errors of another thread, such as a rank of loopback.run(), do not decide the exit code.
+        self._is_in_main = threading.current_thread() is threading.main_thread()
+        if self._is_in_main:
+            call_at_childs_end(partial(_end_if_alive, weakref.ref(self)), priority=2)  # before communicators close
         warn_if_sparse("ParameterServer", self._rank, self._settings.codec, [p for _, p in self._named])
 
     @property
@@ -304,8 +312,13 @@ class ParameterServer(Ending):
         Raises any error that occurred.
         """
         check_wait(wait, self._rank)
-        if self._closed:
-            return
+        if not self._closed and (overdue := self._close(wait)):
+            raise overdue
+
+    # Inside.
+
+    def _close(self, wait: bool | None) -> Timeout | None:
+        """Returns what _finish() does."""
         self._closed = True
         atexit.unregister(self._end)
         overdue = None
@@ -318,10 +331,7 @@ class ParameterServer(Ending):
             self._fail(error)
             raise
         self._holders.comm.close()
-        if overdue:
-            raise overdue
-
-    # Inside.
+        return overdue
 
     def _finish(self, call: str, wait: bool | None) -> Timeout | None:
         """Takes the final model if this rank is to have it, and waits for both threads.
@@ -362,12 +372,19 @@ class ParameterServer(Ending):
         self._holders.comm.close()
 
     def _end(self) -> None:
-        """At exit: a program that ends well has finished, though it has not said so."""
-        if uncaught_exception() is None:
-            try:
-                self.close()
-            except Exception as error:
-                log.warning("ParameterServer, at exit: rank %d: %s: %s", self._rank, type(error).__name__, error)
+        """Ends it at exit as a `with` block would. A thread that is inside torch later would abort the process."""
+        if self._closed or forked():
+            return
+        if (cause := uncaught_exception() or childs_error()) is not None:
+            self._fail(cause)
+            return
+        is_known = self._holders.comm.closed or (self._client is not None and self._client.has_raised)
+        try:
+            self._close(None)  # Rank 0 has no use for the final model now, so it may lack slower workers' updates.
+        except Exception as error:
+            log.warning("ParameterServer, at exit: rank %d: %s: %s", self._rank, type(error).__name__, error)
+            if self._is_in_main and not is_known:
+                fail_at_exit(error)
 
     def _workers_left(self) -> list[int]:
         return [worker for worker in self._settings.workers if worker in self._holders.ranks]
@@ -378,6 +395,11 @@ class ParameterServer(Ending):
         if self._closed:
             raise Error(f"{call}: this ParameterServer is closed")
         return self._worker
+
+
+def _end_if_alive(reference: weakref.ref[ParameterServer]) -> None:
+    if server := reference():
+        server._end()
 
 
 def _wait(pending: Pending, wait: bool) -> Pending | None:

@@ -13,6 +13,7 @@ import torch
 from ..base.arguments import wait_limit
 from ..base.logger import level_of_program
 from ..codec import Codec
+from ..comm.lifetime import refuse_fork
 from ..errors import InvalidArgument, Timeout, error_context
 from ..optim.buckets import Named
 from ..optim.parameters.coupling import options_of
@@ -33,12 +34,17 @@ class Pending:
     """A push or pull under way."""
 
     def __init__(
-        self, what: str, future: futures.Future[dict[int, Reply]], finish: Callable[[dict[int, Reply]], None] | None
+        self,
+        what: str,
+        client: Client,
+        job: Callable[[], dict[int, Reply]],
+        finish: Callable[[dict[int, Reply]], None] | None,
     ) -> None:
-        self._what, self._future, self._finish = what, future, finish
+        self._what, self._client, self._future, self._finish = what, client, client.submit(job), finish
 
     def done(self) -> bool:
         """True if wait() would not wait."""
+        refuse_fork("done", self._future)
         return self._future.done()
 
     def wait(self, timeout: float | None = None) -> None:
@@ -46,10 +52,11 @@ class Pending:
 
         timeout: seconds; after them Timeout is raised, and the operation goes on. None: its own deadline holds.
         """
+        refuse_fork("wait", self._future)
         if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout} s and is still running")
         with error_context(self._what):
-            replies = self._future.result()
+            replies = self._client.result(self._future)
         if self._finish is not None:
             finish, self._finish = self._finish, None
             finish(replies)
@@ -123,7 +130,7 @@ class Worker:
             return replies
 
         self._pushes += pushed is not None
-        return Pending(what, self._client.submit(job), None if wanted is None else self._cache.show)
+        return Pending(what, self._client, job, None if wanted is None else self._cache.show)
 
     def wanted(self, names: Iterable[str] | None, rows: Mapping[str, torch.Tensor] | None) -> Rows:
         """What a pull is about. Raises InvalidArgument."""
@@ -172,7 +179,7 @@ class Worker:
             whole = exact.setdefault(name, torch.empty(parameter.shape, dtype=torch.float32))
             part = piece.of(whole)
             part.copy_(torch.from_numpy(entry.wire).view(part.shape))
-        feedback = self._client.submit(lambda: self._residuals.state(self._pieces)).result()
+        feedback = self._client.result(self._client.submit(lambda: self._residuals.state(self._pieces)))
         residuals = {self._named[i][0]: torch.from_numpy(array) for i, array in feedback["residuals"].items()}
         return self._joined(replies), {"step": feedback["step"], "residuals": residuals, "exact": exact}
 
@@ -205,11 +212,11 @@ class Worker:
             return replies
 
         with error_context(self._what("load_state_dict")):
-            self._cache.show(self._client.submit(job).result())
+            self._cache.show(self._client.result(self._client.submit(job)))
 
     def _ask(self, call: str, requests: dict[int, Request]) -> dict[int, Reply]:
         with error_context(self._what(call)):
-            return self._client.submit(lambda: self._client.ask(requests)).result()
+            return self._client.result(self._client.submit(lambda: self._client.ask(requests)))
 
     def _what(self, call: str) -> str:
         """Opens a failure's sentence."""

@@ -2,13 +2,15 @@
 
 import copy
 import logging.handlers
+import os
+import sys
 import time
 import tracemalloc
 import warnings
 from contextlib import nullcontext
 
 import pytest
-from support.launch import run_group
+from support.launch import run_command, run_group
 from support.waiting import Flags
 
 torch = pytest.importorskip("torch")
@@ -315,3 +317,87 @@ def test_a_finished_schedule_gives_way_or_is_reported(closes):
                 assert sum("but servers apply 0 " in str(each.message) for each in said) == (not closes)
 
     run_group(3, body)
+
+
+def test_a_fork_cannot_use_it_and_ends_without_closing_it():
+    forked = Flags()
+
+    def body(comm):
+        weight, _, server = serve(comm, mode="sync")
+        with server:
+            if comm.rank == 1:
+                forked.wait(0)
+            pending = server.push_pull({"weight": -torch.ones(8, 4)}, wait=False)
+            if comm.rank == 0:
+                if not (child := os.fork()):
+                    code = 1
+                    try:
+                        for use in (pending.wait, pending.done, server.pull):
+                            with pytest.raises(pycoll.Error, match="a fork of a rank is not a rank"):
+                                use()
+                        lines = log_lines()
+                        server._end()
+                        code = len(lines())
+                    finally:
+                        os._exit(bool(code))
+                assert os.waitpid(child, 0)[1] == 0
+                forked.set(0)
+            pending.wait()
+        assert (weight == 1).all()
+
+    run_group(2, body)
+
+
+# Each way to end is a fork, so that torch is imported once.
+UNCLOSED = """
+import multiprocessing, os, sys, threading, time
+import torch, torch._dynamo, pycoll
+
+class Stepper(torch.optim.SGD):
+    def step(self):
+        if not threading.current_thread().name.startswith("ParameterServer"):
+            return
+        if "fails" in way:
+            raise ValueError("the gradient is damaged")
+        if way == "raises":
+            steps.set()
+            threading.main_thread().join(60)
+            for _ in range(100):
+                torch.ones(100, 100).sum()
+                time.sleep(0.001)
+        open(f"{way} has stepped", "w").close()
+
+def train():
+    weight = torch.nn.Parameter(torch.ones(4))
+    server = pycoll.ParameterServer(Stepper([weight], 1.0), [("weight", weight)])
+    pending = server.push({"weight": torch.ones(4)}, wait=False)
+    if "handled" in way:
+        try:
+            pending.wait()
+        except ValueError:
+            pass
+
+steps = threading.Event()
+for way in ("works", "fails", "fails, handled", "raises"):
+    if not (child := os.fork()):
+        train()
+        if way == "raises":
+            steps.wait(60)
+            raise ValueError("the next batch is damaged")
+        sys.exit()
+    print(way, os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
+for way in ("child works", "child fails"):
+    child = multiprocessing.get_context("fork").Process(target=train)
+    child.start()
+    child.join()
+    print(way, child.exitcode, flush=True)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cold  # It tests how Python itself ends.
+def test_one_that_is_open_at_exit_ends_as_a_with_block_would(tmp_path):
+    done = run_command([sys.executable, "-c", UNCLOSED], 300, cwd=tmp_path)
+    ends = ["works 0", "fails 1", "fails, handled 0", "raises 1", "child works 0", "child fails 1"]
+    assert done.stdout.splitlines() == ends, done
+    assert all((tmp_path / f"{way} has stepped").exists() for way in ("works", "raises", "child works")), done
