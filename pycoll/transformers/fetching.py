@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -11,32 +12,29 @@ from pathlib import Path
 
 import numpy as np
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import get_last_checkpoint
 
 from ..comm import Communicator
 from ..comm.internal import node_of
-from ..errors import InvalidArgument
+from ..errors import InvalidArgument, MismatchError
 from ..runtime.messages.agreement import agreement
 
 _RESUME = "resume_from_checkpoint"
 _PIECE = 16 << 20  # bytes of a broadcast
 
+Checkpoint = str | os.PathLike[str] | bool | None
+
 
 @contextmanager
-def fetched(comm: Communicator, checkpoint: str | os.PathLike[str] | bool, output_dir: str) -> Iterator[str]:
-    """Yields a folder with the checkpoint, which is temporary where this rank's disk lacks it. Collective.
+def fetched(comm: Communicator, checkpoint: Checkpoint, output_dir: str) -> Iterator[str | None]:
+    """Yields a folder with rank 0's checkpoint, which is temporary where this rank's disk lacks it. Collective.
 
-    checkpoint: a folder, or True for the last one in rank 0's `output_dir`.
+    checkpoint: a folder, True for the last complete one in `output_dir`, or None.
     """
-    if isinstance(checkpoint, bool):
-        with agreement(comm, _RESUME):
-            last = get_last_checkpoint(output_dir) if comm.rank == 0 else ""
-            if last is None:
-                raise InvalidArgument(f"{_RESUME}: rank 0 has no checkpoint in {output_dir}")
-        checkpoint = Path(output_dir, comm.broadcast_object(Path(last).name))
-    own = Path(checkpoint)
-    lacks = comm.allgather_object(not (own / TRAINER_STATE_NAME).is_file())  # Trainer writes that last.
-    if lacks[0] or not any(lacks):
+    if (own := _folder_of(comm, checkpoint, Path(output_dir))) is None:
+        yield None
+        return
+    lacks = comm.allgather_object(not _is_complete(own))
+    if not any(lacks):
         yield str(own)
         return
     nodes = node_of(comm)
@@ -55,6 +53,38 @@ def fetched(comm: Communicator, checkpoint: str | os.PathLike[str] | bool, outpu
                         (copy / path.name).symlink_to(path.absolute())
         copies = comm.allgather_object(copy)
         yield str(copies[receiver] if receiver is not None and lacks[comm.rank] else own)
+
+
+def _folder_of(comm: Communicator, checkpoint: Checkpoint, output_dir: Path) -> Path | None:
+    """Where this rank would have rank 0's checkpoint. Its disk may have led the script to another, or to none."""
+    given = Path(checkpoint) if checkpoint and checkpoint is not True else None
+    with agreement(comm, _RESUME):
+        if comm.rank == 0 and checkpoint is True:
+            given = _last_in(output_dir)
+        elif comm.rank == 0 and given and not _is_complete(given):
+            raise InvalidArgument(
+                f"{_RESUME}: rank 0 has no {given / TRAINER_STATE_NAME}; pass True for the last complete checkpoint"
+            )
+    names = comm.allgather_object(given.name if given else "a checkpoint" if checkpoint else None)
+    if (name := names[0]) is None:
+        if rank := next((rank for rank, its in enumerate(names) if its is not None), 0):
+            raise MismatchError(
+                f"{_RESUME}: rank {rank} got {names[rank]}, and rank 0 none; copy it to rank 0's disk, or remove it"
+            )
+        return None
+    return given if given and given.name == name else (given.parent if given else output_dir) / name
+
+
+def _last_in(output_dir: Path) -> Path:
+    named = [path for path in output_dir.glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", path.name)]
+    if not (complete := list(filter(_is_complete, named))):
+        raise InvalidArgument(f"{_RESUME}: rank 0 has no checkpoint in {output_dir}")
+    return max(complete, key=lambda path: int(path.name.partition("-")[2]))
+
+
+def _is_complete(folder: Path) -> bool:
+    """Trainer writes its state last, and does not get that far if a host is lost meanwhile."""
+    return (folder / TRAINER_STATE_NAME).is_file()
 
 
 def _broadcast_files(comm: Communicator, source: Path, target: Path | None) -> None:

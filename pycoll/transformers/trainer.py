@@ -126,8 +126,7 @@ class _Overrides(transformers.Trainer):
         with ExitStack() as stack:
             stack.callback(self._pycoll.leave_training)
             resume = args[0] if args else kwargs.get("resume_from_checkpoint")
-            if resume and self.args.world_size > 1:
-                folder = stack.enter_context(fetched(self._pycoll.comm, resume, self.args.output_dir))
+            if folder := stack.enter_context(fetched(self._pycoll.comm, resume, self.args.output_dir)):
                 if args:
                     args = folder, *args[1:]
                 else:

@@ -264,6 +264,32 @@ def test_rank_0s_disk_is_enough_to_resume(runs, tmp_path):
     on_ranks(1, lambda comm: [train(comm, name, 5) for name in kinds], tmp_path)
 
 
+def test_all_ranks_take_rank_0s_last_complete_checkpoint(runs, tmp_path):
+    """Scripts look for a checkpoint on each rank's disk, and a lost host leaves an unfinished one on rank 0's."""
+
+    def body(comm):
+        disk = tmp_path / str(comm.rank)
+
+        def train(*resumes):
+            trainer = runs.trainer(disk, RUNS["int8"][0], max_steps=3, save_steps=1)
+            trainer.train(resumes[comm.rank])
+            if comm.rank == 0:
+                (disk / "checkpoint-3" / "trainer_state.json").unlink()
+            return trainer
+
+        first, second, third = (str(disk / f"checkpoint-{step}") for step in (1, 2, 3))
+        whole = train(None, None)
+        with runs.no_loss():
+            for resumes in ((True, True), (second, None), (second, first)):
+                runs.assert_same(train(*resumes), whole)
+        with pytest.raises(pycoll.InvalidArgument, match="pass True for the last complete checkpoint"):
+            train(third, third)
+        with pytest.raises(pycoll.MismatchError, match="rank 1 got checkpoint-2, and rank 0 none"):
+            train(None, second)
+
+    on_ranks(2, body, tmp_path)
+
+
 def test_checkpoints_of_others_resume_with_a_warning_and_damaged_ones_do_not(runs, tmp_path):
     def body(comm):
         ways = [None, *(RUNS[name][0] for name in ("int8", "Sharded", "DiLoCo")), None]
