@@ -126,6 +126,12 @@ class TorchClients:
                 f"TorchClients: test has {len(self.test)} entries, wanted (inputs, targets) for each of the "
                 f"{len(self.data)} in data"
             )
+        is_bare = isinstance(self.test, list) and any(map(_is_array, self.test))
+        if is_bare and isinstance(self.data, (list, tuple)) and not any(map(_is_array, self.data)):
+            raise InvalidArgument(
+                "TorchClients: test is a list of arrays, unlike data; wanted dict(x=, y=) for one test set, or a list "
+                "with (inputs, targets) for each client"
+            )
         if self.metrics is None:
             self.metrics = {"loss": own_loss} if self.loss is None else {"loss": self.loss, "accuracy": _accuracy}
         if not (isinstance(self.metrics, Mapping) and all(isinstance(name, str) for name in self.metrics)):
@@ -155,7 +161,6 @@ class TorchClients:
     @property
     def _has_central_test(self) -> bool:
         """Whether `test` is one data set, and not an entry for each client. Raises InvalidArgument if in doubt."""
-        import torch
         from torch.utils.data import DataLoader, Dataset, IterableDataset
 
         test = self.test
@@ -163,7 +168,7 @@ class TorchClients:
             return str in map(type, test)
         if isinstance(test, (DataLoader, IterableDataset)):
             return True
-        has_arrays = isinstance(test, tuple) and any(isinstance(each, (torch.Tensor, np.ndarray)) for each in test)
+        has_arrays = isinstance(test, tuple) and any(map(_is_array, test))
         if not (has_arrays or isinstance(test, Dataset)):
             return False
         if len(test) == len(self.data) and (not has_arrays or self.loss is None or _have_one_type(test)):
@@ -313,7 +318,8 @@ class TorchClients:
                 outputs, rows = calls.forward(x, y), rows_of(batch)
                 count += rows
                 for name, metric in self.metrics.items():
-                    sums[name] += float(calls.score(metric, outputs, x, y)) * rows
+                    is_sum = getattr(metric, "reduction", None) == "sum"
+                    sums[name] += float(calls.score(metric, outputs, x, y)) * (1 if is_sum else rows)
         return count, {name: total / max(count, 1) for name, total in sums.items()}
 
     def fisher(self, client: int, parameters: np.ndarray, round: int, samples: int) -> np.ndarray:
@@ -344,6 +350,12 @@ class TorchClients:
                     squares[name].addcmul_(dense, dense, value=1 / len(rows))
         layout = self._layout
         return layout.flat(squares, layout.with_frozen if len(parameters) > layout.count else layout.names)
+
+
+def _is_array(entry: Any) -> bool:
+    import torch
+
+    return isinstance(entry, (torch.Tensor, np.ndarray))
 
 
 def _have_one_type(entries: Sequence[Any]) -> bool:

@@ -147,6 +147,19 @@ def test_a_buffer_that_changes_is_averaged_or_refused(kind, persistent):
     torch.testing.assert_close(model.mean, 0.5 * (X.mean(0) + 2.5))
 
 
+@pytest.mark.parametrize(
+    ("start", "persistent", "words"),
+    [(None, True, "'seen' is new"), (torch.tensor(0), False, "'seen' changes")],
+    ids=["late", "a counter that is not saved"],
+)
+def test_no_buffer_escapes_the_choice(start, persistent, words):
+    model = with_base()
+    model.register_buffer("seen", start, persistent)
+    model.register_forward_pre_hook(lambda module, inputs: setattr(module, "seen", torch.tensor(len(inputs[0]))))
+    with pytest.raises(pycoll.InvalidArgument, match=words):
+        trained(model)
+
+
 def test_a_cache_may_grow():
     model = with_base()
     model.register_buffer("cache", torch.ones(1), persistent=False)
@@ -243,6 +256,17 @@ def test_a_test_set_that_may_be_one_for_each_client_is_refused(test):
     with pytest.raises(pycoll.InvalidArgument, match="a DataLoader for the first, or a list for the second"):
         TorchClients(with_base(), cross_entropy, DATA, test=test)
     assert TorchClients(with_base(), cross_entropy, DATA * 2, test=test)._has_central_test
+
+
+def test_a_list_of_inputs_and_targets_is_not_taken_for_two_clients():
+    with pytest.raises(pycoll.InvalidArgument, match="test is a list of arrays, unlike data"):
+        TorchClients(with_base(), cross_entropy, DATA, test=[X, Y])
+    assert not TorchClients(with_base(), cross_entropy, [X, -X], test=[X, -X])._has_central_test
+
+
+def test_a_loss_that_sums_is_reported_for_each_sample():
+    clients = TorchClients(model := with_base(), nn.CrossEntropyLoss(reduction="sum"), DATA, test=DATA)
+    assert clients.evaluate(0, clients.parameters())[1]["loss"] == pytest.approx(cross_entropy(model(X), Y).item())
 
 
 @pytest.mark.parametrize("wrap", [lambda out: {"logits": out}, lambda out: (out.sum(), out)])

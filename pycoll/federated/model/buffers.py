@@ -30,6 +30,7 @@ class Buffers:
         self.by_default: list[str] = []  # the running statistics for which the program has chosen no role
         self._by_client: dict[int, dict[str, torch.Tensor]] = {}
         self._client: int | None = None  # whose buffers the model has
+        self._known = set(_persistent_names(model))
         for name, buffer in model.named_buffers():
             module, leaf = _owner(model, name)
             role = "constant" if _is_persistent(module, leaf) else "cache"
@@ -78,7 +79,7 @@ class Buffers:
                 now, role = _get(model, name), self.roles[name]
                 if now is None or _are_equal(now, value):
                     continue
-                is_rebuilt = (now.shape, now.dtype) != (value.shape, value.dtype) or not now.is_floating_point()
+                is_rebuilt = (now.shape, now.dtype) != (value.shape, value.dtype)
                 if role == "constant" or (role == "cache" and not is_rebuilt):
                     changed.append(name)
                 elif role != "reset":
@@ -91,6 +92,11 @@ class Buffers:
             raise InvalidArgument(
                 f"TorchClients: buffer {changed[0]!r} changes at a client, and the federation's model would lack its "
                 f"values; wanted {how_to_choose(changed[0], can_average=can_average)}"
+            )
+        if late := [name for name in _persistent_names(model) if name not in self._known]:
+            raise InvalidArgument(
+                f"TorchClients: buffer {late[0]!r} is new, and the federation's model would lack its values; wanted a "
+                "model that has it before the clients are constructed, or persistent=False for a cache"
             )
 
     def _swapped(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -141,6 +147,10 @@ def _owner(model: torch.nn.Module, name: str) -> tuple[torch.nn.Module, str]:
 
 def _is_persistent(module: torch.nn.Module, leaf: str) -> bool:
     return leaf not in getattr(module, "_non_persistent_buffers_set", ())
+
+
+def _persistent_names(model: torch.nn.Module) -> list[str]:
+    return [name for name, _ in model.named_buffers(remove_duplicate=False) if _is_persistent(*_owner(model, name))]
 
 
 def _tracks_statistics(module: torch.nn.Module) -> bool:
