@@ -105,7 +105,8 @@ def test_the_backend_imports_little_at_its_start_and_nothing_later(tmp_path):
     assert "PeerFailed" in done.stderr and (tmp_path / "rank_0").exists(), done.stderr
     at_start, later = json.loads(done.stdout)
     assert "pycoll.comm" in at_start
-    for_the_key = {"pycoll.runtime.security", "pycoll.runtime.security.key"}  # Every job has one.
+    parts = "", ".key", ".user_key", ".generated_secret"
+    for_the_key = {f"pycoll.runtime.security{part}" for part in parts}  # Every job has one.
     assert {name for name in at_start if name.startswith(UNNEEDED)} == for_the_key
     assert [name for name in later if name.startswith(("pycoll", *UNNEEDED))] == []
 
