@@ -52,7 +52,7 @@ class BucketQueue(Generic[AnyBucket]):
         return [entry.parameter for _, entry in self._places.values()]
 
     def receive(self, parameter: torch.Tensor, *, is_final: bool = True) -> bool:
-        """Puts a new gradient into its bucket. False inside no_sync(), where it only accumulates.
+        """Puts a new gradient into its bucket, and says whether that is full now. Inside no_sync() it only accumulates.
 
         is_final: the gradient will not change in the bucket before the launch, as it does if it is clipped there.
         """
@@ -76,7 +76,7 @@ class BucketQueue(Generic[AnyBucket]):
         bucket.receive(entry)
         if parameter.is_cuda:
             bucket.arrivals.note(entry)
-        return True
+        return bucket.waiting == 0
 
     @property
     def is_next_full(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable
+from operator import is_not
 from typing import Any, Protocol
 
 import torch
@@ -11,6 +12,8 @@ from torch.utils.hooks import RemovableHandle
 
 from ...errors import InvalidArgument
 from .gradient_readers import watch_readers
+
+_Stamps = tuple[list[weakref.ref[torch.Tensor]], list[int]]  # These are gradients and their versions.
 
 
 class Owner(Protocol):
@@ -48,7 +51,7 @@ class GradientHooks:
         self._owner = weakref.ref(owner)
         self._hook = on_gradient and _hook(self._owner, on_gradient)
         self._handles: dict[int, RemovableHandle | None] = {}
-        self._spent: list[tuple[weakref.ref[torch.Tensor], int]] = []  # These are gradients and their versions.
+        self._spent: _Stamps = [], []
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Hooks those of the parameters that have no hook yet."""
@@ -64,7 +67,7 @@ class GradientHooks:
                 handle.remove()
             if owners.get(parameter_id) is self._owner:
                 del owners[parameter_id]
-        self._handles, self._spent = {}, []
+        self._handles, self._spent = {}, ([], [])
 
     def note_step(self) -> None:
         """A step has used the gradients as they are now."""
@@ -73,13 +76,18 @@ class GradientHooks:
 
     def are_spent(self) -> bool:
         """Whether the gradients are still those of the last step, whose norm one rank alone may ask for."""
-        now = self._stamps()
-        if [(id(ref), version) for ref, version in now] != [(id(ref), version) for ref, version in self._spent]:
+        (refs, versions), (spent_refs, spent_versions) = self._stamps(), self._spent
+        if versions != spent_versions or any(map(is_not, refs, spent_refs)):
             return False  # All weak references to one tensor are one object.
         return any(each.is_sparse or each.any() for each in self._gradients())  # Zeroing .data keeps the version.
 
-    def _stamps(self) -> list[tuple[weakref.ref[torch.Tensor], int]]:
-        return [(weakref.ref(each), 0 if each.is_inference() else each._version) for each in self._gradients()]
+    def _stamps(self) -> _Stamps:
+        gradients = self._gradients()
+        try:
+            versions = [each._version for each in gradients]
+        except RuntimeError:  # Inference tensors have none. Asking each would slow every step.
+            versions = [0 if each.is_inference() else each._version for each in gradients]
+        return list(map(weakref.ref, gradients)), versions
 
     def _gradients(self) -> list[torch.Tensor]:
         groups = owner.param_groups if (owner := self._owner()) is not None else []
