@@ -84,11 +84,9 @@ class Group:
         if self.recovery:
             self.recovery.begin_average(self.comm)
         self._options.count_round(self._owner.own_options)
-        self.model.statistics.post(self.comm)
 
     def end_round(self) -> None:
         """Raises MismatchError on all ranks if their options differ."""
-        self.model.statistics.wait()
         self._options.wait()
         if self.recovery:
             self.recovery.end_average(self.comm)
