@@ -73,17 +73,22 @@ class Group:
         """Runs the collectives of one round, again if a rank is lost. `average` calls post_checks()."""
         rounds = self._options.rounds
 
+        def work() -> None:
+            average()
+            self.model.statistics.wait()
+
         def restore(_: Error) -> None:
             undo()
             self._options.rounds = rounds
 
-        self.repeat(average, restore)
+        self.repeat(work, restore)
 
     def post_checks(self) -> None:
         """Follows a round's last launch, where all ranks have started the same collectives."""
         if self.recovery:
             self.recovery.begin_average(self.comm)
         self._options.count_round(self._owner.own_options)
+        self.model.statistics.post(self.comm)
 
     def end_round(self) -> None:
         """Raises MismatchError on all ranks if their options differ."""

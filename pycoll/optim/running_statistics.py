@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 
@@ -16,6 +17,7 @@ class RunningStatistics:
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         # Asking a module for an attribute would cost more than all the rest.
         self._places = [(vars(entry.module())["_buffers"], entry.attribute) for entry in entries]
+        self._under_way: tuple[Any, torch.Tensor, list[torch.Tensor]] | None = None
 
     @staticmethod
     def takes(entry: Entry) -> bool:
@@ -24,11 +26,18 @@ class RunningStatistics:
             return False
         return entry.is_shared and entry.is_running and tensor.is_floating_point() and tensor.dim() == 1
 
-    def share(self, comm: Communicator) -> None:
-        """Collective."""
+    def post(self, comm: Communicator) -> None:
+        """Starts the broadcast. Collective, and in order with the communicator's others."""
         tensors = [tensor for buffers, name in self._places if (tensor := buffers[name]) is not None]
         if tensors:
-            comm.broadcast(flat := torch.cat(tensors), 0)
-            if comm.rank:  # Autograd is not told, since a graph that the script has retained may have saved them.
+            flat = torch.cat(tensors)
+            self._under_way = comm.broadcast(flat, 0, wait=False), flat, tensors if comm.rank else []
+
+    def wait(self) -> None:
+        """Ends what post() has started, if anything."""
+        if self._under_way:
+            (work, flat, tensors), self._under_way = self._under_way, None
+            work.wait()
+            if tensors:  # Autograd is not told, since a graph that the script has retained may have saved them.
                 parts = flat.split_with_sizes(list(map(torch.Tensor.numel, tensors)))
                 torch._foreach_copy_([tensor.data for tensor in tensors], parts)

@@ -38,7 +38,7 @@ class _Contents(NamedTuple):
 class SharedModel:
     """What only some ranks have, or have in another shape, stays each rank's own.
 
-    shares_statistics: end_step() broadcasts running statistics too. Otherwise a rank keeps those that it trains.
+    shares_statistics: the owner posts `statistics` in each step. Otherwise a rank keeps its own while it trains them.
     """
 
     def __init__(self, who: str, *, shares_statistics: bool = False) -> None:
@@ -51,8 +51,8 @@ class SharedModel:
         self._kept: list[tuple[Entry, torch.Tensor]] = []
         # These are the same on all ranks.
         self._changing: list[str] = []  # These buffers are broadcast after each step.
-        self._running: set[str] = set()  # These are the keys of `_statistics`.
-        self._statistics = RunningStatistics()
+        self._running: set[str] = set()  # These are the keys of `statistics`.
+        self.statistics = RunningStatistics()
         self._suspects: dict[str, _Contents] = {}  # These frozen tensors differed in the first step.
         self._is_due = self._is_first = False
 
@@ -73,7 +73,7 @@ class SharedModel:
     def restart(self) -> None:
         """Makes the next step a first one, as it is for a newcomer."""
         self._changing, self._suspects = [], {}
-        self._running, self._statistics = set(), RunningStatistics()
+        self._running, self.statistics = set(), RunningStatistics()
         self._is_due = self._is_first = True
 
     def buffers(self) -> Iterator[Named]:
@@ -96,11 +96,8 @@ class SharedModel:
             self._check_suspects(repeat)
         if self._is_due:
             self._share(repeat, with_statistics=self._shares_statistics)
-            return
-        if self._changing:
+        elif self._changing:
             repeat(lambda comm: self._send(comm, self._changing))
-        if self._running:
-            repeat(self._statistics.share)
 
     def synchronize(self, repeat: Repeat) -> None:
         """As end_step(), and gives all ranks rank 0's running statistics too. Collective."""
@@ -145,7 +142,7 @@ class SharedModel:
             return own, differing, self._find_running(comm, own, differing) if self._shares_statistics else set()
 
         own, differing, self._running = repeat(work)
-        self._statistics = RunningStatistics(self._entries[key] for key in sorted(self._running))
+        self.statistics = RunningStatistics(self._entries[key] for key in sorted(self._running))
         self._suspects |= {key: own[key] for key in differing if self._checks and not self._entries[key].is_shared}
         changing = (key for key in differing if self._entries[key].is_shared and not self._entries[key].is_running)
         self._changing = sorted({*self._changing, *changing} & self._entries.keys())

@@ -160,6 +160,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
         if (workers := self._workers) and not self._continues:
             if is_due:
                 buffers.note_mismatch()
+            buffers.statistics.post(workers)
+            buffers.statistics.wait()
             buffers.end_step(lambda work: work(workers))
         elif (is_due or self._steps <= 2) and (name := buffers.keeps_changing()):
             raise InvalidArgument(
