@@ -31,13 +31,16 @@ class RunningStatistics:
         tensors = [tensor for buffers, name in self._places if (tensor := buffers[name]) is not None]
         if tensors:
             flat = torch.cat(tensors)
-            self._under_way = comm.broadcast(flat, 0, wait=False), flat, tensors if comm.rank else []
+            is_near = comm.node_size == comm.size  # Then waiting is quicker than handing the call to another thread.
+            work = comm.broadcast(flat, 0, wait=is_near)
+            self._under_way = None if is_near else work, flat, tensors if comm.rank else []
 
     def wait(self) -> None:
         """Ends what post() has started, if anything."""
         if self._under_way:
             (work, flat, tensors), self._under_way = self._under_way, None
-            work.wait()
+            if work:
+                work.wait()
             if tensors:  # Autograd is not told, since a graph that the script has retained may have saved them.
                 parts = flat.split_with_sizes(list(map(torch.Tensor.numel, tensors)))
                 torch._foreach_copy_([tensor.data for tensor in tensors], parts)
