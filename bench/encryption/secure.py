@@ -38,7 +38,7 @@ from pycoll import cli
 from pycoll.runtime.bootstrap.group import make_group
 from pycoll.runtime.bootstrap.rendezvous import GroupRendezvous
 from pycoll.runtime.environment.settings import Settings
-from pycoll.runtime.security.chains import openssl_version
+from pycoll.runtime.security.openssl import openssl_version
 
 MIB = 1 << 20
 SIZES = {"1gbit": (8, MIB, 16 * MIB), "10gbit": (8, MIB, 16 * MIB), "none": (8, 64 << 10, MIB, 16 * MIB)}

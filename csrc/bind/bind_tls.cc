@@ -60,6 +60,7 @@ void bind_tls(py::module_& m) {
         });
   py::class_<TlsContext, std::shared_ptr<TlsContext>>(m, "TlsContext")
       .def(py::init([](const Ders& given) { return std::make_shared<TlsContext>(credentials_of(given)); }))
+      .def_static("of_key", [](const py::bytes& key) { return std::make_shared<TlsContext>(std::string(key)); })
       .def("load", [](TlsContext& self, const Ders& given) { self.load(credentials_of(given)); });
   py::class_<Tls>(m, "Tls")
       .def(py::init([](const TlsContext& context, const std::string& side, int fd, std::string head) {

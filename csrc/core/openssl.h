@@ -23,6 +23,8 @@ struct Hash;
 struct Cipher;
 struct CipherContext;
 using Octet = unsigned char;
+using OfferKey = unsigned (*)(Ssl*, const char*, char*, unsigned, Octet*, unsigned);
+using FindKey = unsigned (*)(Ssl*, const char*, Octet*, unsigned);
 
 // X(result, name, parameters)
 #define PYCOLL_OPENSSL_FUNCTIONS(X)                                                                  \
@@ -90,6 +92,8 @@ using Octet = unsigned char;
   X(int, SSL_CTX_set_num_tickets, (Context*, size_t))                                                \
   X(void, SSL_CTX_set_default_read_buffer_len, (Context*, size_t))                                   \
   X(void, SSL_CTX_set_verify, (Context*, int, int (*)(int, Verification*)))                          \
+  X(void, SSL_CTX_set_psk_client_callback, (Context*, OfferKey))                                     \
+  X(void, SSL_CTX_set_psk_server_callback, (Context*, FindKey))                                      \
   X(int, SSL_CTX_use_certificate, (Context*, Certificate*))                                          \
   X(int, SSL_CTX_use_PrivateKey, (Context*, PrivateKey*))                                            \
   X(int, SSL_CTX_check_private_key, (const Context*))                                                \
@@ -97,6 +101,7 @@ using Octet = unsigned char;
   X(Ssl*, SSL_new, (Context*))                                                                       \
   X(void, SSL_free, (Ssl*))                                                                          \
   X(void, SSL_set_bio, (Ssl*, Bio*, Bio*))                                                           \
+  X(int, SSL_set_session_id_context, (Ssl*, const Octet*, unsigned))                                 \
   X(void, SSL_set_connect_state, (Ssl*))                                                             \
   X(void, SSL_set_accept_state, (Ssl*))                                                              \
   X(int, SSL_do_handshake, (Ssl*))                                                                   \

@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterable
 from typing import Any
 
-from .. import _core
 from ..base.arguments import check_name
 from ..base.logger import log
 from ..comm import Communicator
@@ -68,9 +67,9 @@ def encrypts(comm: Communicator, encrypt: bool | Encrypt, output: Any) -> bool:
                 "plaintext",
                 output,
             )
-    import _ssl  # Python's own OpenSSL is there also where the system has none.
+    from ..runtime.security.openssl import openssl_version  # Only encrypted spills need it.
 
-    _core.openssl_version(getattr(_ssl, "__file__", ""))
+    openssl_version()
     return True
 
 

@@ -30,8 +30,8 @@ def encryption(*, between_hosts: bool) -> Check:
 
 
 def _with_tls() -> Check:
-    from ...runtime.security.chains import openssl_version  # These import cryptography.
-    from ...runtime.security.rank_guard import Sources, guard_of_caller
+    from ...runtime.security.openssl import openssl_version
+    from ...runtime.security.rank_guard import Sources, guard_of_caller  # It imports cryptography.
 
     found = f"TLS 1.3 by {openssl_version()}"
     if folder := variables.path("PYCOLL_IDENTITY"):

@@ -7,12 +7,16 @@ import json
 import os
 import re
 import sys
-from contextlib import closing
-from typing import Any
+from collections.abc import Sequence
+from contextlib import closing, suppress
 
+from _pycoll_startup.state import secured_by
+
+from ...base.files import trimmed
 from ...base.logger import counted
 from ...errors import Error
 from ...runtime.control.dial import dial
+from ...runtime.control.tls_connection import NeedsCertificate
 from ...runtime.environment import variables
 from ...runtime.security.key import Key, split_address
 from ...runtime.security.user_key import user_secret
@@ -36,7 +40,7 @@ def choose(args: argparse.Namespace, *, certified: bool = False) -> RunningJob:
     """certified: ranks of this machine, too, are shown the certificate that the environment gives."""
     if args.at:
         return _job_at(args.at, args.command)
-    wanted, jobs = args.job, running_jobs(_own_guard(args.command) if certified else None)
+    wanted, jobs = args.job, running_jobs(_certified(args.command, _own_secret()) if certified else None)
     jobs = [job for job in jobs if not wanted or wanted == job.id or wanted in job.program]
     if not jobs:
         raise CommandError(f"no job of yours{f' like {wanted!r}' if wanted else ''} has a rank on this machine")
@@ -54,22 +58,34 @@ def _job_at(address: str, command: str) -> RunningJob:
     place = ",".join(places)
     if not all(re.fullmatch(r".+:\d+(/\w+)?", each) for each in places):
         raise CommandError(f"--at {place}: wanted HOST:PORT, as in a member's comm.join_address")
-    guard = _own_guard(command, keys[0].secret if keys[0] else "")
+    secret = _own_secret(keys[0])
     try:
-        with closing(dial(places, Key("", "given", guard), _REACH, once=True)) as member:
-            member.request("job", b"", _REACH)
-            return RunningJob(json.loads(member.receive(_REACH)), guard)
+        if secret and not secured_by():
+            with suppress(NeedsCertificate):
+                return _ask_member(places, Key(trimmed(secret), "given"))
+        return _ask_member(places, _certified(command, secret))
     except (OSError, ValueError) as error:
         raise CommandError(f"--at {place}: {error}") from None
 
 
-def _own_guard(command: str, drawn: str = "") -> Any:
+def _ask_member(places: Sequence[str], key: Key) -> RunningJob:
+    with closing(dial(places, key, _REACH, once=True)) as member:
+        member.request("job", b"", _REACH)
+        return RunningJob(json.loads(member.receive(_REACH)), key)
+
+
+def _own_secret(of_address: Key | None = None) -> str:
+    """Empty with an identity."""
+    if variables.path("PYCOLL_IDENTITY"):
+        return ""
+    return of_address.secret if of_address else os.environ.get("PYCOLL_SECRET") or user_secret()
+
+
+def _certified(command: str, secret: str) -> Key:
     from ...runtime.security.rank_guard import Sources, guard_of_caller  # It imports cryptography.
 
-    folder = variables.path("PYCOLL_IDENTITY")
-    secret = "" if folder else drawn or os.environ.get("PYCOLL_SECRET") or user_secret()
-    sources = Sources(secret, folder, variables.path("PYCOLL_POLICY"))
+    sources = Sources(secret, variables.path("PYCOLL_IDENTITY"), variables.path("PYCOLL_POLICY"))
     try:
-        return guard_of_caller(command, sources)
+        return Key("", "given", guard_of_caller(command, sources))
     except Error as error:
         raise CommandError(str(error).removeprefix(f"{command}: ")) from None

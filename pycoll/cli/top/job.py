@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Any
 
 from ...runtime.monitor.client import Client
-from ...runtime.monitor.monitor import Address, on_this_machine
+from ...runtime.monitor.monitor import Address, access_key, on_this_machine
 from ...runtime.monitor.relay import FEW, survey
 from ...runtime.monitor.report import Report
 from ...runtime.monitor.silences import Missed, Silence
@@ -21,13 +21,16 @@ _BY_TREE, _LOOKS = 3.0, 100  # seconds for the answers of more than FEW ranks; a
 
 
 class RunningJob:
-    """guard: with which a job is asked in TLS; by default one of the credentials that a rank of this machine gives."""
+    """key: of the job, with which all ranks are asked at their ports. Without it, a rank of this machine has told
+    the monitors' key or an observer's credentials."""
 
-    def __init__(self, about: dict[str, Any], guard: Any = None) -> None:
+    def __init__(self, about: dict[str, Any], key: Key | None = None) -> None:
         self.id, self.program, self.run_dir = about["id"], about["program"], about["run_dir"]
-        self._by_port, guard = bool(guard), guard or _guard_of(about.get("credentials"))
-        # Only a rank of this machine tells the secret and the credentials.
-        self._access = Key(about["secret"], "given", guard, encrypts=bool(guard))
+        self._by_port = key is not None
+        if key:
+            self._access = access_key(key)
+        else:
+            self._access = Key(about["secret"], "given", _guard_of(about["credentials"]), encrypts=about["encrypts"])
         self.ranks = self._addresses(about)
         self._patience, self._generation = _FIRST, 0
         self.missed: Missed = {}  # as of the last look
@@ -115,7 +118,7 @@ def _guard_of(credentials: list[list[str]] | None) -> Any:
     return Guard(Credentials.from_hex(credentials))
 
 
-def running_jobs(guard: Any = None) -> list[RunningJob]:
+def running_jobs(key: Key | None = None) -> list[RunningJob]:
     """That have a rank of this user on this machine: those of several ranks first, and of these the newest."""
     answers: list[dict[str, Any]] = []
     unasked, count = on_this_machine(), FEW
@@ -127,4 +130,4 @@ def running_jobs(guard: Any = None) -> list[RunningJob]:
             unasked, count = [each for each in unasked[count:] if each.name not in named], 2 * count
             answers += new
     answers.sort(key=lambda about: (len(about["ranks"]) == 1, about["seconds"]))
-    return [RunningJob(about, guard) for about in {about["id"]: about for about in answers if about["id"]}.values()]
+    return [RunningJob(about, key) for about in {about["id"]: about for about in answers if about["id"]}.values()]

@@ -19,7 +19,6 @@ from ...base.logger import counted, log
 from ...errors import Error, InvalidArgument, MismatchError, TransportError
 from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
-from ..environment.job_key import warn_of_short_secret
 from ..environment.link_speed import LinkSpeed
 from ..environment.settings import Settings
 from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched, warn_of_unnamed
@@ -29,7 +28,7 @@ from ..security.user_key import key_file
 from .codec_threads import Allowance, set_codec_threads
 from .key_agreement import KeyAgreement
 from .link_extension import Extension
-from .rendezvous import CheckedRendezvous, MpiRendezvous, Rendezvous, allgather_records
+from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
 from .roster import Peer, Roster, found_site, found_speed
 from .segment import SharedSegment
 from .tcp_link import Processes, boot_id, is_encrypted, join, known_links, network_namespace
@@ -137,7 +136,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     if link and not avoids_mpi and transport == "tcp" and settings.transport == "auto" and rendezvous.rank == 0:
         _warn_of_tcp(roster.why_not_mpi())
     if not (extension or settings.join):  # Newcomers have the members' key.
-        _agree_on_key(rendezvous, agreement, settings, facts, link if transport == "mpi" else None)
+        agreement.finish(rendezvous, settings, facts, link if transport == "mpi" else None)
     if watching:
         cards = {
             number: (process.monitor[0], fact["hosts"], *process.monitor[1:], fact["clock"])
@@ -210,14 +209,6 @@ def _pair_to_probe(facts: list[dict[str, Any]], roster: Roster) -> tuple[int, ..
     networks, sites = [fact["network"] or fact["node"] for fact in facts], roster.site_of()
     others = [rank for rank, network in enumerate(networks) if network != networks[0]]
     return (0, min(others, key=lambda rank: sites[rank] == 0)) if others and len(roster.nodes()) > 1 else ()
-
-
-@cache
-def _warn_of_mpi() -> None:
-    log.warning(
-        "init: MPI carries data between machines without encryption; PYCOLL_TRANSPORT=tcp encrypts them, and "
-        "PYCOLL_SECURE=0 accepts plaintext"
-    )
 
 
 @cache
@@ -370,22 +361,6 @@ def _gather_facts(
     if troubles := [fact["trouble"] for fact in facts if fact["trouble"]]:
         raise TransportError(troubles[0])
     return facts, list(map(_Process._make, processes))
-
-
-def _agree_on_key(
-    rendezvous: Rendezvous, agreement: KeyAgreement, settings: Settings, facts: list[dict[str, Any]], mpi: Any | None
-) -> None:
-    """Collective. mpi: the _mpi.Link, if that carries the data."""
-    key, machines = settings.key, {fact["network"] or fact["node"] for fact in facts}
-    plaintext = None if key.encrypts else rendezvous
-    if mpi and mpi.size == rendezvous.size:  # A store would show the key to whoever asks.
-        plaintext = MpiRendezvous(launcher.load_mpi(), mpi.handle, settings.timeout)
-    is_local = len(machines) == len({fact["user"] for fact in facts}) == 1
-    agreement.finish(rendezvous, [fact["key"] for fact in facts], is_local=is_local, plaintext=plaintext)
-    if rendezvous.world_rank(rendezvous.rank) == 0 and not key.is_drawn:
-        warn_of_short_secret(key.secret, str(key_file()) if key.kind == "user" else "PYCOLL_SECRET")
-    if rendezvous.rank == 0 and mpi and key.encrypts and len(machines) > 1:
-        _warn_of_mpi()
 
 
 def _peer(number: int, fact: dict[str, Any], process: _Process, site: str) -> Peer:

@@ -7,13 +7,20 @@ import secrets
 import socket
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from functools import cache
+from typing import Any
 
+from ...base.logger import log
 from ...base.threads import PerProcess
 from ...errors import TransportError
 from ..control.server import PATIENCE, Acceptor
 from ..control.sockets import bind_local, call_local
+from ..environment import launcher
+from ..environment.job_key import warn_of_short_secret
+from ..environment.settings import Settings
 from ..security.key import Key, draw, user_key
-from .rendezvous import Rendezvous
+from ..security.user_key import key_file
+from .rendezvous import MpiRendezvous, Rendezvous
 
 _GIVEN = "given"  # in place of a fingerprint, which would let a weak secret be guessed
 
@@ -29,14 +36,27 @@ class KeyAgreement:
         self._candidate = key if key.is_drawn else next(iter(_agreed.get(list)), Key())
         self.fingerprint = _GIVEN if key.guard or key.kind == "given" else _fingerprint(self._candidate)
 
-    def finish(
-        self, rendezvous: Rendezvous, fingerprints: Sequence[str], *, is_local: bool, plaintext: Rendezvous | None
-    ) -> None:
+    def finish(self, rendezvous: Rendezvous, settings: Settings, facts: list[dict[str, Any]], mpi: Any | None) -> None:
         """Collective. Raises TransportError. If the ranks are left with different keys, their link says so.
 
-        is_local: all ranks are of one user on one machine. plaintext: the ranks' channel, if it is their user's choice
-        to send the job's data over it.
+        facts: what each rank has said in the first round. mpi: the _mpi.Link, if that carries the data.
         """
+        key, machines = self._key, {fact["network"] or fact["node"] for fact in facts}
+        plaintext = None if key.encrypts else rendezvous
+        if mpi and mpi.size == rendezvous.size:  # A store would show the key to whoever asks.
+            plaintext = MpiRendezvous(launcher.load_mpi(), mpi.handle, settings.timeout)
+        is_local = len(machines) == len({fact["user"] for fact in facts}) == 1
+        self._choose(rendezvous, [fact["key"] for fact in facts], is_local=is_local, plaintext=plaintext)
+        if rendezvous.world_rank(rendezvous.rank) == 0 and not key.is_drawn:
+            warn_of_short_secret(key.secret, str(key_file()) if key.kind == "user" else "PYCOLL_SECRET")
+        if rendezvous.rank == 0 and mpi and key.encrypts and len(machines) > 1:
+            _warn_of_mpi()
+
+    def _choose(
+        self, rendezvous: Rendezvous, fingerprints: Sequence[str], *, is_local: bool, plaintext: Rendezvous | None
+    ) -> None:
+        """is_local: all ranks are of one user on one machine. plaintext: the ranks' channel, if it is their user's
+        choice to send the job's data over it."""
         if self.fingerprint == _GIVEN or (rendezvous.proves_key and self._key.is_drawn):  # It may be learned by now.
             return
         if self.fingerprint and set(fingerprints) == {self.fingerprint}:
@@ -49,6 +69,14 @@ class KeyAgreement:
             agreed = self._key if self._key.kind == "user" else user_key()
         self._key.adopt(agreed)
         _agreed.get(list)[:] = [Key(agreed.secret, agreed.kind)]
+
+
+@cache
+def _warn_of_mpi() -> None:
+    log.warning(
+        "init: MPI carries data between machines without encryption; PYCOLL_TRANSPORT=tcp encrypts them, and "
+        "PYCOLL_SECURE=0 accepts plaintext"
+    )
 
 
 def _fingerprint(key: Key) -> str:

@@ -11,7 +11,7 @@ import socket
 import time
 import weakref
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from ... import _core, errors
 from ...base.logger import log
@@ -24,9 +24,6 @@ from ..security.key import Key
 from ..security.user_key import keys_differ
 from .link_extension import Extension, Layout
 from .rendezvous import FEW, Rendezvous, allgather_records
-
-if TYPE_CHECKING:
-    from ..security.guard import Guard
 
 _LOOPBACK = "127.0.0.1"
 _PINGS, _NEAR, _FAR = 4, 200e-6, 0.03  # A round trip between these seconds is timed again, up to so often.
@@ -120,21 +117,18 @@ def _setup(settings: Settings, space: str) -> tuple[object, ...]:
     return space, settings.key.guard or (settings.key.secret, settings.key.encrypts), limits_of(settings, "tcp")
 
 
-def _guard(key: Key, layout: Layout) -> Guard | None:
-    """Whose credentials the link has, if it uses TLS. Raises TransportError."""
-    return key.with_guard().guard if key.encrypts and not layout.is_local else key.guard
+def _uses_tls(key: Key, layout: Layout) -> bool:
+    return bool(key.guard) or (key.encrypts and not layout.is_local)
 
 
 def _key(key: Key, layout: Layout) -> bytes:
-    """With TLS it does not follow from the secret, which could be guessed from it faster than from a certificate."""
-    secret = b"" if _guard(key, layout) else os.fsencode(key.secret)
+    """With TLS it follows from the secret only by the slow hash, and with certificates not at all."""
+    secret = b"" if key.guard else key.shared_key() if _uses_tls(key, layout) else os.fsencode(key.secret)
     return hmac.digest(secret, b"pycoll link " + bytes.fromhex(layout.job), "sha256")
 
 
 def _key_check(key: Key, layout: Layout) -> str:
     """Equal for ranks that will accept each other. Those of a secure job have compared their CAs already."""
-    if not key.guard and (guard := _guard(key, layout)):
-        return guard.authority
     return hmac.digest(_key(key, layout), b"pycoll key check", "sha256")[:8].hex()
 
 
@@ -143,7 +137,7 @@ def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
     hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
     if layout.is_local or settings.ports:
         hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
-    tls = guard.context if (guard := _guard(settings.key, layout)) else None
+    tls = settings.key.tls_context() if _uses_tls(settings.key, layout) else None
     link = _core.TcpLink(_key(settings.key, layout), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls)
     link.lingers = not settings.tentative
     unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []

@@ -7,7 +7,7 @@
 The session is the greeting with the callee's random bytes, so neither proof is good for another connection. A message
 is its length, an HMAC and its payload. That HMAC also covers the session, the direction and the message's number.
 
-It is not encrypted, so it serves within a machine, and for keys that do not encrypt. Others use secure_connection.py.
+It is not encrypted, so it serves within a machine, and for keys that do not encrypt. Others use tls_connection.py.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Denied(Refused):
 
 
 class NeedsTls(Denied):
-    """Of a connection without TLS. An end whose key encrypts goes on with a SecureConnection. head: read already."""
+    """Of a connection without TLS. An end whose key encrypts goes on with a TlsConnection. head: read already."""
 
     def __init__(self, head: bytes = b"") -> None:
         super().__init__("it encrypts, and this process does not; PYCOLL_SECURE must be the same on all ranks")

@@ -45,6 +45,7 @@ class Call:
         if family != socket.AF_UNIX:
             family, place = shortcut(family, place)
         self._family, self._place = family, place
+        self._callee_wants_tls = False
         self._connect(key)
 
     def _connect(self, key: Key) -> None:
@@ -69,11 +70,11 @@ class Call:
             selector.register(opened, self.events, selector.unregister(connection.socket).data)
             connection.close()
             self.connection = connection_over(opened, key)
-        uses_tls = bool(key.guard) or (key.encrypts and not is_near(opened))
-        # The prefix leaves first, so that both ends make their credentials at the same time.
+        uses_tls = bool(key.guard) or self._callee_wants_tls or (key.encrypts and not is_near(opened))
+        # The prefix leaves first, so that both ends load OpenSSL and hash the secret at the same time.
         if prefix := self._prefix or RENDEZVOUS_PREFIX * (uses_tls and self._caller[1] > 0):
             opened.sendall(prefix)
-        self.connection = connection_over(opened, key.with_guard() if uses_tls else key)
+        self.connection = connection_over(opened, key, uses_tls=uses_tls)
         self.connection.greet(*self._caller)
         self.events = selectors.EVENT_READ
         selector.modify(opened, self.events, selector.get_key(opened).data)
@@ -95,7 +96,8 @@ class Call:
         except NeedsTls:
             if not former.key.encrypts:
                 raise
-        self._connect(former.key.with_guard())
+        self._callee_wants_tls = True
+        self._connect(former.key)
         selector.register(self.connection.socket, self.events, selector.unregister(former.socket).data)
         former.close()
         return False

@@ -1,7 +1,7 @@
 """The control server: one thread of the process accepts at all its listeners, authenticates, and reads requests.
 
 Until it has proven itself, a caller has a descriptor, a few seconds, and less than a hundred bytes of buffer, or in
-a secure job what OpenSSL needs for a handshake.
+TLS what OpenSSL needs for a handshake.
 """
 
 from __future__ import annotations
@@ -335,7 +335,7 @@ class _Server:
             return False
         if not (may_greet(connected) if listener.port else user_of(connected) in (os.geteuid(), 0)):
             return False
-        self._begin(listener, listener.key, connected)
+        self._begin(listener, connected)
         return True
 
     def take_passed(self, listener: Listener, connected: socket.socket, head: bytes) -> None:
@@ -343,12 +343,14 @@ class _Server:
         with ExitStack() as failure:
             failure.enter_context(connected)
             if listener.socket.fileno() >= 0:
-                self._begin(listener, listener.key, connected, head)
+                self._begin(listener, connected, head)
                 failure.pop_all()
 
-    def _begin(self, listener: Listener, key: Key, connected: socket.socket, head: bytes = b"") -> Connection:
+    def _begin(
+        self, listener: Listener, connected: socket.socket, head: bytes = b"", *, uses_tls: bool = False
+    ) -> Connection:
         connected.setblocking(False)
-        connection = connection_over(connected, key, listener.service, head)
+        connection = connection_over(connected, listener.key, listener.service, head, uses_tls=uses_tls)
         connection.most_bytes = requests.most_bytes(listener.service)
         self._selector.register(connected, selectors.EVENT_READ, connection)
         self._listener_of[connection], self._silent[connection] = listener, None
@@ -398,12 +400,12 @@ class _Server:
     def _upgrade(self, connection: Connection, listener: Listener, head: bytes) -> None:
         """Hears the caller's socket in TLS from now on."""
         try:
-            key = listener.key.with_guard()
+            listener.key.tls_context()  # The first one is slow, so it is not made under the lock.
             with self._lock:
                 if connection not in self._listener_of:  # The listener has closed meanwhile.
                     return
                 self.forget(connection)
-                connection = self._begin(listener, key, connection.socket, head)
+                connection = self._begin(listener, connection.socket, head, uses_tls=True)
         except Exception as error:  # The other services need this thread.
             listener.refusal = listener.refusal or str(error)
             self._end(connection, error)

@@ -57,6 +57,11 @@ class Address(NamedTuple):
         return self.access.derived(self.token)
 
 
+def access_key(job_key: Key) -> Key:
+    """Returns the key of all monitors of a job. Who has only this one may watch, but not join."""
+    return job_key.derived("monitor")
+
+
 def on_this_machine() -> list[Address]:
     """All monitors here, whoever's they are."""
     with suppress(OSError):

@@ -35,7 +35,7 @@ from .child_error import call_at_childs_end, childs_error
 from .client import Client
 from .ending import Ending
 from .journal import is_thread, journal
-from .monitor import Address, Monitor
+from .monitor import Address, Monitor, access_key
 from .report import Report
 from .silences import SilenceLog, latest_silences, still_silent
 
@@ -98,7 +98,7 @@ class Observer:
 
     def introduce(self, cards: Mapping[int, Sequence[Any]], spans_nodes: bool, key: Key) -> None:
         """cards: of a new group's members, by their numbers. key: the job's."""
-        access, guard = key.derived("monitor"), key.guard  # Who may watch may not join.
+        access, guard = access_key(key), key.guard
         has_port = spans_nodes or bool(guard)  # An admin or an observer shows a certificate, also on this machine.
         if has_port:
             self._monitor.open_port(access)
@@ -183,14 +183,14 @@ class Observer:
     def describe_job(self, is_local: bool) -> bytes:
         """Only a caller of this user on this machine is told how to be let in by the other monitors."""
         own, access = self._journal, self._monitor.address.access
-        guard = access.with_guard().guard if is_local and access.encrypts else None
         about = {
             "id": own.job,
             "program": " ".join(sys.argv),
             "seconds": (clock.now() - own.began) / 1e9,
             "run_dir": str(self._settings.run_dir or ""),
             "secret": access.secret if is_local else "",
-            "credentials": guard.for_observer() if guard else None,
+            "encrypts": access.encrypts,
+            "credentials": access.guard.for_observer() if is_local and access.guard else None,
             "ranks": [(rank, each[:4]) for rank, each in self._everybody().items()],
         }
         return json.dumps(about).encode()

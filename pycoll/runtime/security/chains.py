@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import _ssl
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
 from ... import _core
 from .certificates import AUTHORITY, CERTIFICATE, DER, moment
+from .openssl import openssl_version
 
 #: OpenSSL's names. "" ignores key purposes and dates, as is right for a signature made in the past.
 Purpose = Literal["ssl_client", "ssl_server", ""]
 PURPOSES: tuple[Purpose, ...] = "ssl_client", "ssl_server"
 # From OpenSSL's x509_vfy.h.
 _NOT_YET_VALID, _EXPIRED, _WRONG_PURPOSE, _UNTRUSTED = 9, 10, 26, (2, 7, 18, 19, 20, 21)
-
-
-def openssl_version() -> str:
-    """Of the library that TLS uses: Python's own, if that is a shared one. Raises TransportError if there is none."""
-    return _core.openssl_version(getattr(_ssl, "__file__", ""))
 
 
 def ders_of(objects: Iterable[Any]) -> list[bytes]:

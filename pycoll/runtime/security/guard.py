@@ -18,8 +18,9 @@ from ...errors import InvalidArgument
 from .audit import AuditLog
 from .authority import Authority, number_of
 from .certificates import DER, Identity, fingerprint, identity_in, identity_of, moment, now
-from .chains import PURPOSES, anchor_of, ders_of, openssl_version
+from .chains import PURPOSES, anchor_of, ders_of
 from .credentials import HOLDER, Credentials
+from .openssl import openssl_version
 from .policy import Policy
 from .renewals import Renewals
 from .revocation_updates import RevocationUpdates

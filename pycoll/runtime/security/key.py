@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+import hashlib
 import hmac
+import os
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-from .generated_secret import new_secret
+from ... import _core
+from .generated_secret import is_generated, new_secret
 from .user_key import user_secret
 
 if TYPE_CHECKING:
@@ -16,6 +20,8 @@ if TYPE_CHECKING:
 #: met at a loopback address, which stays on its machine. unknown: this process has yet to learn it.
 Kind = Literal["given", "user", "drawn", "local", "unknown"]
 
+_SALT = b"pycoll shared key"
+
 
 @dataclass(eq=False)
 class Key:
@@ -23,7 +29,7 @@ class Key:
 
     guard: all connections use TLS with its credentials, as in a secure job. audience: tells apart listeners that have
     the same credentials. encrypts: connections that leave the machine use TLS in any case.
-    job_secret: of a derived key.
+    parent_secret: of the key that this one is derived from.
     """
 
     secret: str = field(default="", repr=False)
@@ -31,7 +37,7 @@ class Key:
     guard: Guard | None = field(default=None, repr=False)
     audience: str = ""
     encrypts: bool = True
-    job_secret: str = field(default="", repr=False)
+    parent_secret: str = field(default="", repr=False)
 
     @property
     def is_drawn(self) -> bool:
@@ -44,18 +50,31 @@ class Key:
     def with_secret_of(self, other: Key) -> Key:
         return replace(self, secret=other.secret, kind=other.kind)
 
-    def with_guard(self) -> Key:
-        """For a connection in TLS. Raises TransportError if there is no OpenSSL."""
-        if self.guard:
-            return self
-        from .rank_guard import guard_of_secret  # It imports cryptography, which a job on one machine does not need.
+    def shared_key(self) -> bytes:
+        """Returns TLS's pre-shared key. The keys that are derived from one secret need its slow hash only once."""
+        return hmac.digest(_stretched(self.parent_secret or self.secret), self.audience.encode(), "sha256")
 
-        return replace(self, guard=guard_of_secret(self.job_secret or self.secret))
+    def tls_context(self) -> Any:
+        """Returns a _core.TlsContext. Raises TransportError if there is no OpenSSL."""
+        if self.guard:
+            return self.guard.context
+        from .openssl import openssl_version  # A job on one machine does not load it.
+
+        openssl_version()
+        return _core.TlsContext.of_key(self.shared_key())
 
     def derived(self, audience: str) -> Key:
         """For some listeners only. A random audience keeps out who has not seen it, such as this user's other jobs."""
         secret = "" if self.guard else hmac.new(self.secret.encode(), audience.encode(), "sha256").hexdigest()
-        return replace(self, secret=secret, kind="given", audience=audience, job_secret=self.job_secret or self.secret)
+        return replace(self, secret=secret, kind="given", audience=audience, parent_secret=self.secret)
+
+
+@functools.lru_cache(maxsize=16)
+def _stretched(secret: str) -> bytes:
+    """A handshake is enough to test guesses offline, so a secret that a person may have chosen gets a slow hash."""
+    if is_generated(secret):
+        return hmac.digest(_SALT, secret.encode(), "sha256")
+    return hashlib.scrypt(os.fsencode(secret), salt=_SALT, n=1 << 14, r=8, p=1, dklen=32)
 
 
 def draw(kind: Kind = "drawn") -> Key:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import functools
 import os
 import sys
 import time
@@ -65,12 +64,6 @@ def guard_of_caller(operation: str, sources: Sources) -> Guard:
         guard = Guard(Credentials.issued_by(issuer, "admin"), issuer)
     guard.policy = sources.read_policy(operation) or guard.policy
     return guard
-
-
-@functools.cache
-def guard_of_secret(secret: str) -> Guard:
-    """For a job that is not secure, which has no files to follow. Raises TransportError."""
-    return guard_of_caller("init", Sources(secret))
 
 
 def guard_of_rank(sources: Sources, operation: str = "init") -> Guard:

@@ -21,12 +21,13 @@ from support.waiting import DEADLINE, until
 import pycoll
 from pycoll.runtime.bootstrap import tcp_rendezvous
 from pycoll.runtime.control import dial as dialing
-from pycoll.runtime.control.secure_connection import SecureConnection
 from pycoll.runtime.control.server import Listener, reply
 from pycoll.runtime.control.sockets import bind, free_port
+from pycoll.runtime.control.tls_connection import TlsConnection
 from pycoll.runtime.security import user_key
 from pycoll.runtime.security.authority import Authority
 from pycoll.runtime.security.key import Key, draw, split_address
+from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 CAPTURED = str(Path(__file__).parents[2] / "support" / "capture.py")
 on_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
@@ -359,7 +360,33 @@ def test_a_caller_of_a_forwarded_port_calls_again_in_tls(monkeypatch):
     listener = Listener(bind("127.0.0.1"), "probe", key, lambda caller, _, body: reply(caller, body))
     with closing(listener), closing(dialing.dial([f"127.0.0.1:{listener.port}"], key, DEADLINE, once=True)) as caller:
         caller.request("probe", b"hello", DEADLINE)
-        assert caller.receive(DEADLINE) == b"hello" and isinstance(caller, SecureConnection) and not listener.refusal
+        assert caller.receive(DEADLINE) == b"hello" and isinstance(caller, TlsConnection) and not listener.refusal
+
+
+@pytest.mark.parametrize(
+    "other", [lambda key: draw(), lambda key: key.derived("monitor"), lambda key: Key("", "given")]
+)
+def test_tls_refuses_another_key_and_one_that_may_only_watch(other, monkeypatch):
+    key = draw()
+    monkeypatch.setattr(dialing, "is_near", lambda _: False)
+    with closing(Listener(bind("127.0.0.1"), "probe", key, lambda *_: None)) as listener:
+        with pytest.raises(ConnectionError, match="the keys differ"):
+            dialing.dial([f"127.0.0.1:{listener.port}"], other(key), DEADLINE)
+        until(lambda: listener.refusal)
+        assert "the keys differ" in listener.refusal
+
+
+@pytest.mark.parametrize("is_caller_secure", [True, False])
+def test_both_ends_hear_that_only_one_is_secure(is_caller_secure, monkeypatch):
+    key = draw()
+    secure = Key(key.secret, key.kind, guard_of_caller("test", Sources(key.secret)))
+    caller, callee = (secure, key) if is_caller_secure else (key, secure)
+    monkeypatch.setattr(dialing, "is_near", lambda _: False)
+    with closing(Listener(bind("127.0.0.1"), "rendezvous", callee, lambda *_: None)) as listener:
+        with pytest.raises(ConnectionError, match=r"secure, and this process is.*PYCOLL_SECURE"):
+            dialing.dial([f"127.0.0.1:{listener.port}"], caller, DEADLINE, caller=(1, 2))
+        until(lambda: listener.refused_rank)
+        assert "secure, and this process is" in listener.refused_rank[1]
 
 
 def test_a_tls_client_that_is_no_rank_does_not_end_a_rendezvous():
@@ -384,6 +411,12 @@ def test_only_generated_keys_skip_scrypt():
         assert seed(secret) == hmac.digest(salt, secret.encode(), "sha256")
     for secret in digits, "pycoll1_hunter2", f"pycoll1_{digits}0":
         assert seed(secret) == hashlib.scrypt(secret.encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=32)
+
+
+def test_the_pre_shared_key_of_a_chosen_secret_is_slow_to_guess():
+    slow = hashlib.scrypt(b"hunter2", salt=b"pycoll shared key", n=1 << 14, r=8, p=1, dklen=32)
+    assert Key("hunter2").shared_key() == hmac.digest(slow, b"", "sha256")
+    assert Key("hunter2").derived("token").shared_key() == hmac.digest(slow, b"token", "sha256")
 
 
 def test_ranks_that_start_together_make_one_file(key_file):

@@ -22,7 +22,13 @@ constexpr uint64_t kRecordsOfKey = 1 << 22;  // RFC 8446, 5.5, allows AES-GCM 2^
 
 // OpenSSL's own numbers, from bio.h, sslerr.h and x509_vfy.h.
 constexpr int kSourceAndSink = 0x0400, kFlush = 11, kRetryRead = 0x9;
-constexpr unsigned long kReasonBits = 0xfff, kNoPeerCertificate = 199, kAlerts = 1000;
+constexpr unsigned long kReasonBits = 0xfff, kNoSignatureAlgorithm = 118, kNoSharedCipher = 193,
+                        kNoPeerCertificate = 199, kWrongBinder = 253, kAlerts = 1000;
+// Alerts are numbered in RFC 8446, 6. OpenSSL's versions differ in which of the last two a wrong key gets.
+constexpr unsigned long kHandshakeFailure = kAlerts + 40, kIllegalParameter = kAlerts + 47,
+                        kDecryptError = kAlerts + 51;
+
+constexpr const char* kSameSetting = "; PYCOLL_SECURE must be the same on all ranks";
 
 Tls::Failure failure_of_certificate(long result) {
   switch (result) {
@@ -42,7 +48,7 @@ Tls::Failure failure_of_certificate(long result) {
 }
 
 Tls::Failure failure_of_error(unsigned long reason) {
-  switch (reason) {  // Alerts are numbered in RFC 8446, 6.
+  switch (reason) {
     case kNoPeerCertificate: return {"no certificate", "it has shown no certificate"};
     case kAlerts + 42: return {"expired", "it refuses this process's certificate, as when that is not valid yet"};
     case kAlerts + 43: return {"foreign", "it refuses this process's certificate, whose key usage does not fit"};
@@ -113,7 +119,7 @@ const openssl::BioMethod* Tls::bio_method() {
 }
 
 Tls::Tls(const TlsContext& context, Side side, int fd, std::string head)
-    : ssl_(openssl::library()), fd_(fd), head_(std::move(head)) {
+    : ssl_(openssl::library()), fd_(fd), head_(std::move(head)), handshake_{context.shared_key(), {}, false} {
   const openssl::Use use;
   openssl::Bio* const bio = use && (session_ = context.new_session()) ? ssl_.BIO_new(bio_method()) : nullptr;
   if (!bio) {
@@ -155,7 +161,7 @@ bool Tls::shake_hands() {
   raise_error();
   dry_ = starved_ = false;
   ssl_.ERR_clear_error();
-  shaken_ = TlsContext::shake_hands(session_, peer_) == 1;
+  shaken_ = TlsContext::shake_hands(session_, handshake_) == 1;
   const bool failed = !shaken_ && !starved_;
   if (!flush() && !error_) error_ = ENOBUFS;  // It also sends the alert that says why it has failed.
   if (failed) fail();
@@ -233,17 +239,27 @@ size_t Tls::unanswered() {
   return sent_ - arrived_;
 }
 
+Tls::Failure Tls::failure_of(unsigned long reason) const {
+  constexpr char kAlertRecord = 21, kHandshakeRecord = 22;
+  if (first_byte_ != kHandshakeRecord && first_byte_ != kAlertRecord)
+    return {"clear", concat("it does not speak TLS", kSameSetting)};
+  const long result = ssl_.SSL_get_verify_result(session_);
+  if (handshake_.shared_key.empty()) {
+    if (handshake_.is_key_offered || reason == kHandshakeFailure)
+      return {"shared key", concat("it is not secure, and this process is", kSameSetting)};
+    return result ? failure_of_certificate(result) : failure_of_error(reason);
+  }
+  if (result || reason == kNoSignatureAlgorithm || reason == kNoSharedCipher)
+    return {"certificates", concat("it is secure, and this process is not", kSameSetting)};
+  if (reason == kWrongBinder || (!shaken_ && (reason == kIllegalParameter || reason == kDecryptError)))
+    return {"foreign", "it has another key"};
+  return failure_of_error(reason);
+}
+
 // The shutdown makes the socket look ended to all who watch it, so that it is replaced.
 void Tls::fail() {
-  constexpr char kAlertRecord = 21, kHandshakeRecord = 22;
   // Only a handshake clears the thread's error queue first. Later, older errors may be another library's.
-  const unsigned long reason = (shaken_ ? ssl_.ERR_peek_last_error() : ssl_.ERR_peek_error()) & kReasonBits;
-  if (first_byte_ != kHandshakeRecord && first_byte_ != kAlertRecord)
-    failure_ = {"clear", "it does not speak TLS; PYCOLL_SECURE must be the same on all ranks"};
-  else if (const long result = ssl_.SSL_get_verify_result(session_))
-    failure_ = failure_of_certificate(result);
-  else
-    failure_ = failure_of_error(reason);
+  failure_ = failure_of((shaken_ ? ssl_.ERR_peek_last_error() : ssl_.ERR_peek_error()) & kReasonBits);
   ssl_.ERR_clear_error();
   error_ = EPROTO;
   shutdown(fd_, SHUT_RD);

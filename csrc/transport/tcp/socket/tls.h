@@ -19,7 +19,8 @@ namespace pycoll::tcp {
 class Tls {
  public:
   enum class Side { caller, callee };
-  // Why TLS itself has failed. `reason` is "expired", "revoked", "foreign", "no certificate", "clear" or "protocol".
+  // Why TLS itself has failed. `reason` is "expired", "revoked", "foreign", "no certificate", "clear" or "protocol";
+  // or what only the other end uses: "certificates" or "shared key".
   struct Failure {
     std::string reason, sentence;
   };
@@ -44,7 +45,7 @@ class Tls {
   const IncomingRecords& incoming() const { return incoming_; }
   // Bytes written that are not in a record which has wholly arrived, as far as this side knows.
   size_t unanswered();
-  const PeerCertificate& peer() const { return peer_; }
+  const PeerCertificate& peer() const { return handshake_.peer; }
   const Failure& failure() const { return failure_; }
   // The descriptor is about to be closed.
   void detach() { fd_ = -1; }
@@ -59,6 +60,7 @@ class Tls {
   int pull(char* to, int bytes);
   void encrypt(ConstBytes bytes);
   bool flush();
+  Failure failure_of(unsigned long reason) const;
   void fail();
   void raise_error() const;
 
@@ -66,7 +68,7 @@ class Tls {
   openssl::Ssl* session_ = nullptr;
   int fd_;
   std::string head_;
-  PeerCertificate peer_;
+  HandshakeState handshake_;
   Failure failure_;
   IncomingRecords incoming_;
   int error_ = 0;  // The system tells an error once, perhaps in a call that has moved bytes before.

@@ -1,5 +1,7 @@
 #include "transport/tcp/socket/tls_context.h"
 
+#include <cstring>
+
 #include "core/error.h"
 
 namespace pycoll::tcp {
@@ -18,7 +20,10 @@ constexpr const char* kSuites = "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:T
 constexpr long kChainBytes = 16 << 10;        // that a caller may send as its certificates
 constexpr size_t kReadAheadBytes = 96 << 10;  // One call of the system then brings several records.
 
-thread_local PeerCertificate* shaking = nullptr;
+constexpr char kKeyIdentity[] = "pycoll";
+constexpr size_t kKeyBytes = 32;
+
+thread_local HandshakeState* shaking = nullptr;
 
 template <class T>
 std::string der_of(const T* object, int (*encode)(const T*, openssl::Octet**)) {
@@ -49,11 +54,29 @@ bool is_tolerated(const openssl::Verification* verification) {
 int note_certificate(int accepted, openssl::Verification* verification) noexcept {
   const openssl::Library& ssl = openssl::library();
   const openssl::Certificate* const certificate = ssl.X509_STORE_CTX_get0_cert(verification);
-  if (shaking && certificate && shaking->certificate.empty())
-    *shaking = {der_of(certificate, ssl.i2d_X509), der_of(ssl.X509_get_subject_name(certificate), ssl.i2d_X509_NAME)};
+  if (shaking && certificate && shaking->peer.certificate.empty())
+    shaking->peer = {der_of(certificate, ssl.i2d_X509),
+                     der_of(ssl.X509_get_subject_name(certificate), ssl.i2d_X509_NAME)};
   if (accepted || !is_tolerated(verification)) return accepted;
   ssl.X509_STORE_CTX_set_error(verification, 0);
   return 1;
+}
+
+// Both return the length of the key, and 0 for none.
+unsigned offer_key(openssl::Ssl*, const char*, char* identity, unsigned identity_room, openssl::Octet* key,
+                   unsigned room) noexcept {
+  if (!shaking || identity_room < sizeof kKeyIdentity) return 0;
+  std::memcpy(identity, kKeyIdentity, sizeof kKeyIdentity);
+  return unsigned(shaking->shared_key.copy(reinterpret_cast<char*>(key), room));
+}
+
+unsigned find_key(openssl::Ssl* session, const char* identity, openssl::Octet* key, unsigned room) noexcept {
+  if (!shaking || !identity || std::strcmp(identity, kKeyIdentity) != 0) return 0;
+  shaking->is_key_offered = true;
+  // OpenSSL takes the key for a session to resume, for which a callee that verifies its peers needs a name.
+  openssl::library().SSL_set_session_id_context(session, reinterpret_cast<const openssl::Octet*>(identity),
+                                                sizeof kKeyIdentity);
+  return unsigned(shaking->shared_key.copy(reinterpret_cast<char*>(key), room));
 }
 
 template <class T>
@@ -90,6 +113,28 @@ void trust(openssl::Store* store, const Certificates& certificates) {
   }
 }
 
+// It trusts no certificate yet. Sessions are never resumed, so every connection is checked against the revocations of
+// its moment.
+std::shared_ptr<openssl::Context> new_context() {
+  const openssl::Library& ssl = openssl::library();
+  ssl.ERR_clear_error();
+  const std::shared_ptr<openssl::Context> made(ssl.SSL_CTX_new(ssl.TLS_method()), [](openssl::Context* last) {
+    if (const openssl::Use freeing; freeing) openssl::library().SSL_CTX_free(last);
+  });
+  openssl::Context* const context = made.get();
+  want_taken(context && ssl.SSL_CTX_ctrl(context, kSetLeastVersion, kTls13, nullptr) &&
+                 ssl.SSL_CTX_set_ciphersuites(context, kSuites) && ssl.SSL_CTX_set_num_tickets(context, 0),
+             "TLS 1.3");
+  ssl.SSL_CTX_ctrl(context, kSetSessionCache, 0, nullptr);
+  ssl.SSL_CTX_ctrl(context, kSetMode, kNoAutoChain, nullptr);
+  ssl.SSL_CTX_ctrl(context, kSetReadAhead, 1, nullptr);
+  ssl.SSL_CTX_set_default_read_buffer_len(context, kReadAheadBytes);
+  ssl.SSL_CTX_set_verify(context, kVerifyPeer | kWantCertificate, note_certificate);
+  ssl.SSL_CTX_ctrl(context, kSetMostChainBytes, kChainBytes, nullptr);
+  ssl.SSL_CTX_set_psk_server_callback(context, find_key);
+  return made;
+}
+
 }  // namespace
 
 ChainError verify_chain(const Certificates& certificates, const std::string& purpose) {
@@ -113,23 +158,23 @@ ChainError verify_chain(const Certificates& certificates, const std::string& pur
   return {code, ssl.X509_verify_cert_error_string(code)};
 }
 
-// Sessions are never resumed, so every connection is checked against the revocations of its moment.
+TlsContext::TlsContext(std::string shared_key) : shared_key_(std::move(shared_key)) {
+  PYCOLL_CHECK(shared_key_.size() == kKeyBytes, "secure: got a key of ", shared_key_.size(), " bytes, wanted ",
+               kKeyBytes);
+  const openssl::Library& ssl = openssl::library();
+  const openssl::Use use;
+  if (!use) return;
+  context_ = new_context();
+  ssl.SSL_CTX_set_psk_client_callback(context_.get(), offer_key);
+  ssl.ERR_clear_error();
+}
+
 void TlsContext::load(const Credentials& credentials) {
   const openssl::Library& ssl = openssl::library();
   const openssl::Use use;
   if (!use) return;
-  ssl.ERR_clear_error();
-  const std::shared_ptr<openssl::Context> made(ssl.SSL_CTX_new(ssl.TLS_method()), [](openssl::Context* last) {
-    if (const openssl::Use freeing; freeing) openssl::library().SSL_CTX_free(last);
-  });
+  const std::shared_ptr<openssl::Context> made = new_context();
   openssl::Context* const context = made.get();
-  want_taken(context && ssl.SSL_CTX_ctrl(context, kSetLeastVersion, kTls13, nullptr) &&
-                 ssl.SSL_CTX_set_ciphersuites(context, kSuites) && ssl.SSL_CTX_set_num_tickets(context, 0),
-             "TLS 1.3");
-  ssl.SSL_CTX_ctrl(context, kSetSessionCache, 0, nullptr);
-  ssl.SSL_CTX_ctrl(context, kSetMode, kNoAutoChain, nullptr);
-  ssl.SSL_CTX_ctrl(context, kSetReadAhead, 1, nullptr);
-  ssl.SSL_CTX_set_default_read_buffer_len(context, kReadAheadBytes);
   const auto chain = parse_certificates(credentials.certificates.chain);
   want_taken(!chain.empty() && ssl.SSL_CTX_use_certificate(context, chain[0].get()), "the certificate");
   for (size_t i = 1; i < chain.size(); ++i)
@@ -138,8 +183,6 @@ void TlsContext::load(const Credentials& credentials) {
   want_taken(key && ssl.SSL_CTX_use_PrivateKey(context, key.get()) && ssl.SSL_CTX_check_private_key(context),
              "the private key");
   trust(ssl.SSL_CTX_get_cert_store(context), credentials.certificates);
-  ssl.SSL_CTX_set_verify(context, kVerifyPeer | kWantCertificate, note_certificate);
-  ssl.SSL_CTX_ctrl(context, kSetMostChainBytes, kChainBytes, nullptr);
   ssl.ERR_clear_error();  // Python's ssl shares this thread's errors.
   const std::lock_guard lock(mutex_);
   context_ = made;
@@ -150,8 +193,8 @@ openssl::Ssl* TlsContext::new_session() const {
   return openssl::library().SSL_new(context_.get());
 }
 
-int TlsContext::shake_hands(openssl::Ssl* session, PeerCertificate& peer) {
-  shaking = &peer;
+int TlsContext::shake_hands(openssl::Ssl* session, HandshakeState& state) {
+  shaking = &state;
   const int result = openssl::library().SSL_do_handshake(session);
   shaking = nullptr;
   return result;

@@ -1,4 +1,4 @@
-// What a process proves itself with in TLS 1.3, and whom it believes. Both ends of a connection show a certificate.
+// What a process proves itself with in TLS 1.3, and whom it believes: certificates at both ends, or a pre-shared key.
 #pragma once
 #include <memory>
 #include <mutex>
@@ -34,19 +34,30 @@ struct PeerCertificate {
   std::string certificate, subject;  // DER
 };
 
+// What OpenSSL's callbacks need and learn in one handshake.
+struct HandshakeState {
+  std::string shared_key;  // empty with certificates
+  PeerCertificate peer;    // whether it is accepted or not
+  bool is_key_offered = false;
+};
+
 class TlsContext {
  public:
-  // Both raise InvalidArgument for what OpenSSL does not take, and TransportError if there is no OpenSSL.
+  // These three raise InvalidArgument for what OpenSSL does not take, and TransportError if there is no OpenSSL.
   explicit TlsContext(const Credentials& credentials) { load(credentials); }
+  // The key only authenticates. Each connection has an ephemeral key exchange, as with certificates.
+  explicit TlsContext(std::string shared_key);
   // For later connections. Any thread may call it.
   void load(const Credentials& credentials);
 
   // Null if there is no memory.
   openssl::Ssl* new_session() const;
-  // As SSL_do_handshake. `peer` takes the other end's certificate, whether that is accepted or not.
-  static int shake_hands(openssl::Ssl* session, PeerCertificate& peer);
+  const std::string& shared_key() const { return shared_key_; }
+  // As SSL_do_handshake.
+  static int shake_hands(openssl::Ssl* session, HandshakeState& state);
 
  private:
+  const std::string shared_key_;
   mutable std::mutex mutex_;
   std::shared_ptr<openssl::Context> context_;
 };

@@ -1,0 +1,169 @@
+"""A control connection in TLS 1.3, whose ends prove that they have the same key.
+
+    caller  a prefix in clear, if it names a listener or wants the rendezvous; then TLS
+    caller  rank, size, and the hash of the name of the listener that it means
+    callee  an empty message
+
+A message is its length and its payload. If the length's highest bit is set, the payload says why the caller is refused.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NoReturn
+
+from ...base.arguments import wait_limit
+from ..security.key import Key
+from ..security.user_key import keys_differ
+from .connection import HEAD_BYTES, IS_SECURE, Connection, Denied, is_prefix, is_rank, is_tls, will_encrypt
+from .tls_stream import TlsFailed, TlsStream
+
+_INTRODUCTION = struct.Struct("!II32s")
+_LENGTH = struct.Struct("!I")
+_REFUSAL = 1 << 31
+_READ = 1 << 16  # bytes at a time
+
+
+class NeedsCertificate(Denied):
+    """The other end belongs to a secure job, and this one does not."""
+
+
+class TlsConnection(Connection):
+    def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
+        super().__init__(connected, key, head)
+        self._audience = hashlib.sha256(key.audience.encode()).digest()
+        self._tls: TlsStream | None = None
+        self._is_established = False  # TLS's handshake has ended.
+        self._address = ""  # the caller's, at the callee
+
+    @property
+    def stream(self) -> Any:
+        return self._tls
+
+    def close(self) -> None:
+        with self._sending:
+            if self._tls:
+                self._tls.detach()
+            self.socket.close()
+
+    # ---- The handshake
+
+    def greet(self, rank: int, size: int) -> None:
+        self._introduction = _INTRODUCTION.pack(rank, size, self._audience)
+        self._tls = TlsStream(self.socket, self.key.tls_context(), "caller")
+        self._shake_hands()
+
+    def hear_callee(self) -> bool:
+        if not self._is_established:
+            if not self._shake_hands():
+                return False
+            self._check_callee()
+            with suppress(BrokenPipeError, ConnectionResetError):  # Its alert says why, and is still there to be read.
+                self.stream.sendall(self._introduction)
+        self.fill()
+        return self.message() is not None
+
+    @property
+    def is_greeted(self) -> bool:
+        return self._tls is not None
+
+    def hear_caller(self) -> bool:
+        if not self._accept_tls():
+            return False
+        self.fill()
+        if len(self._buffer) < _INTRODUCTION.size:
+            return False
+        self.rank, self.size, audience = _INTRODUCTION.unpack(self._take(_INTRODUCTION.size))
+        if audience != self._audience:
+            raise ValueError("it means another listener")
+        self._check_caller()
+        self.stream.sendall(self.sign(b""))
+        return True
+
+    def _check_callee(self) -> None:
+        """Raises OSError if TLS's proof is not enough. All holders of a key are equal."""
+
+    def _check_caller(self) -> None:
+        """As _check_callee()."""
+
+    def _accept_tls(self) -> bool:
+        if self._tls is None:
+            self._address = self.socket.getpeername()[0].removeprefix("::ffff:")
+            if len(self._buffer) < HEAD_BYTES:
+                self._append(self.socket.recv(HEAD_BYTES - len(self._buffer)))
+            if len(self._buffer) < HEAD_BYTES:
+                return False
+            head = self._take(HEAD_BYTES)
+            self.claims_rank = is_rank(head)
+            if not (is_tls(head) or is_prefix(head)):
+                self.socket.sendall(IS_SECURE)
+                if will_encrypt(head):
+                    raise ConnectionError("it will call again in TLS")
+                self._refuse("clear", "it does not encrypt; PYCOLL_SECURE must be the same on all ranks")
+            self._tls = TlsStream(self.socket, self.key.tls_context(), "callee", head * is_tls(head))
+        return self._is_established or self._shake_hands()
+
+    def _shake_hands(self) -> bool:
+        with self._failures():
+            self._is_established = self.stream.shake_hands()
+        return self._is_established
+
+    def _refusal(self, sentence: bytes) -> bytes:
+        return _LENGTH.pack(_REFUSAL | len(sentence)) + sentence
+
+    def _refuse(self, reason: str, sentence: str) -> NoReturn:
+        # Damaged bytes say nothing about the next attempt.
+        raise {"protocol": ConnectionError, "certificates": NeedsCertificate}.get(reason, Denied)(sentence) from None
+
+    @contextmanager
+    def _failures(self) -> Iterator[None]:
+        try:
+            yield
+        except TlsFailed as failure:
+            has_other_key = failure.reason == "foreign" and not (self.key.guard and self.key.guard.folder)
+            self._refuse(failure.reason, keys_differ() if has_other_key else str(failure))
+
+    # ---- Messages
+
+    def sign(self, payload: bytes | memoryview) -> bytes:
+        return _LENGTH.pack(len(payload))
+
+    def fill(self, most: int = _READ) -> None:
+        """All that has come, since a selector does not see what TLS holds. It does not wait."""
+        view, before = memoryview(bytearray(_READ)), len(self._buffer)
+        with self._failures():
+            while count := self.stream.read_into(view):
+                self._buffer += view[:count]
+                if count < _READ or len(self._buffer) > 2 * (self.most_bytes + _READ):
+                    return
+        if count == 0 and len(self._buffer) == before:
+            self._append(b"")
+
+    def message(self) -> bytes | None:
+        if len(self._buffer) < _LENGTH.size:
+            return None
+        (word,) = _LENGTH.unpack_from(self._buffer)
+        length = self._checked(word & ~_REFUSAL)
+        if len(self._buffer) < _LENGTH.size + length:
+            return None
+        del self._buffer[: _LENGTH.size]
+        if word & _REFUSAL:
+            raise Denied(self._take(length).decode(errors="replace"))
+        return self._take(length)
+
+    def next_length(self, seconds: float) -> int:
+        """Waits for the next message, and returns its length without consuming it."""
+        self.socket.settimeout(wait_limit(seconds))
+        while len(self._buffer) < _LENGTH.size:
+            self._append(self.stream.recv(_LENGTH.size))
+        if _LENGTH.unpack_from(self._buffer)[0] & _REFUSAL:
+            self.receive(seconds)
+        return _LENGTH.unpack_from(self._buffer)[0]
+
+    def receive_into(self, view: memoryview, seconds: float) -> None:
+        self.next_length(seconds)
+        self._read_payload(view, *_LENGTH.unpack(self._take(_LENGTH.size)))
