@@ -27,7 +27,6 @@ from pycoll.runtime.control.tls_connection import TlsConnection
 from pycoll.runtime.security import user_key
 from pycoll.runtime.security.authority import Authority
 from pycoll.runtime.security.key import Key, draw, split_address
-from pycoll.runtime.security.rank_guard import Sources, guard_of_caller
 
 CAPTURED = str(Path(__file__).parents[2] / "support" / "capture.py")
 on_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
@@ -374,19 +373,6 @@ def test_tls_refuses_another_key_and_one_that_may_only_watch(other, monkeypatch)
             dialing.dial([f"127.0.0.1:{listener.port}"], other(key), DEADLINE)
         until(lambda: listener.refusal)
         assert "the keys differ" in listener.refusal
-
-
-@pytest.mark.parametrize("is_caller_secure", [True, False])
-def test_both_ends_hear_that_only_one_is_secure(is_caller_secure, monkeypatch):
-    key = draw()
-    secure = Key(key.secret, key.kind, guard_of_caller("test", Sources(key.secret)))
-    caller, callee = (secure, key) if is_caller_secure else (key, secure)
-    monkeypatch.setattr(dialing, "is_near", lambda _: False)
-    with closing(Listener(bind("127.0.0.1"), "rendezvous", callee, lambda *_: None)) as listener:
-        with pytest.raises(ConnectionError, match=r"secure, and this process is.*PYCOLL_SECURE"):
-            dialing.dial([f"127.0.0.1:{listener.port}"], caller, DEADLINE, caller=(1, 2))
-        until(lambda: listener.refused_rank)
-        assert "secure, and this process is" in listener.refused_rank[1]
 
 
 def test_a_tls_client_that_is_no_rank_does_not_end_a_rendezvous():

@@ -77,6 +77,8 @@ def test_ranks_that_disagree_at_a_store(tmp_path, settings, sentence):
     [
         ([SECURE, SECURE | {"SECURE": 0}], "it encrypts, and this process does not", "it does not encrypt"),
         ([SECURE | {"SECURE": 0}, SECURE], "it does not speak TLS", "it encrypts, and this job does not"),
+        ([SECURE, {"SECRET": SECRET}], "it is secure, and this process is not", "it is not secure"),
+        ([{"SECRET": SECRET}, SECURE], "it is not secure", "it is secure, and this process is not"),
         ([SECURE, SECURE | {"SECRET": "another"}], "the keys differ", "the keys differ"),
     ],
 )
@@ -91,12 +93,6 @@ def test_ranks_that_disagree_at_rank_0(settings, callers, callees):
     first, second = ends(settings, body)
     assert "init: rank 1 was refused by rank 0" in last_words(second) and callers in last_words(second)
     assert "init: rank 1 did not arrive" in last_words(first) and callees in last_words(first)
-
-
-@pytest.mark.parametrize("secure", [0, 1])
-def test_ranks_of_which_one_is_secure_disagree_at_rank_0(secure):
-    settings = [SECURE if rank == secure else {"SECRET": SECRET} for rank in range(2)]
-    assert all(f"rank {secure} is secure and" in last_words(end) for end in ends(settings, lambda _: pycoll.init()))
 
 
 def test_a_store_gets_nothing_secret(tmp_path, monkeypatch):
