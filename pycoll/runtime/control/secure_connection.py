@@ -86,8 +86,6 @@ class SecureConnection(TlsConnection):
 
     def _refuse(self, reason: str, sentence: str) -> NoReturn:
         if self.service:
-            if reason == "shared key" and not self.claims_rank:  # A command does not know whether a job is secure.
-                raise ConnectionError("it may call again with a certificate")
             self.record_refusal("no certificate" if reason == "shared key" else reason, sentence)
         super()._refuse(reason, sentence)
 

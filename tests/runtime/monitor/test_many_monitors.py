@@ -44,7 +44,8 @@ class Job:
         self.asked[word] += 1
         if word == "job":
             ranks = [(number, address[:4]) for number, address in enumerate(self.addresses)]
-            return json.dumps(dict(id="it", program="", run_dir="", secret="", seconds=0, ranks=ranks)).encode()
+            access = dict(secret="", encrypts=False, credentials=None)
+            return json.dumps(dict(id="it", program="", run_dir="", seconds=0, ranks=ranks, **access)).encode()
         return relay.relay(body, self.known) if word == "relay" else b"%d" % rank
 
     def answers(self, but: set[int]) -> dict[str, bytes]:

@@ -8,6 +8,7 @@ import socket
 import stat
 import subprocess
 import sys
+from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, redirect_stderr
 from pathlib import Path
@@ -262,17 +263,19 @@ def test_top_sees_all_hosts_and_prometheus_needs_no_certificate():
     pytest.importorskip("prometheus_client")
     from urllib.request import ProxyHandler, build_opener
 
+    from pycoll.cli.top.choice import choose
     from pycoll.cli.top.job import running_jobs
 
     def body(rank):
         os.environ["PYCOLL_METRICS"] = ":9500"
         comm = pycoll.init(DEADLINE)
-        comm.barrier()
+        address = comm.allgather_object(comm.join_address)[1]
         if rank == 0:
             capture = Capture()
             until(running_jobs)
-            with closing(running_jobs()[0]) as job:
-                until(lambda: sorted(job.look()) == [0, 1])
+            for job in running_jobs()[0], choose(Namespace(at=address, command="top")):
+                with closing(job):
+                    until(lambda job=job: sorted(job.look()) == [0, 1])
             assert b"barrier" not in capture.stop()
             with build_opener(ProxyHandler({})).open(
                 f"http://{Hosts.address(1)}:9500/metrics", timeout=DEADLINE
@@ -382,8 +385,8 @@ def test_a_tls_client_that_is_no_rank_does_not_end_a_rendezvous():
     with closing(listener), socket.create_connection(("127.0.0.1", listener.port), DEADLINE) as scanner:
         with pytest.raises(ssl.SSLError):
             ssl.create_default_context().wrap_socket(scanner, server_hostname="pycoll")
-        until(lambda: listener.refusal)
-        assert not listener.refused_rank
+        dialing.dial([f"127.0.0.1:{listener.port}"], listener.key, DEADLINE).close()  # One thread hears both.
+        assert not listener.refused_rank and not listener.refusal
 
 
 def test_only_generated_keys_skip_scrypt():

@@ -81,7 +81,7 @@ def running(tmp_path_factory):
         ("olga", "party 'olga' with the role observer may not be a member", "role", "olga"),
         ("cleo", "client may not be a member; wanted a certificate that is signed with --role member", "role", "cleo"),
         ({"SECURE": 1, "SECRET": "a guess"}, "the keys differ", "foreign", None),
-        ({"SECRET": "a guess"}, "the keys differ", "foreign", None),
+        ({"SECRET": "a guess"}, "it is secure, and this process is not", "no certificate", None),
         ({"SECURE": 0, "SECRET": "a guess"}, "it encrypts, and this process does not", "clear", None),
     ],
 )
