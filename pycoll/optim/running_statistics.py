@@ -31,9 +31,12 @@ class RunningStatistics:
         tensors = [tensor for buffers, name in self._places if (tensor := buffers[name]) is not None]
         if tensors:
             flat = torch.cat(tensors)
-            is_near = comm.node_size == comm.size  # Then waiting is quicker than handing the call to another thread.
-            work = comm.broadcast(flat, 0, wait=is_near)
-            self._under_way = None if is_near else work, flat, tensors if comm.rank else []
+            work = None
+            if comm.node_size == comm.size:  # Waiting is then quicker than handing the call to another thread.
+                comm.broadcast(flat, 0)
+            else:
+                work = comm.broadcast(flat, 0, wait=False)
+            self._under_way = work, flat, tensors if comm.rank else []
 
     def wait(self) -> None:
         """Ends what post() has started, if anything."""
