@@ -14,7 +14,7 @@ from ..base.logger import level_of_program
 from ..base.migrations import lift_feedback
 from ..comm import Communicator
 from ..training.gradients.auto.candidates import CHOICES
-from ..training.gradients.compressor import read_entry
+from ..training.gradients.reducer import read_entry
 from ..training.state.state_dicts import Entries
 from .gradients import WHO, GradientMean
 
@@ -44,7 +44,7 @@ def state_of(mean: GradientMean, comm: Communicator) -> State:
     mean.reset.wait()
     state: State = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "is_common": int(mean.is_common)}
     state |= {"step": mean.store.step, "scale": mean.store.scale or 1.0, "reset_step": mean.reset.step}
-    state |= {f"{_FEEDBACK}{key}": value for key, value in mean.compressor.state_dict(has_scale=False).items()}
+    state |= {f"{_FEEDBACK}{key}": value for key, value in mean.reducer.state_dict(has_scale=False).items()}
     state |= {"choice": CHOICES.index(mean.auto.choice) if mean.auto else 0}
     arrays: dict[str, dict[int, Any]] = {
         "residual": mean.store.save("residuals"),
@@ -81,7 +81,7 @@ def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int])
     mean.store.load("residuals", arrays("residual", is_usable))
     mean.store.load_factors(arrays("factor", fits))
     mean.accumulated, mean.is_common = arrays("accumulated", is_usable), bool(state["is_common"])
-    mean.compressor.load_state_dict(feedback)
+    mean.reducer.load_state_dict(feedback)
     mean.store.step, mean.store.scale = int(state["step"]), float(state["scale"])
     if mean.auto:
         mean.auto.resume(comm.rank, CHOICES[int(state["choice"])])

@@ -16,9 +16,9 @@ from ..training.gradients.argument import drop_auto_in_shared_memory, optimizer_
 from ..training.gradients.auto.auto_codec import AutoCodec
 from ..training.gradients.auto.link_probe import Workload
 from ..training.gradients.compression import Compression
-from ..training.gradients.compressor import Compressor
 from ..training.gradients.fragments import senders_of
 from ..training.gradients.mean import CompressedMean
+from ..training.gradients.reducer import Reducer
 from ..training.gradients.store import FeedbackStore
 from .error_reset import ErrorReset
 
@@ -56,25 +56,25 @@ class GradientMean:
             raise InvalidArgument(f"{WHO}: got {codec!r}, wanted momentum and clipping in the Keras optimizer instead")
         if how and how.codec.has_encoded_factors:
             raise InvalidArgument(f'{WHO}: got {codec!r}, which is only for torch; wanted a codec such as "elias:2"')
-        self.compressor = Compressor(how, is_numpy=True, can_roll_back=False)
+        self.reducer = Reducer(how, is_numpy=True, can_roll_back=False)
         self.accumulated: Arrays = {}  # They are multiplied by the loss scale, as the residuals are.
         self.is_common = True  # All ranks have the same of both.
 
     def connect(self, comm: Communicator) -> None:
         self._comm, self.reset = comm, ErrorReset(comm)
-        self.compressor = Compressor(drop_auto_in_shared_memory(self.how, comm), is_numpy=True, can_roll_back=False)
+        self.reducer = Reducer(drop_auto_in_shared_memory(self.how, comm), is_numpy=True, can_roll_back=False)
 
     @property
     def how(self) -> Compression | None:
-        return self.compressor.compression
+        return self.reducer.compression
 
     @property
     def auto(self) -> AutoCodec | None:
-        return self.compressor.auto
+        return self.reducer.auto
 
     @property
     def store(self) -> FeedbackStore:
-        return self.compressor.store
+        return self.reducer.store
 
     @property
     def resets(self) -> bool:
@@ -88,7 +88,7 @@ class GradientMean:
     def average(self, gradients: Arrays, means: Arrays, scale: float, *, is_update: bool) -> None:
         """Writes `means`. Until an update, they are zeros, and the gradients accumulate here and not in Keras."""
         self.is_common = False
-        if (change := self.compressor.follow_scale(scale)) != 1:
+        if (change := self.reducer.follow_scale(scale)) != 1:
             for array in self.accumulated.values():
                 array *= change
         gradients = {
@@ -99,9 +99,9 @@ class GradientMean:
             for mean in means.values():
                 mean[...] = 0
             return
-        lossy = [key for key, x in gradients.items() if self.compressor.takes(x)]
+        lossy = [key for key, x in gradients.items() if self.reducer.takes(x)]
         count = sum(means[key].size for key in lossy)
-        note_end = self.compressor.time_bucket(None, count)
+        note_end = self.reducer.time_bucket(None, count)
         if self.reset.shared:
             for key, mean in means.items():
                 mean[...] = gradients[key]
@@ -135,9 +135,9 @@ class GradientMean:
                 matrices[key][...] = gradients[key]
             packed |= {} if is_in_place else matrices
             view = next((each for each in self.store.views if each.layout.keys == layout.keys), None)
-            mean = CompressedMean(self.compressor, view or self.store.view(layout))
+            mean = CompressedMean(self.reducer, view or self.store.view(layout))
             works.append(mean.start(self._comm, flat, list(matrices.values()), self.store.step))
-        self.compressor.count_step()
+        self.reducer.count_step()
         try:
             while works:
                 works.pop(0).wait()
@@ -148,10 +148,10 @@ class GradientMean:
             means[key][...] = matrix
 
     def _adapt(self, auto: AutoCodec, count: int) -> None:
-        self.compressor.end_round()
+        self.reducer.end_round()
         like, comm = np.empty(0, np.float32), self._comm
         work = Workload([count], like, senders_of(comm), auto.allows_error_reset, is_compiled=True)
-        self.compressor.use(self.compressor.next_choice(lambda: (comm, work)))
+        self.reducer.use(self.reducer.next_choice(lambda: (comm, work)))
 
     def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
         """The mean of an embedding's sparse gradients, with each row once. length: the number of all its rows."""

@@ -248,7 +248,7 @@ class Wrapper:
         iteration = ops.convert_to_tensor(values[id(inner.variables[0])])  # `iterations` counts only updates.
         scale = ops.convert_to_tensor(values[id(optimizer.dynamic_scale)] if inner is not optimizer else 1.0)
         if not self.has_stepped:
-            mean.compressor.note_optimizer(inner)
+            mean.reducer.note_optimizer(inner)
         if not self.has_stepped and not mean.auto:
             warn_if_sparse(WHO, self._comm.rank, mean.how, weights)
         self.has_stepped, self._handled = True, sys.exc_info()[1]

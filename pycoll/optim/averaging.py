@@ -38,7 +38,7 @@ class GradientAveraging(Strategy):
         # Until "auto" first chooses a codec, the buckets are those of dense training, and so are its speed and bits.
         self._unused: tuple[CodecBuckets, list[Any]] | None = None
         # The codec's own take no host memory before they are written, but they would take a GPU's.
-        if codec and codec.compressor.auto and not group.recovery and all(p.is_cpu for _, p in parameters.named()):
+        if codec and codec.reducer.auto and not group.recovery and all(p.is_cpu for _, p in parameters.named()):
             self._codec, self._unused = None, (codec, [])
         self._random = SharedRandom(parameters.optimizer) if SharedRandom.is_needed(parameters.optimizer) else None
 
@@ -62,7 +62,7 @@ class GradientAveraging(Strategy):
             self._buckets.replace(self._codec.remake(self._group.comm))
         if self._unused and self._unused[0].has_other_sizes():
             self._unused = self._unused[0], self._unused[0].remake(self._group.comm)
-        if self._unused and not self._unused[0].compressor.is_idle:
+        if self._unused and not self._unused[0].reducer.is_idle:
             (self._codec, buckets), self._unused = self._unused, None
             self._buckets.replace(buckets)
         if self._codec:
@@ -150,7 +150,7 @@ class GradientAveraging(Strategy):
         if (random := self._random) and random.before:
             self._group.repeat(lambda: random.end_step(self._group.comm, self._parameters.trained))
         if self._codec:
-            self._codec.compressor.end_step()
+            self._codec.reducer.end_step()
         self._buckets.is_averaged = False
 
     def end_step(self) -> None:
@@ -167,7 +167,7 @@ class GradientAveraging(Strategy):
         if self._buckets.is_started:
             self._finish_round()
         if self._codec and self._buckets.is_averaged:
-            self._codec.compressor.discard_step()
+            self._codec.reducer.discard_step()
         self._buckets.is_averaged = False
 
     def synchronize(self) -> None:

@@ -66,7 +66,7 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def _time_by(self, timing: BucketTiming) -> None:
         self._buckets.after_launch, self._group.after_round = timing.after_launch, timing.after_round
-        timing.compressor.note_optimizer(self.optimizer)
+        timing.reducer.note_optimizer(self.optimizer)
 
     def _start(self) -> None:
         """Ends a subclass's construction: all ranks take rank 0's parameters and state. Collective."""

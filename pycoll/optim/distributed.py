@@ -137,7 +137,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._codec = None
         if how:
             self._codec = CodecBuckets(how, parameters, group.comm, bucket_bytes, continues=self.goes_on)
-        auto = self._codec.compressor.auto if self._codec else None
+        auto = self._codec.reducer.auto if self._codec else None
         self._switch: StrategySwitch | None = None
         self._strategy: Strategy
         if always_resets and (comm.size > 1 or self.goes_on):  # Ranks may join a single one.
@@ -170,7 +170,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         if self._group.recovery:
             self._group.recovery.note_gradient()
         if self._codec:
-            self._codec.compressor.note_gradient()
+            self._codec.reducer.note_gradient()
         self._strategy.on_gradient(parameter)
 
     @compiles_callees

@@ -42,7 +42,7 @@ class StrategySwitch:
         self.auto, self.averaging = auto, averaging
         self._group, self._parameters, self._codec = group, parameters, codec
         self._resetting: ErrorResetStrategy | None = None
-        self.timing = BucketTiming(codec.compressor)
+        self.timing = BucketTiming(codec.reducer)
 
     def add(self, trained: list[Named]) -> None:
         """Gives new parameters to both strategies. Collective."""
@@ -54,7 +54,7 @@ class StrategySwitch:
     def before_step(self) -> None:
         """Error reset has no buckets. It waits for its exchange from here to the end of the round."""
         if self._resetting and self._parameters.trained:
-            self._codec.compressor.time_bucket(self._parameters.trained[0][1], 0)
+            self._codec.reducer.time_bucket(self._parameters.trained[0][1], 0)
 
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
         """Follows the wrapped optimizer's step. Now and then it is collective."""
@@ -66,7 +66,7 @@ class StrategySwitch:
                 work = work._replace(senders=senders_of(group.comm), allows_error_reset=True)
             return group.comm, work
 
-        choice = self._codec.compressor.next_choice(describe, group.repeat)
+        choice = self._codec.reducer.next_choice(describe, group.repeat)
         if choice == auto.choice:
             return self._resetting or self.averaging
         if (resetting := self._resetting) and not choice.error_reset:
@@ -94,7 +94,7 @@ class StrategySwitch:
         return self.resume(Choice(*self._group.comm.broadcast_object(tuple(self.auto.choice), root)))
 
     def _switch(self, choice: Choice) -> Strategy:
-        self._codec.compressor.use(choice)
+        self._codec.reducer.use(choice)
         if self._resetting and not choice.error_reset:
             self._resetting.close()
             self._resetting = None

@@ -159,7 +159,7 @@ def test_unused_rows_of_a_residual_take_no_memory_also_after_a_checkpoint(front_
             if step == 2:
                 torch.save(saver.state_dict(), file := io.BytesIO())
                 saver.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=False))
-        residuals = optimizer.residuals() if front_end == "wrapper" else saver._compressor.store.tensors()
+        residuals = optimizer.residuals() if front_end == "wrapper" else saver._reducer.store.tensors()
         table = max(residuals, key=torch.numel)
         # Three rows and the other layers lie in a few blocks, of the table's 1,024.
         assert table.any() and 0 < own_bytes(table) < 32 * 4 * BLOCK

@@ -116,7 +116,7 @@ def steps_move_nothing_but_payloads_and_give_the_cpus_bits() -> None:
         on_device, on_cpu = Training("cuda", **options).run(2).run(2, crossings), Training("cpu", **options).run(4)
         assert not crossings.found, (options, crossings.found)
         on_device.check_equals(on_cpu)
-        residuals = on_device.owner._compressor.store.tensors() if "hook" in options else on_device.owner.residuals()
+        residuals = on_device.owner._reducer.store.tensors() if "hook" in options else on_device.owner.residuals()
         assert residuals and all(each.is_cuda for each in residuals)
 
 

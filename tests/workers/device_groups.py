@@ -16,9 +16,9 @@ from pycoll.codec import Int8, TopK
 from pycoll.codec.powersgd import PowerSGD
 from pycoll.torch.group import make_group
 from pycoll.torch.payloads.group_mean import GroupMean
-from pycoll.training.gradients.compressor import Compressor
 from pycoll.training.gradients.feedback_rule import rule_for
 from pycoll.training.gradients.layout import FlatLayout
+from pycoll.training.gradients.reducer import Reducer
 
 CASES = Cases()
 case = CASES.add
@@ -94,7 +94,7 @@ def ddp_compressed_by_another_backend():
 
 def group_mean(codec, like):
     how = Compression(codec)
-    return GroupMean(compressor := Compressor(how), compressor.store.view(FlatLayout.without_gaps([like])))
+    return GroupMean(reducer := Reducer(how), reducer.store.view(FlatLayout.without_gaps([like])))
 
 
 @case

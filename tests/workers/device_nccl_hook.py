@@ -94,7 +94,7 @@ def the_gpu_follows_the_loss_scale():
             scaler.scale(model(step) * (torch.inf if is_infinite else 1)).backward()
             assert net.weights[0].grad.isfinite().all() == (step != overflows)
             if step == overflows and not scale:
-                state._compressor.store.zero_residuals()
+                state._reducer.store.zero_residuals()
         return [net.weights[0].grad.cpu() / (scale or 1), state.state_dict()["residuals"]["weights.0"]]
 
     for scales, overflows in ([8.0, 8.0, 32.0, 64.0], None), ([8.0, 8.0, 8.0, 4.0, 8.0], 2):

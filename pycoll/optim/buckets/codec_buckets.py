@@ -10,9 +10,9 @@ import torch
 
 from ...comm import Communicator
 from ...training.gradients.compression import Compression, clip_
-from ...training.gradients.compressor import Compressor
 from ...training.gradients.loss_scaling import all_finite
 from ...training.gradients.overlap import BucketOverlap
+from ...training.gradients.reducer import Reducer
 from ...training.gradients.rotated_mean import RotatedMean
 from ...training.gradients.saved import common_feedback, load_feedback, read_feedback, save_feedback
 from ...training.gradients.store import FeedbackStore
@@ -26,19 +26,19 @@ from .sizes import BucketSizes
 
 
 class CodecBuckets:
-    """The wrapper's side of a Compressor. Construction is collective. continues: rounds may have to be repeated."""
+    """The wrapper's side of a Reducer. Construction is collective. continues: rounds may have to be repeated."""
 
     def __init__(
         self, how: Compression, parameters: ParameterSet, comm: Communicator, bucket_bytes: int, *, continues: bool
     ) -> None:
         self.how, self._parameters, self._continues = how, parameters, continues
-        self.compressor = Compressor(how)
-        self.store = self.compressor.store
+        self.reducer = Reducer(how)
+        self.store = self.reducer.store
         is_cpu = all(parameter.is_cpu for _, parameter in parameters.named())
         self._sizes = BucketSizes(comm, bucket_bytes, how.codec, is_cpu=is_cpu, continues=continues)
         self._added: list[tuple[list[Named], int]] = []  # Parameters are added in groups, each with its bucket size.
         # A residual that holds gradients is still due to a parameter that gets no new one.
-        self._is_absent = is_frozen if self.compressor.holds_gradients else _lacks_gradient
+        self._is_absent = is_frozen if self.reducer.holds_gradients else _lacks_gradient
         self.compressed: list[CompressedBucket] = []
         self._dense: list[Bucket] = []
         self._used: UsedParameters | None = None
@@ -89,7 +89,7 @@ class CodecBuckets:
             planned += [planned.pop(i) for i in dense[-1:]]
         for members in planned:
             if how.takes(members[0][1]):
-                self.compressed.append(CompressedBucket(comm, members, self.compressor, self._overlap))
+                self.compressed.append(CompressedBucket(comm, members, self.reducer, self._overlap))
                 buckets.append(self.compressed[-1])
                 continue
             watched = [] if waits and members is not planned[-1] else unwatched
@@ -119,8 +119,8 @@ class CodecBuckets:
 
     def place_residuals(self) -> None:
         """Precedes a round, since "auto" may have begun or ceased to compress."""
-        if self.compressor.auto and self._were_idle != self.compressor.is_idle:
-            self._were_idle = self.compressor.is_idle
+        if self.reducer.auto and self._were_idle != self.reducer.is_idle:
+            self._were_idle = self.reducer.is_idle
             for bucket in self.compressed:
                 bucket.place_residual()
 
@@ -131,18 +131,18 @@ class CodecBuckets:
     def count_dense_round(self) -> None:
         """Other buckets have this round. A checkpoint is to be the same as if these had averaged without a codec."""
         for view in self.store.views:
-            self.compressor.count_step(view)
+            self.reducer.count_step(view)
         if self._used:
             self._used.note_gradients()
 
     def before_first_launch(self) -> None:
-        """Begins the compressor's pass."""
-        self.compressor.begin_pass(self._used.save if self._used else None)
+        """Begins the reducer's pass."""
+        self.reducer.begin_pass(self._used.save if self._used else None)
 
     @contextmanager
     def around_average(self) -> Iterator[None]:
-        """Surrounds the wait for all buckets. It clips, and ends the compressor's pass."""
-        compressor, has_overflowed = self.compressor, True
+        """Surrounds the wait for all buckets. It clips, and ends the reducer's pass."""
+        reducer, has_overflowed = self.reducer, True
         try:
             self._clip("before")
             yield
@@ -150,9 +150,9 @@ class CodecBuckets:
                 self._used.finish()
             self._clip("after")
             # These are means, so all ranks find the same.
-            has_overflowed = compressor.checks_overflow and not all_finite(self._parameters.gradients())
+            has_overflowed = reducer.checks_overflow and not all_finite(self._parameters.gradients())
         finally:
-            compressor.end_pass(has_overflowed=has_overflowed)
+            reducer.end_pass(has_overflowed=has_overflowed)
 
     def launch(self) -> None:
         """Follows the last bucket's launch: asks which compressed parameters have a gradient on some rank."""
@@ -166,7 +166,7 @@ class CodecBuckets:
 
     def _clip(self, when: str) -> None:
         if self.clips(when):
-            clip_(self._parameters.gradients(), self.how.clip_norm, self.compressor.scale)
+            clip_(self._parameters.gradients(), self.how.clip_norm, self.reducer.scale)
 
     def move(self, comm: Communicator) -> None:
         """Follows the buckets to other ranks."""
@@ -179,8 +179,8 @@ class CodecBuckets:
     def state_dict(self, comm: Communicator, *, is_common: bool) -> dict[str, Any]:
         """is_common: only what is the same on all ranks."""
         names = self._names()
-        state = common_feedback(comm, self.store, names) if is_common else save_feedback(comm, self.compressor, names)
-        return {**state, "seen": self._seen(), "feedback": self.compressor.state_dict(), **self._sizes.state_dict()}
+        state = common_feedback(comm, self.store, names) if is_common else save_feedback(comm, self.reducer, names)
+        return {**state, "seen": self._seen(), "feedback": self.reducer.state_dict(), **self._sizes.state_dict()}
 
     def read(self, comm: Communicator, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Checks an optimizer's states, and returns what load() takes. Changes nothing."""
@@ -191,7 +191,7 @@ class CodecBuckets:
 
     def load(self, comm: Communicator, saved: list[dict[str, Any]]) -> None:
         """Takes this rank's share of the residuals."""
-        load_feedback(comm, self.compressor, self._names(), saved)
+        load_feedback(comm, self.reducer, self._names(), saved)
         if saved:
             self._sizes.load(saved[0])
         if self._used:

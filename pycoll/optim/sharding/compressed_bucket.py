@@ -12,8 +12,8 @@ from ...comm import Communicator
 from ...comm.internal import await_devices
 from ...training.gradients.argument import block_of
 from ...training.gradients.compression import Compression
-from ...training.gradients.compressor import Compressor
 from ...training.gradients.layout import FlatLayout
+from ...training.gradients.reducer import Reducer
 from ..buckets import Named
 from ..checks.samples import sample_indices, sample_of
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket
@@ -24,8 +24,8 @@ class Codecs:
 
     def __init__(self, gradients: Compression | None, weights: Compression | None) -> None:
         self.gradients, self.weights = gradients, weights
-        self.compressor = Compressor(gradients)
-        self.store = self.compressor.store  # Its step counts the optimizer's, and serves both codecs.
+        self.reducer = Reducer(gradients)
+        self.store = self.reducer.store  # Its step counts the optimizer's, and serves both codecs.
 
     def __bool__(self) -> bool:
         return bool(self.gradients or self.weights)
@@ -110,7 +110,7 @@ class CompressedShardedBucket(ShardedBucket):
         return {
             "parameters": [entry.name for entry in self.entries],
             "elements": sum(entry.parameter.numel() for entry in self.entries),
-            "residual_norm": self._codecs.compressor.residual_norm(self._state, torch.float32),
+            "residual_norm": self._codecs.reducer.residual_norm(self._state, torch.float32),
             **{key: report[key] for key in ("wire_bytes", "encode_seconds", "wire_seconds", "decode_seconds")},
         }
 
@@ -121,17 +121,17 @@ class CompressedShardedBucket(ShardedBucket):
             return super()._scatter(memory)
         # What lies between parameters has a say in their scales, and is in no checkpoint.
         memory.index_fill_(0, self._gaps, 0)
-        compressor, residual = self._codecs.compressor, self._state.residual
+        reducer, residual = self._codecs.reducer, self._state.residual
         if residual is not None:
             residual.index_fill_(0, self._gaps, 0)
-        if residual is not None and compressor.holds_gradients:
+        if residual is not None and reducer.holds_gradients:
             # A parameter that no rank has a gradient for is skipped, and what was sent for it would be lost.
             absent = [self._state.layout.read(residual, entry.parameter) for entry in self.entries if not entry.present]
             self._aside = [(view, view.clone()) for view in absent]
             for view, _ in self._aside:
                 view.zero_()
-        compressor.prepare(memory)
-        options = compressor.options(self._state.feedback, compressor.store.step)
+        reducer.prepare(memory)
+        options = reducer.options(self._state.feedback, reducer.store.step)
         return self._comm.reduce_scatter(memory, self._means, "avg", counts=self._counts, wait=False, **options)
 
     def finish(self) -> None:

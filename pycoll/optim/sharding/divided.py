@@ -20,8 +20,8 @@ from ...runtime.membership.replicas import keepers
 from ...runtime.torch_internals.zero_grad import watch_zero_grad
 from ...training.gradients.auto.auto_codec import read_choice
 from ...training.gradients.auto.link_probe import Workload
-from ...training.gradients.compressor import read_entry
 from ...training.gradients.loss_scaling import all_finite
+from ...training.gradients.reducer import read_entry
 from ...training.state.checkpoint import entries_of
 from ..broadcast import on_host
 from ..buckets import Named, plan
@@ -76,7 +76,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._versions = 0  # of the parameters, as the last step has left them
         self._edits_differ = False  # since then, the script has written to parameters on some ranks only
         super().__init__(comm, on_members)
-        self._timing = BucketTiming(self._codecs.compressor) if self._codecs.compressor.auto else None
+        self._timing = BucketTiming(self._codecs.reducer) if self._codecs.reducer.auto else None
         if self._timing:
             self._time_by(self._timing)
         self._start()
@@ -136,10 +136,10 @@ class DividedOptimizer(DataParallelOptimizer):
             raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
         if self._group.recovery:
             self._group.recovery.note_gradient()
-        self._codecs.compressor.note_gradient()
+        self._codecs.reducer.note_gradient()
         if self._buckets.receive(parameter):
             while self._buckets.is_next_full:
-                self._codecs.compressor.begin_pass()
+                self._codecs.reducer.begin_pass()
                 self._buckets.launch_next()  # It starts a reduce-scatter in the background.
 
     def _average(self) -> None:
@@ -161,12 +161,12 @@ class DividedOptimizer(DataParallelOptimizer):
 
     @torch.no_grad()
     def _finish_buckets(self) -> None:
-        self._codecs.compressor.begin_pass()
+        self._codecs.reducer.begin_pass()
         self._overflowed = True  # unless the round comes to its end
         try:
             self._group.run_round(self._scatter, self._rewind)
         finally:
-            self._codecs.compressor.end_pass(has_overflowed=self._overflowed)
+            self._codecs.reducer.end_pass(has_overflowed=self._overflowed)
 
     def _rewind(self) -> None:
         self._buckets.rewind()
@@ -202,7 +202,7 @@ class DividedOptimizer(DataParallelOptimizer):
 
     def _overflows(self) -> bool:
         """True if a GradScaler will skip this step for what is in this rank's means, and residuals must forget it."""
-        if not self._codecs.compressor.checks_overflow:
+        if not self._codecs.reducer.checks_overflow:
             return False
         for bucket in self._buckets:
             bucket.wait()
@@ -230,11 +230,11 @@ class DividedOptimizer(DataParallelOptimizer):
         self._group.end_step(self._parameters.trained)
         self._versions = self._sum_of_versions()
         self._forget()
-        compressor = self._codecs.compressor
-        compressor.count_step()
-        compressor.end_step()
-        if compressor.auto:
-            compressor.use(compressor.next_choice(self._describe, self._group.repeat))
+        reducer = self._codecs.reducer
+        reducer.count_step()
+        reducer.end_step()
+        if reducer.auto:
+            reducer.use(reducer.next_choice(self._describe, self._group.repeat))
         return result
 
     def _describe(self) -> tuple[Communicator, Workload]:
@@ -309,7 +309,7 @@ class DividedOptimizer(DataParallelOptimizer):
             self._members = []  # nobody needs what a newcomer has
         self._bring_home()
         self._move(comm)
-        if auto := self._codecs.compressor.auto:
+        if auto := self._codecs.reducer.auto:
             auto.restart()
         self._mode = None  # Newcomers do not know it, and all ranks must gather alike.
         division = self._divide()
@@ -321,17 +321,17 @@ class DividedOptimizer(DataParallelOptimizer):
         groups = self._shards.groups()
         if not self._codecs:
             return groups
-        compressor = self._codecs.compressor
-        own = {"step": compressor.store.step, "feedback": compressor.state_dict(), **compressor.auto_entry()}
+        reducer = self._codecs.reducer
+        own = {"step": reducer.store.step, "feedback": reducer.state_dict(), **reducer.auto_entry()}
         return {"groups": groups, **own}
 
     def load_common_state(self, state: Any) -> None:
         """Loads another rank's common_state()."""
         if isinstance(state, dict):
-            compressor, entries = self._codecs.compressor, entries_of(state, self._comm.rank)
-            compressor.load_state_dict(read_entry(entries))
-            if compressor.auto:
-                compressor.auto.resume_averaging(read_choice(entries))
+            reducer, entries = self._codecs.reducer, entries_of(state, self._comm.rank)
+            reducer.load_state_dict(read_entry(entries))
+            if reducer.auto:
+                reducer.auto.resume_averaging(read_choice(entries))
             state, self._codecs.store.step = state["groups"], state["step"]
         for group, options in zip(self.param_groups, state, strict=True):
             group.update({**options, "params": group["params"]})

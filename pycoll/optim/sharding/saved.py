@@ -14,7 +14,7 @@ import torch
 from ...comm import Communicator
 from ...training.gradients.auto.auto_codec import read_choice
 from ...training.gradients.auto.candidates import Choice
-from ...training.gradients.compressor import Compressor
+from ...training.gradients.reducer import Reducer
 from ...training.gradients.saved import by_key, by_name, header, inherited, read_residuals
 from ...training.gradients.store import FeedbackStore
 from ...training.state.checkpoint import entries_of, warn_of_loss
@@ -27,17 +27,17 @@ Lag = tuple[int, torch.Tensor]  # of a parameter's elements from that one on, in
 
 
 def save_carried(
-    comm: Communicator, compressor: Compressor, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
+    comm: Communicator, reducer: Reducer, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
 ) -> dict[str, Any]:
     """Copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters' ids."""
-    residuals = by_name(compressor.save_residuals(), _names(buckets))
+    residuals = by_name(reducer.save_residuals(), _names(buckets))
     lags = {
         numbers[id(piece.entry.parameter)]: (piece.begin, lag.to("cpu", copy=True))
         for bucket in buckets
         for piece, lag in bucket.lags()
     }
-    own = header(comm.rank, comm.size, compressor.store.step) | {"feedback": compressor.state_dict()}
-    own |= compressor.auto_entry()
+    own = header(comm.rank, comm.size, reducer.store.step) | {"feedback": reducer.state_dict()}
+    own |= reducer.auto_entry()
     return {**own, "residuals": residuals, "velocities": {}, "seen": list(residuals), "lags": lags}
 
 
@@ -51,15 +51,13 @@ class Carried:
     feedback: dict[str, Any]
     choice: Choice | None = None
 
-    def give(
-        self, compressor: Compressor, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
-    ) -> None:
+    def give(self, reducer: Reducer, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]) -> None:
         """Overwrites what the buckets carry; with zeros where nothing was saved."""
-        compressor.store.load("residuals", by_key(self.residuals, _names(buckets)))
-        compressor.store.step = self.step
-        compressor.load_state_dict(self.feedback)
-        if compressor.auto:
-            compressor.auto.resume_averaging(self.choice)
+        reducer.store.load("residuals", by_key(self.residuals, _names(buckets)))
+        reducer.store.step = self.step
+        reducer.load_state_dict(self.feedback)
+        if reducer.auto:
+            reducer.auto.resume_averaging(self.choice)
         for bucket in buckets:
             bucket.forget_samples()
             for piece, lag in bucket.lags():

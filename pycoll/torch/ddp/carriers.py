@@ -17,11 +17,11 @@ from ...errors import InvalidArgument, MismatchError
 from ...runtime.bootstrap import group as bootstrap
 from ...runtime.messages.agreement import agreement
 from ...training.gradients.compression import Compression
-from ...training.gradients.compressor import Compressor
 from ...training.gradients.layout import RowMajorLayout
 from ...training.gradients.low_rank_mean import LowRankMean
 from ...training.gradients.mean_factory import mean_for
 from ...training.gradients.overlap import BucketOverlap
+from ...training.gradients.reducer import Reducer
 from ...training.gradients.store import View
 from ..backend import RoutedGroup
 from ..group import ProcessGroup, make_group
@@ -85,9 +85,9 @@ class CommunicatorCarrier:
         """Ends the buckets that need this thread for it."""
         self._overlap.finish()
 
-    def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
-        """For the parameters of a bucket, of which the compressor takes some."""
-        return mean_for(compressor, _view_without_gaps(compressor, parameters), self._overlap, number)
+    def make_mean(self, reducer: Reducer, parameters: list[torch.Tensor], number: int) -> Any:
+        """For the parameters of a bucket, of which the reducer takes some."""
+        return mean_for(reducer, _view_without_gaps(reducer, parameters), self._overlap, number)
 
     def start(self, mean: Any, gradients: Gradients, step: int, *, is_last: bool) -> list[Any]:
         """Starts to average in place, and returns what is still under way. mean: None without lossy gradients."""
@@ -182,10 +182,10 @@ class GroupCarrier:
     def end_pass(self) -> None:
         """All buckets are enqueued already."""
 
-    def make_mean(self, compressor: Compressor, parameters: list[torch.Tensor], number: int) -> Any:
+    def make_mean(self, reducer: Reducer, parameters: list[torch.Tensor], number: int) -> Any:
         if self.compression and self.compression.codec.has_encoded_factors:
-            return LowRankMean(compressor, _view_without_gaps(compressor, parameters), None)
-        return GroupMean.of_bucket(compressor, parameters, self._group, self._hosts, self._pool)
+            return LowRankMean(reducer, _view_without_gaps(reducer, parameters), None)
+        return GroupMean.of_bucket(reducer, parameters, self._group, self._hosts, self._pool)
 
     def start(self, mean: Any, gradients: Gradients, step: int, *, is_last: bool) -> list[Any]:
         parts = list(gradients.values())
@@ -226,8 +226,8 @@ class GroupCarrier:
         return {}
 
 
-def _view_without_gaps(compressor: Compressor, parameters: list[torch.Tensor]) -> View:
-    return compressor.store.view(RowMajorLayout.without_gaps(compressor.arranged(filter(compressor.takes, parameters))))
+def _view_without_gaps(reducer: Reducer, parameters: list[torch.Tensor]) -> View:
+    return reducer.store.view(RowMajorLayout.without_gaps(reducer.arranged(filter(reducer.takes, parameters))))
 
 
 def _refusal_of(compression: Compression | None, on_failure: str) -> str:

@@ -28,7 +28,7 @@ from ...training.gradients.attached import ModelFeedback
 from ...training.gradients.auto.auto_codec import read_choice
 from ...training.gradients.auto.candidates import AVERAGING
 from ...training.gradients.compression import Compression
-from ...training.gradients.compressor import Compressor
+from ...training.gradients.reducer import Reducer
 from ...training.gradients.rotation import check_sketches
 from ...training.gradients.saved import header, inherited, read_hook_states
 from ...training.gradients.warnings import warn_if_idle, warn_if_sparse
@@ -66,7 +66,7 @@ class HookState(ModelFeedback):
         else:
             check_name("state", "on_failure", on_failure, ("raise", "continue"))
             compression = self._early = hook_compression_or_none(codec)
-        self._compressor = Compressor(compression)
+        self._reducer = Reducer(compression)
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if compression else [])
         self._averaging: HookAveraging | None = None
         self._lacks_kernels = self._was_captured = False
@@ -110,24 +110,24 @@ class HookState(ModelFeedback):
 
     def _begin(self, device: torch.device) -> HookAveraging:
         """At the first bucket, whose device decides how gradients travel. Collective."""
-        self._device, group, compressor = device, self._group or dist.group.WORLD, self._compressor
+        self._device, group, reducer = device, self._group or dist.group.WORLD, self._reducer
         if self._made and self._travels_by(group) != isinstance(self._made, GroupCarrier):
-            self._early, self._made = compressor.compression, None
+            self._early, self._made = reducer.compression, None
         carrier = self._carrier
         if isinstance(carrier, GroupCarrier):
             carrier.check_settings()
-        if compressor.compression and (why := why_no_kernels(device, [carrier.link(device)])):
-            if not compressor.auto or self._on_failure == "continue":
+        if reducer.compression and (why := why_no_kernels(device, [carrier.link(device)])):
+            if not reducer.auto or self._on_failure == "continue":
                 raise DeviceError(
-                    f"compress_hook: rank {carrier.rank} got codec={compressor.compression.codec!r}, but {why}"
+                    f"compress_hook: rank {carrier.rank} got codec={reducer.compression.codec!r}, but {why}"
                 )
-            compressor.auto.announce(carrier.rank, AVERAGING[0], why)
+            reducer.auto.announce(carrier.rank, AVERAGING[0], why)
             self._lacks_kernels = True
-        return HookAveraging(compressor, carrier, self._layout, self._made_at)
+        return HookAveraging(reducer, carrier, self._layout, self._made_at)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
         """A graph would replay one step's choices and random numbers, so its gradients stay dense."""
-        compression = self._compressor.compression
+        compression = self._reducer.compression
         if not (compression and buffer.is_cuda and torch.cuda.is_current_stream_capturing()):
             return False
         if not self._was_captured and dist.get_rank(self._group) == 0:
@@ -150,35 +150,35 @@ class HookState(ModelFeedback):
 
     def _check_model(self, parameters: list[torch.Tensor]) -> None:
         """Without names, the parameters are known only after the first pass."""
-        compression = self._compressor.compression
+        compression = self._reducer.compression
         assert compression
         if compression.feedback and not self._named:
             self._attach(parameters)
-        if not self._compressor.auto:
+        if not self._reducer.auto:
             warn_if_idle("compress_hook", compression, parameters)
         warn_if_sparse("compress_hook", self._carrier.rank, compression, parameters)
 
     def stats(self) -> dict[str, Any]:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
-        views = [view for view in self._compressor.store.views if view.residual is not None]
-        buckets = [{"residual_norm": self._compressor.residual_norm(view, torch.float64)} for view in views]
+        views = [view for view in self._reducer.store.views if view.residual is not None]
+        buckets = [{"residual_norm": self._reducer.residual_norm(view, torch.float64)} for view in views]
         return {**(self._made.stats() if self._made else {}), "buckets": buckets}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals and PowerSGD's factors by parameter name, and the names in each bucket.
         Residuals differ between ranks, so each rank saves its own."""
         self._want_names()
-        carrier, compressor = self._carrier, self._compressor
-        residuals, factors = compressor.save_residuals(), compressor.store.save_factors()
+        carrier, reducer = self._carrier, self._reducer
+        residuals, factors = reducer.save_residuals(), reducer.store.save_factors()
         names = {parameter: name for name, parameter in self._named}
         state = {
-            **header(carrier.rank, carrier.size, compressor.store.step),
+            **header(carrier.rank, carrier.size, reducer.store.step),
             "residuals": {name: residuals[p] for name, p in self._named if p in residuals},
             "factors": {names[p]: q for p, q in factors.items() if p in names},
             "buckets": [[names[p] for p in members if p in names] for members in self._layout.to_save()],
             "passes": self._layout.passes,
-            "feedback": compressor.state_dict(),
-            **compressor.auto_entry(),
+            "feedback": reducer.state_dict(),
+            **reducer.auto_entry(),
         }
         return per_rank(state)
 
@@ -191,21 +191,21 @@ class HookState(ModelFeedback):
         """Loads this rank's state, or the states of all former ranks. The mean of the residuals over ranks stays as it
         was."""
         self._want_names()
-        rank, ranks, compressor = self._carrier.rank, self._carrier.size, self._compressor
-        store, by_name = compressor.store, dict(self._named)
-        kept = {name: p for name, p in self._named if "residuals" in store.dtypes and compressor.takes(p)}
+        rank, ranks, reducer = self._carrier.rank, self._carrier.size, self._reducer
+        store, by_name = reducer.store, dict(self._named)
+        kept = {name: p for name, p in self._named if "residuals" in store.dtypes and reducer.takes(p)}
         saved = read_hook_states(rank, ranks, kept, states, list(by_name))
         check_sketches(saved[0]["factors"], by_name, rank)
-        if compressor.auto:
-            compressor.auto.resume_averaging(read_choice(entries_of(saved[0], rank)))
+        if reducer.auto:
+            reducer.auto.resume_averaging(read_choice(entries_of(saved[0], rank)))
         residuals = inherited(rank, ranks, saved, "residuals")
         store.step = max([store.step, *(state["step"] for state in saved)])
         store.clear()
         store.load("residuals", {p: residuals[name].contiguous() for name, p in self._named if name in residuals})
         store.load_factors({by_name[name]: q for name, q in saved[0]["factors"].items()})
-        compressor.load_state_dict(saved[0]["feedback"])
+        reducer.load_state_dict(saved[0]["feedback"])
         layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
-        self._layout.load(layout if compressor.compression else {}, saved[0]["passes"])
+        self._layout.load(layout if reducer.compression else {}, saved[0]["passes"])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "HookState":
         """Itself: the copy of a model (AveragedModel makes one) does not train by it."""

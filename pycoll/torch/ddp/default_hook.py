@@ -86,7 +86,7 @@ class DefaultHook:
         if self._passes < _COUNTED_PASSES[-1] and bucket.index() == 0:
             self._count_bytes(self._state)
         future = self.plain.rescaled(self._state._start, bucket)
-        if self._is_new and not self._state._compressor.auto:  # The first bucket has shown that it can.
+        if self._is_new and not self._state._reducer.auto:  # The first bucket has shown that it can.
             self._say("compresses its gradients")
         self._is_new = False
         return future
@@ -123,14 +123,14 @@ class DefaultHook:
             carrier = None
         state = _ImposedState(self._option, self.plain, device, carrier)
         self._carriers[key], state._made_at = state._carrier, self._made_at
-        if auto := state._compressor.auto:
+        if auto := state._reducer.auto:
             auto.who, auto.optimizers = "DistributedDataParallel under PYCOLL_CODEC", stepped_optimizers
             auto.add_model()
         return state
 
     def _count_bytes(self, state: HookState) -> None:
         """Only pycoll's own process groups count what the script sends."""
-        self._passes = 0 if state._compressor.is_idle else self._passes + 1
+        self._passes = 0 if state._reducer.is_idle else self._passes + 1
         if self._passes not in _COUNTED_PASSES or not isinstance(self._group, ProcessGroup) or not state.communicator:
             return
         before, counters = self._sent, (state._carrier, self._group.communicator)

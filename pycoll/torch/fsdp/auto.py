@@ -12,7 +12,7 @@ from ...comm import Communicator
 from ...training.gradients.auto.auto_codec import is_networked
 from ...training.gradients.auto.link_probe import Workload
 from ...training.gradients.compression import Compression
-from ...training.gradients.compressor import Compressor
+from ...training.gradients.reducer import Reducer
 from .buffers import Packing
 
 
@@ -32,7 +32,7 @@ class AutoReductions:
 
     @contextmanager
     def timing(
-        self, compressor: Compressor, packing: Packing | None, like: torch.Tensor, *, is_partial: bool = False
+        self, reducer: Reducer, packing: Packing | None, like: torch.Tensor, *, is_partial: bool = False
     ) -> Iterator[None]:
         """Surrounds a parameter group's reduction, before which the choice may change.
 
@@ -40,9 +40,9 @@ class AutoReductions:
         """
         elements = packing.lossy_width * (self._comm.size if self._scatters else 1) if packing else 0
         if not (is_partial and self._work.across):
-            compressor.adapt(lambda: self._comm)
+            reducer.adapt(lambda: self._comm)
             dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.
-            compressor.note_sent(self._work._replace(sizes=[elements], like=like.new_empty(0, dtype=dtype)))
-        note_end = compressor.time_bucket(like, elements, splits=bool(self._scatters and packing and packing.exact))
+            reducer.note_sent(self._work._replace(sizes=[elements], like=like.new_empty(0, dtype=dtype)))
+        note_end = reducer.time_bucket(like, elements, splits=bool(self._scatters and packing and packing.exact))
         yield
         note_end()

@@ -146,9 +146,9 @@ class ReduceScatter:
         packing = gradient_packing(self._group, self._compression, output_tensor)
         step = self._passes.count
         self._has_input, self._passes.count = False, step + 1
-        compressor, is_partial = self._residuals.compressor, not self._group.all_reduce_grads
-        with self.auto.timing(compressor, packing, input_tensor, is_partial=is_partial) if self.auto else nullcontext():
-            packing = None if compressor.is_idle else packing
+        reducer, is_partial = self._residuals.reducer, not self._group.all_reduce_grads
+        with self.auto.timing(reducer, packing, input_tensor, is_partial=is_partial) if self.auto else nullcontext():
+            packing = None if reducer.is_idle else packing
             if packing is None and self.plain:
                 self.plain(output_tensor, input_tensor, group, op)
             else:

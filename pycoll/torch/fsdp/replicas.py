@@ -62,12 +62,12 @@ class AllReduce:
         """Called by dist.all_reduce. All replicas decode the same payloads, and so get the same bits."""
         (shards,) = tensors
         self._passes.count += self.counts_passes
-        was_idle = self._residuals.compressor.is_idle
+        was_idle = self._residuals.reducer.is_idle
         # Without a codec only its sizes matter, and making it anew would show in a short step.
         if not (was_idle and self._packing and self._packing.width == shards.numel()):
             self._packing = gradient_packing(self._group, self._compression, shards)
-        with self.auto.timing(self._residuals.compressor, self._packing, shards) if self.auto else nullcontext():
-            if self._residuals.compressor.is_idle:
+        with self.auto.timing(self._residuals.reducer, self._packing, shards) if self.auto else nullcontext():
+            if self._residuals.reducer.is_idle:
                 dist.all_reduce(shards, options.reduceOp, self.process_group)
             else:
                 packing = gradient_packing(self._group, self._compression, shards) if was_idle else self._packing

@@ -11,7 +11,7 @@ import torch
 from ...codec.feedback import Feedback
 from ...codec.zero_pages import assign, torch_zeros
 from ...training.gradients.compression import Compression
-from ...training.gradients.compressor import Compressor
+from ...training.gradients.reducer import Reducer
 from .buffers import Packing, Span
 
 
@@ -22,8 +22,8 @@ class Residuals:
     """
 
     def __init__(self, compression: Compression | None, names: Mapping[Any, str]) -> None:
-        self.compressor = Compressor(compression, can_roll_back=False)
-        self.store, self._compression, self._names = self.compressor.store, compression, names
+        self.reducer = Reducer(compression, can_roll_back=False)
+        self.store, self._compression, self._names = self.reducer.store, compression, names
 
     @property
     def scale(self) -> float:
@@ -49,12 +49,12 @@ class Residuals:
 
         The parameter group's only reduction is a whole pass, and is called in the backward pass.
         """
-        compressor = self.compressor
-        compressor.note_gradient()
-        compressor.begin_pass()
-        compressor.prepare(rows)
-        compressor.end_pass()
-        return compressor.options(self._feedback_for(packing, rows), step)
+        reducer = self.reducer
+        reducer.note_gradient()
+        reducer.begin_pass()
+        reducer.prepare(rows)
+        reducer.end_pass()
+        return reducer.options(self._feedback_for(packing, rows), step)
 
     def _feedback_for(self, packing: Packing, rows: torch.Tensor) -> Feedback | None:
         store = self.store
@@ -75,7 +75,7 @@ class Residuals:
     def load(self, saved: Mapping[str, torch.Tensor], scale: float, feedback: Mapping[str, Any]) -> None:
         """Loads this group's residuals from those of the whole model, which are multiplied by `scale`."""
         self.store.clear()
-        self.compressor.load_state_dict(feedback)
+        self.reducer.load_state_dict(feedback)
         own = (name for name in self._names.values() if name in saved)
         self.store.load("residuals", {name: saved[name].to(self.store.dtypes["residuals"]) for name in own})
         self.store.scale = scale

@@ -131,7 +131,7 @@ class FSDPState(ModelFeedback):
         state |= {key: {} for key in ("steps", "scales", "residuals", "shards", "shard_scales", "shard_residuals")}
         for group in self._groups:
             names = group.names.values()
-            state["feedback"] = group.residuals.compressor.state_dict(has_scale=False)
+            state["feedback"] = group.residuals.reducer.state_dict(has_scale=False)
             state["steps"] |= dict.fromkeys(names, group.passes.count)
             state["scales"] |= dict.fromkeys(names, group.residuals.scale)
             state["residuals"] |= group.residuals.store.save("residuals")

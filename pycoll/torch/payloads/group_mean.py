@@ -16,8 +16,8 @@ import torch.distributed as dist
 
 from ... import _core
 from ...codec import Codec, Int8, decode, encode, most_bytes
-from ...training.gradients.compressor import Compressor
 from ...training.gradients.layout import FlatLayout, PartialLayout, RowMajorLayout
+from ...training.gradients.reducer import Reducer
 from ...training.gradients.store import View
 from .buffers import BufferPool, Buffers
 from .transfers import Steps, all_gather, finish, run_in_pairs
@@ -61,40 +61,40 @@ class GroupMean:
 
     def __init__(
         self,
-        compressor: Compressor,
+        reducer: Reducer,
         view: View,
         group: Any = None,
         hosts: Sequence[Hashable] = (),
         pool: BufferPool | None = None,
         slices: Slices | None = None,
     ) -> None:
-        compression, layout = compressor.compression, cast("FlatLayout | PartialLayout", view.layout)
+        compression, layout = reducer.compression, cast("FlatLayout | PartialLayout", view.layout)
         assert compression
-        self._compression, self._compressor, self.view, self._group = (
+        self._compression, self._reducer, self.view, self._group = (
             compression,
-            compressor,
+            reducer,
             view,
             group or dist.group.WORLD,
         )
         whole = layout.whole if isinstance(layout, PartialLayout) else layout
         self._ranks, self._gaps, self._gaps_of_residual = self._group.size(), whole.gaps(), layout.gaps()
-        self._slices = slices or _slices_for(compressor, whole, self._group, hosts, pool or BufferPool())
+        self._slices = slices or _slices_for(reducer, whole, self._group, hosts, pool or BufferPool())
 
     @classmethod
     def of_bucket(
-        cls, compressor: Compressor, parameters: list[torch.Tensor], group: Any, hosts: Sequence[str], pool: BufferPool
+        cls, reducer: Reducer, parameters: list[torch.Tensor], group: Any, hosts: Sequence[str], pool: BufferPool
     ) -> GroupMean:
         """Makes the view too, whose residual has only the elements that this rank encodes. Collective."""
-        assert compressor.compression
-        store, whole = compressor.store, RowMajorLayout.among(parameters, compressor.takes)
-        slices = _slices_for(compressor, whole, group, hosts, pool)
-        if compressor.compression.codec.is_sparse or not slices.has_levels:
-            return cls(compressor, store.view(whole), group, slices=slices)
+        assert reducer.compression
+        store, whole = reducer.store, RowMajorLayout.among(parameters, reducer.takes)
+        slices = _slices_for(reducer, whole, group, hosts, pool)
+        if reducer.compression.codec.is_sparse or not slices.has_levels:
+            return cls(reducer, store.view(whole), group, slices=slices)
         earlier = store.take_residuals(whole.keys)
         view = store.view(PartialLayout(whole, slices.spans))
         if view.residual is not None:
             slices.collect(view.residual, whole, earlier)
-        return cls(compressor, view, group, slices=slices)
+        return cls(reducer, view, group, slices=slices)
 
     @torch.no_grad()
     def average(self, gradients: Sequence[torch.Tensor], step: int) -> None:
@@ -117,7 +117,7 @@ class GroupMean:
     def _average_encoded(self, whole: torch.Tensor, step: int) -> None:
         codec = self._compression.codec.at(step)
         if not codec.is_sparse:
-            self._slices.average(codec.core, whole, self.view.residual, step, self._compressor.rule_at(step))
+            self._slices.average(codec.core, whole, self.view.residual, step, self._reducer.rule_at(step))
             return
         with _in_float32(whole) as x, _in_float32(self.view.residual) as residual:
             self._spread(codec, x, residual, step)
@@ -143,12 +143,12 @@ class GroupMean:
 
 
 def _slices_for(
-    compressor: Compressor, layout: FlatLayout, group: Any, hosts: Sequence[Hashable], pool: BufferPool
+    reducer: Reducer, layout: FlatLayout, group: Any, hosts: Sequence[Hashable], pool: BufferPool
 ) -> Slices:
     """They decide which elements a rank encodes, so they stay when "auto" changes its codec. Int8 is its widest."""
-    how = compressor.compression
+    how = reducer.compression
     assert how
-    codec, like = Int8() if compressor.auto else how.codec.at(0), next(iter(layout.keys)).new_empty(1).detach()
+    codec, like = Int8() if reducer.auto else how.codec.at(0), next(iter(layout.keys)).new_empty(1).detach()
     hosts = () if how.intra_node else hosts
     return Slices(group, hosts, layout.count, pool, codec, like, widens_residual=how.residual == "bf16")
 

@@ -19,8 +19,8 @@ from ...codec import Codec
 from ...errors import Timeout
 from ...runtime.bootstrap import group as bootstrap
 from ...training.gradients.compression import Compression
-from ...training.gradients.compressor import Compressor
 from ...training.gradients.layout import FlatLayout
+from ...training.gradients.reducer import Reducer
 from ..group import without_variable
 from .group_mean import GroupMean
 
@@ -47,9 +47,9 @@ class GroupLink:
             dist.all_reduce(x.mul_(1 / self.size), group=self._group)
             return x
         if feedback not in self._means:  # A first call takes longer.
-            compressor = Compressor(Compression(codec))
-            view = compressor.store.view(FlatLayout.without_gaps([x]))
-            self._means[feedback] = GroupMean(compressor, view, self._group, self._node_of)
+            reducer = Reducer(Compression(codec))
+            view = reducer.store.view(FlatLayout.without_gaps([x]))
+            self._means[feedback] = GroupMean(reducer, view, self._group, self._node_of)
         begin = time.thread_time()
         self._means[feedback].average([x], 0)
         if feedback is not None:

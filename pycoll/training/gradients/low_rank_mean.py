@@ -12,10 +12,10 @@ from ...codec.low_rank import LowRankRun
 from ...comm import Communicator
 from ...comm.internal import start_factored_mean
 from ...errors import Error
-from .compressor import Compressor
 from .layout import is_dense, stored_shape
 from .mean import CompressedMean
 from .overlap import BucketOverlap, on_stream
+from .reducer import Reducer
 from .store import View
 
 _SAMPLE = 64  # A mask shows in so many rows and columns.
@@ -24,14 +24,14 @@ _SAMPLE = 64  # A mask shows in so many rows and columns.
 class LowRankMean(CompressedMean):
     """overlap: None where the caller waits at once."""
 
-    def __init__(self, compressor: Compressor, view: View, overlap: BucketOverlap | None) -> None:
-        super().__init__(compressor, view, overlap)
+    def __init__(self, reducer: Reducer, view: View, overlap: BucketOverlap | None) -> None:
+        super().__init__(reducer, view, overlap)
         self._shapes = [stored_shape(parameter) for parameter in view.layout.keys]
         self._is_first = True
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> Any:
         matrices = [matrix.view(shape) for matrix, shape in zip(matrices, self._shapes, strict=True)]
-        options = self._compressor.options(self.view.feedback, step)
+        options = self._reducer.options(self.view.feedback, step)
         if self._is_first:
             self._is_first = False
             self._warn_of_masks(options["codec"], comm.rank, matrices)

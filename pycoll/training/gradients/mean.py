@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from ...comm import Communicator
 from ...comm.internal import start_factored_mean
 from ...runtime.monitor.codec_span import CodecSpan
-from .compressor import Compressor
+from .reducer import Reducer
 from .store import View
 
 if TYPE_CHECKING:
@@ -22,15 +22,13 @@ class CompressedMean:
     number: of the bucket, by which `overlap` chooses its communicator.
     """
 
-    def __init__(
-        self, compressor: Compressor, view: View, overlap: BucketOverlap | None = None, number: int = 0
-    ) -> None:
-        self._compressor, self.view, self._overlap, self._number = compressor, view, overlap, number
+    def __init__(self, reducer: Reducer, view: View, overlap: BucketOverlap | None = None, number: int = 0) -> None:
+        self._reducer, self.view, self._overlap, self._number = reducer, view, overlap, number
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> Any:
         """Starts to average in place; returns the Work. The same memory is given twice, since PowerSGD is about
         matrices, and for all others a bucket is best one array: `flat`, or a list of such."""
-        options = self._compressor.options(self.view.feedback, step)
+        options = self._reducer.options(self.view.feedback, step)
         if not options:
             return comm.allreduce(flat, op="avg", wait=False)
         comm = self._overlap.communicator(comm, self._number) if self._overlap else comm

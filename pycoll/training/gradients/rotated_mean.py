@@ -11,10 +11,10 @@ import torch
 from ...comm import Communicator
 from ...errors import MismatchError
 from ...runtime.monitor.codec_span import CodecSpan
-from .compressor import Compressor
 from .layout import stored_shape
 from .mean import CompressedMean
 from .overlap import BucketOverlap, on_stream
+from .reducer import Reducer
 from .rotation import DIRECTIONS, Rotation, first_sketch, is_sketch
 from .store import View
 
@@ -25,16 +25,16 @@ _FIRST_STEPS = (1, 2, 4, 8)
 class RotatedMean(CompressedMean):
     """The sketches are the feedback's factors, which checkpoints and retries follow. Residuals are kept rotated."""
 
-    def __init__(self, compressor: Compressor, view: View, overlap: BucketOverlap, number: int) -> None:
-        super().__init__(compressor, view, overlap, number)
+    def __init__(self, reducer: Reducer, view: View, overlap: BucketOverlap, number: int) -> None:
+        super().__init__(reducer, view, overlap, number)
         self._parameters = list(view.layout.keys)
         self._sizes = [parameter.numel() for parameter in self._parameters]
         self._shapes = {i: shape for i, p in enumerate(self._parameters) if (shape := matrix_shape(p))}
         self._rotations: dict[int, Rotation] = {}
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> RotatedWork:
-        assert self._compressor.compression
-        codec, given, learns = self._compressor.compression.codec, matrices, _learns(step)
+        assert self._reducer.compression
+        codec, given, learns = self._reducer.compression.codec, matrices, _learns(step)
         with CodecSpan("encode", codec):
             if given[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
                 flat = torch.cat([matrix.view(-1) for matrix in given]).float()
@@ -51,7 +51,7 @@ class RotatedMean(CompressedMean):
                     checksum = (31 * checksum + rotation.checksum) % 2**31
             # A new rotation has spread the residual, but a rank with neighbours on its host sends only a part of it.
             if _learns(step - 1) and self.view.residual is not None:
-                bound, norm = self._compressor.rule_at(step).bound, torch.linalg.vector_norm
+                bound, norm = self._reducer.rule_at(step).bound, torch.linalg.vector_norm
                 for matrix, residual in zip(matrices, self.view.residual.split(self._sizes), strict=True):
                     matrix.view(-1).add_(residual.masked_fill_(~(norm(residual) <= bound * norm(matrix)), 0))
                 self.view.residual.zero_()

@@ -20,7 +20,7 @@ from ..state.checkpoint import (
 )
 from ..state.parameter_names import match_names
 from ..state.state_dicts import VERSION, Entries
-from .compressor import Compressor, read_entry
+from .reducer import Reducer, read_entry
 from .rotation import check_sketches
 from .store import FeedbackStore, Tensors
 
@@ -61,11 +61,11 @@ def common_feedback(comm: Position, store: FeedbackStore, names: Names) -> dict[
     return {**header(comm.rank, comm.size, step), "residuals": {}, "velocities": velocities}
 
 
-def save_feedback(comm: Position, compressor: Compressor, names: Names) -> dict[str, Any]:
+def save_feedback(comm: Position, reducer: Reducer, names: Names) -> dict[str, Any]:
     """A DistributedOptimizer's residuals, velocities and factors on this rank, by parameter name."""
-    store = compressor.store
+    store = reducer.store
     state = common_feedback(comm, store, names)
-    state["residuals"] = by_name(compressor.save_residuals(), names)
+    state["residuals"] = by_name(reducer.save_residuals(), names)
     state["velocities"] = by_name(by_key(state["velocities"], names) | store.save("velocities"), names)
     if factors := store.save_factors():
         state["factors"] = by_name(factors, names)
@@ -228,9 +228,9 @@ def _weighted_sum(terms: Iterable[tuple[Mapping[str, torch.Tensor], float]]) -> 
     return total
 
 
-def load_feedback(comm: Position, compressor: Compressor, names: Names, states: Sequence[dict[str, Any]]) -> None:
+def load_feedback(comm: Position, reducer: Reducer, names: Names, states: Sequence[dict[str, Any]]) -> None:
     """Loads this rank's share of what read_feedback() returned."""
-    store = compressor.store
+    store = reducer.store
     store.forget()
     compressed = {key: name for key, name in names.items() if key not in store.dense_velocities}
     for kind in store.dtypes:
@@ -241,4 +241,4 @@ def load_feedback(comm: Position, compressor: Compressor, names: Names, states: 
     store.load_factors(by_key(states[0]["factors"], names) if states else {})
     for view in store.views:
         view.step = max((state["step"] for state in states), default=0)
-    compressor.load_state_dict(states[0]["feedback"] if states else {})
+    reducer.load_state_dict(states[0]["feedback"] if states else {})

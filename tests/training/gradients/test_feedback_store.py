@@ -10,8 +10,8 @@ import pytest
 torch = pytest.importorskip("torch")
 from pycoll import Compression, InvalidArgument  # noqa: E402
 from pycoll.training.gradients import saved  # noqa: E402
-from pycoll.training.gradients.compressor import Compressor  # noqa: E402
 from pycoll.training.gradients.layout import FlatLayout  # noqa: E402
+from pycoll.training.gradients.reducer import Reducer  # noqa: E402
 from pycoll.training.gradients.store import FeedbackStore  # noqa: E402
 
 A, B, C, BIAS = torch.zeros(2, 3), torch.zeros(2, 2).t(), torch.zeros(1, 2), torch.zeros(2)
@@ -157,16 +157,16 @@ def test_loaded_state_waits_for_its_view_and_replaces_the_rest():
     assert view_of(store, C).residual.tolist() == [1, 1]
 
 
-def compressor_of(store):
-    compressor = Compressor(Compression("int8", momentum=0.5))
-    compressor.store = store
-    return compressor
+def reducer_of(store):
+    reducer = Reducer(Compression("int8", momentum=0.5))
+    reducer.store = store
+    return reducer
 
 
 def checkpoint(rank, size):
     store, view = filled()
     view.residual.mul_(rank + 1)
-    own = saved.save_feedback(SimpleNamespace(rank=rank, size=size), compressor_of(store), NAMES)
+    own = saved.save_feedback(SimpleNamespace(rank=rank, size=size), reducer_of(store), NAMES)
     return {"state": {}, "param_groups": [{"params": []}], "pycoll": {**own, "seen": []}}
 
 
@@ -174,7 +174,7 @@ def resumed(rank, size, states):
     store, position = FeedbackStore(Compression("int8", momentum=0.5)), SimpleNamespace(rank=rank, size=size)
     view_of(store, B, A)
     store.add_dense_velocity(BIAS)
-    saved.load_feedback(position, compressor_of(store), NAMES, saved.read_feedback(position, store, NAMES, states))
+    saved.load_feedback(position, reducer_of(store), NAMES, saved.read_feedback(position, store, NAMES, states))
     return store
 
 

@@ -89,7 +89,7 @@ class AutoCodec(Codec):
         )
         self.choice = CHOICES[0]
         self.optimizers: Iterable[Any] = ()  # Those that are known to take the gradients.
-        #: What each compressor that shares this choice has sent in the present step.
+        #: What each reducer that shares this choice has sent in the present step.
         self.passes: dict[object, list[Workload]] = {}
         self._announced: Choice | None = None
         self._has_suggested = False

@@ -1,4 +1,4 @@
-"""What the compressor keeps under a GradScaler, and the share of the residual with which Elias resumes."""
+"""What the reducer keeps under a GradScaler, and the share of the residual with which Elias resumes."""
 
 import pytest
 from released import HERE

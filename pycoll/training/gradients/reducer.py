@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 VERSION = 3  # It is that of the entry "feedback" in a state dict.
 
 
-class Compressor:
+class Reducer:
     """Owns the residuals, the loss scale, the step's counter and timer, and the choice of "auto".
 
     A front end supplies buckets and their collective. For each backward pass whose gradients it sends, it calls
     begin_pass(), then prepare() and options() for each bucket, and end_pass() when the means are there.
-    Compressors that are given the same "auto" make one choice for the whole step.
+    Reducers that are given the same "auto" make one choice for the whole step.
 
     compression: None compresses nothing.
     is_numpy: the arrays are NumPy's, and the front end calls follow_scale(), since there is no GradScaler to watch.
@@ -46,7 +46,7 @@ class Compressor:
         self.scale: float | torch.Tensor | None = None
         self._rolls_back = self.holds_gradients and can_roll_back
         self._is_in_pass = self._is_rolled_back = self._was_compressing = False
-        self._token = object()  # The shared "auto" knows this compressor by it, and so keeps no residual alive.
+        self._token = object()  # The shared "auto" knows this reducer by it, and so keeps no residual alive.
         self._undo: Callable[[], None] | None = None
         self._scaling = None
         if compression and not is_numpy:
