@@ -6,6 +6,8 @@
 
     sudo .venv/bin/python bench/run.py hosts --hosts 2 --rates 1gbit --flow-rate 250mbit --sizes 16M
 
+    sudo .venv/bin/python bench/run.py hosts --hosts 8 --rates 1gbit --delay 20ms --init 9
+
 Hosts are network namespaces of this machine (tools/hosts), so it needs root and iproute2. For each number of hosts and
 rate they are made, and every MPI starts its ranks on them once: in those processes pycoll and the MPI's own allreduce
 take turns. For each size it prints
@@ -21,26 +23,33 @@ burst (128 KiB, at 10gbit 1 MiB) lets a short message through faster than the ra
 checked. "tcp" is what plain TCP reaches between these hosts, all sending and receiving at once. The
 hosts share the cores of this machine, so at a high rate these are the limit. --rates none: links are not held to any.
 
+--init times pycoll.init() instead, in forks that start together and have imported pycoll. It prints the medians of the
+slowest rank's seconds, and of the processor seconds and TCP connection attempts of all ranks together.
+
 JSON: {"schema": "pycoll-hosts/1", "environment", "settings", "results": [{"hosts", "per_host", "rate", "mpi", "bytes",
 "bound_us", "tcp_gbits" (payload, each way), "tcp_round_us", "wrong", "us": {contestant: us}}]}
+With --init, a result is {"hosts", "per_host", "rate", "seconds", "cpu_seconds", "dials"}.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
 import statistics
 import subprocess
 import sys
+import time
 from math import inf, sqrt
 from pathlib import Path
 from typing import Any
 
 from harness.command import fail, parser_with_json
 from harness.document import save, settings_of
-from harness.hosts import Hosts, bits, output_of, require_hosts, run_on_each
+from harness.hosts import Forks, Hosts, bits, output_of, require_hosts, run_on_each
 from harness.launch import rank_command
 
+from pycoll import init
 from pycoll.cli.bench.options import parse_sizes
 
 SECONDS = {"ms": 1e-3, "us": 1e-6}
@@ -56,6 +65,9 @@ def main() -> None:
         for rate in args.rates:
             with Hosts(count, rate, args.delay, args.loss) as hosts:
                 shape(hosts, args)
+                if args.init:
+                    results.append(time_init(hosts, args))
+                    continue
                 tcp, around = plain_tcp(hosts, args)
                 print(f"# {count} hosts, {rate}: tcp {tcp:.3f} Gbit/s each way, 8 bytes go round in {around:.1f} us")
                 for prefix in args.mpi:
@@ -65,7 +77,7 @@ def main() -> None:
                         results.append(row)
     settings = settings_of(args) | {"mpi": [prefix.name for prefix in args.mpi]}
     save(args.json, "pycoll-hosts/1", settings=settings, results=results)
-    if any(row["wrong"] for row in results):
+    if any(row.get("wrong") for row in results):
         fail("wrong results")
 
 
@@ -98,6 +110,7 @@ def parse() -> argparse.Namespace:
     )
     add("--mpi", type=Path, action="append", help="virtual environment with an MPI; repeatable (default: this one)")
     add("--seconds", type=float, default=1.5, help="time per size and library")
+    add("--init", type=int, metavar="RUNS", help="time init() so often, instead of the all-reduce")
     args = parser.parse_args()
     if args.flow_rate != "none" and args.delay:
         parser.error("--flow-rate is for near hosts, and --delay makes them far")
@@ -154,6 +167,35 @@ def allreduce(hosts: Hosts, prefix: Path, args: argparse.Namespace) -> list[dict
         row |= {"hosts": hosts.count, "per_host": args.per_host, "rate": hosts.rate, "mpi": vendor(prefix)}
         row["bound_us"] = round(bound, 2)
     return rows
+
+
+def time_init(hosts: Hosts, args: argparse.Namespace) -> dict[str, Any]:
+    places = [host for host in range(hosts.count) for _ in range(args.per_host)]
+    ready = multiprocessing.Barrier(len(places), timeout=60)
+
+    def body(rank: int) -> None:
+        ready.wait()
+        begin, cpu = time.monotonic(), time.process_time()
+        comm = init()
+        print(json.dumps([time.monotonic() - begin, time.process_time() - cpu]))
+        comm.barrier()
+
+    runs = []
+    for _ in range(args.init):
+        before = dials(hosts)
+        with Forks(hosts, places, body) as ranks:
+            seconds, cpu = zip(*map(json.loads, output_of("init()", ranks.wait(120)).splitlines()), strict=True)
+        runs.append((max(seconds), sum(cpu), dials(hosts) - before))
+    row = dict(zip(("seconds", "cpu_seconds", "dials"), map(statistics.median, zip(*runs, strict=True)), strict=True))
+    figures = "{seconds:.3f} s, {cpu_seconds:.3f} s of CPU, {dials:.0f} dials".format_map(row)
+    print(f"{hosts.count} hosts, {hosts.rate}: init() takes {figures}", flush=True)
+    return {"hosts": hosts.count, "per_host": args.per_host, "rate": hosts.rate, **row}
+
+
+def dials(hosts: Hosts) -> int:
+    """The TCP connections that all hosts have tried to open: the kernel's ActiveOpens."""
+    tables = output_of("cat", run_on_each(hosts, [["cat", "/proc/net/snmp"]] * hosts.count, 60))
+    return sum(int(line.split()[5]) for line in tables.splitlines() if line.startswith("Tcp: 1 "))
 
 
 def plain_tcp(hosts: Hosts, args: argparse.Namespace) -> tuple[float, float]:

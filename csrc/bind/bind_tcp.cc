@@ -110,6 +110,7 @@ void bind_tcp(py::module_& m) {
       .def_property_readonly("size", &TcpLink::size)
       .def_property_readonly("port", &TcpLink::port)
       .def_property_readonly("round_trip", &TcpLink::round_trip, "Seconds, there and back, to the farthest rank.")
+      .def("round_trip_to", &TcpLink::round_trip_to, py::arg("rank"))
       .def("ping", &TcpLink::ping)
       .def_property_readonly(
           "refused", [](TcpLink& link) { return link.acceptor().refused(); },

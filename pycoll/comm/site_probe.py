@@ -78,16 +78,20 @@ class _Network:
         self._busy: set[int] = set()
         self.timed: list[Link] = []
         self._trips: list[tuple[Pair, float]] = []
-        # The kernels know the job's longest round trip, and a busy process does not lengthen theirs.
-        longest = comm._roster.tcp_link.round_trip if comm.transport == "tcp" else math.inf
-        self._longest = float(comm.allreduce(np.array([longest]), "max")[0])
+        # The kernels know the round trips of the control connections, and a busy process does not lengthen theirs.
+        self._link, self._longest = comm._roster.tcp_link if comm.transport == "tcp" else None, math.inf
+        if self._link:
+            gathered = comm.allgather(np.array([self._link.round_trip, self._link.rank])).reshape(-1, 2)
+            self._longest, self._link_ranks = float(gathered[:, 0].max()), gathered[:, 1].astype(int).tolist()
 
     def round_trips(self, pairs: list[Pair]) -> list[float]:
         if self._longest < FAR:
             return [self._longest] * len(pairs)
-        trips = [min(trip, self._longest) for (trip,) in self._table(pairs, 1, partial(_round_trips, self._own))]
-        self._trips += zip(pairs, trips, strict=True)
-        return trips
+        trips = self._timed_by(self._ask_kernel, pairs) if self._link else {}
+        if unknown := [pair for pair in pairs if not trips.get(pair)]:
+            trips |= self._timed_by(partial(_round_trips, self._own), unknown)
+        self._trips += trips.items()
+        return [trips[pair] for pair in pairs]
 
     def longest_trip(self, site_of: list[int]) -> float:
         """Over MPI no kernel tells it. A busy host delays single pings, so the median between sites or hosts counts."""
@@ -97,7 +101,7 @@ class _Network:
         return statistics.median(trips or [0.0])
 
     def links(self, pairs: list[Pair]) -> list[Link]:
-        rows = self._table(pairs, 3, lambda ranks: [link[2:] for link in probe(self._own, ranks, _EFFORT)])
+        rows = self._table(pairs, 3, partial(_latencies_and_rates, self._own))
         links = [Link(*pair, *row) for pair, row in zip(pairs, rows, strict=True)]
         self.timed += links
         return links
@@ -107,6 +111,17 @@ class _Network:
 
     def busy_hosts(self) -> set[int]:
         return self._busy
+
+    def _timed_by(self, measure: Callable[[list[Pair]], list[float]], pairs: list[Pair]) -> dict[Pair, float]:
+        rows = self._table(pairs, 1, measure)
+        return {pair: min(trip, self._longest) for pair, (trip,) in zip(pairs, rows, strict=True)}
+
+    def _ask_kernel(self, pairs: list[Pair]) -> list[float]:
+        """The round trip to each higher partner over its control connection, or 0 if there is no direct one."""
+        if partners := [self._link_ranks[b] for a, b in pairs if a == self._comm.rank]:
+            self._link.ping()  # On a slow link, the earlier samples have queued behind the handshakes.
+            time.sleep(self._longest)
+        return [self._link.round_trip_to(partner) for partner in partners]
 
     def _table(self, pairs: list[Pair], columns: int, measure: Callable[[list[Pair]], Any]) -> Any:
         """A row for each pair. measure: returns the rows of the pairs in which this rank is the lower one."""
@@ -138,24 +153,38 @@ def _waits_for_processor() -> np.ndarray:
     return np.zeros(2)
 
 
+def _connect(comm: Any, pairs: list[Pair]) -> set[int]:
+    """Opens the connections with this rank's partners, all at once and both ways. Returns the partners."""
+    partners = {a + b - comm.rank for a, b in pairs if comm.rank in (a, b)}
+    greetings = [comm.send(np.zeros(1), peer, wait=False) for peer in partners]
+    for peer in partners:
+        comm.recv(np.zeros(1), peer)
+    for work in greetings:
+        work.wait()
+    return partners
+
+
+def _latencies_and_rates(comm: Any, pairs: list[Pair]) -> list[tuple[float, ...]]:
+    _connect(comm, pairs)
+    return [link[2:] for link in probe(comm, pairs, _EFFORT)]
+
+
 def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:
     """The shortest one to each higher partner. All pairs ping at once, so their delays do not add up."""
     trips: dict[int, list[float]] = {b: [] for a, b in pairs if a == comm.rank}
-    partners, message = {*trips, *(a for a, b in pairs if b == comm.rank)}, np.zeros(3)
-    # A message has its sender, the lower rank's clock, and whether it is the last. The first ones only connect.
-    greetings = [comm.send(np.array([comm.rank, 0.0, 0.0]), peer, wait=False) for peer in partners]
+    partners, message = _connect(comm, pairs), np.zeros(3)
+    for peer in trips:  # A message has its sender, the lower rank's clock, and whether it is the last.
+        comm.send(np.array([comm.rank, time.perf_counter(), False]), peer)
     while partners:
         # recv() from any rank would leave the wait to the engine's thread, which is slow to react on a busy host.
         sender, stamp, is_last = comm._call("recv", None, message, message, True, root=ANY_SOURCE)
         if (peer := int(sender)) in trips:
             seen = trips[peer]
-            seen += [time.perf_counter() - stamp] if stamp else []
+            seen.append(time.perf_counter() - stamp)
             is_last = len(seen) > 1 and (min(seen) < FAR / 4 or len(seen) * min(seen) > _PINGING)
             comm.send(np.array([comm.rank, time.perf_counter(), is_last]), peer)
-        elif stamp and not is_last:
+        elif not is_last:
             comm.send(np.array([comm.rank, stamp, False]), peer)
         if is_last:
             partners.remove(peer)
-    for work in greetings:
-        work.wait()
     return [min(seen) for seen in trips.values()]

@@ -51,6 +51,12 @@ def serving(attend, host="127.0.0.1"):
             thread.join(DEADLINE)
 
 
+def relay(caller, server):
+    """Passes bytes on both ways, until either end closes."""
+    while (ready := select.select([caller, server], [], [], DEADLINE)[0]) and (data := ready[0].recv(1 << 16)):
+        (server if ready[0] is caller else caller).sendall(data)
+
+
 def any_proxy(context, note, allowed_port=None, host="127.0.0.1"):
     """note: takes (protocol, login, "host:port"). It leads only to that port of 127.0.0.1, and refuses all else."""
 
@@ -66,10 +72,7 @@ def any_proxy(context, note, allowed_port=None, host="127.0.0.1"):
                 return
             with socket.create_connection(("127.0.0.1", allowed_port), DEADLINE) as server:
                 caller.sendall(granted)
-                while ready := select.select([caller, server], [], [], DEADLINE)[0]:
-                    if not (data := ready[0].recv(1 << 16)):
-                        return
-                    (server if ready[0] is caller else caller).sendall(data)
+                relay(caller, server)
 
     return serving(attend, host)
 

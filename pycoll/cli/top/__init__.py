@@ -1,7 +1,7 @@
 """`pycoll top`: shows a running job live: each rank's operation and bandwidth, stragglers and hangs.
 
-Run it on any host of the job, as the job's user; it works with every launcher. A secure job can also be watched
-from another host, with --at and a certificate.
+Run it on any host of the job, as the job's user; it works with every launcher. From another host, pass --at, with
+the job's key or a certificate.
 """
 
 from __future__ import annotations

@@ -8,13 +8,15 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
+
+from _pycoll_startup.state import secured_by
 
 from ...base.files import trimmed
 from ...base.logger import counted
 from ...errors import Error
 from ...runtime.control.dial import dial
-from ...runtime.control.tls_connection import NotSecure
+from ...runtime.control.tls_connection import NeedsCertificate
 from ...runtime.environment import variables
 from ...runtime.security.key import Key, split_address
 from ...runtime.security.user_key import user_secret
@@ -58,9 +60,10 @@ def _job_at(address: str, command: str) -> RunningJob:
         raise CommandError(f"--at {place}: wanted HOST:PORT, as in a member's comm.join_address")
     secret = _own_secret(keys[0])
     try:
-        with suppress(NotSecure) if secret else nullcontext():
-            return _ask_member(places, _certified(command, secret))
-        return _ask_member(places, Key(trimmed(secret), "given"))
+        if not secured_by():
+            with suppress(NeedsCertificate):  # A secure job's address looks like any other.
+                return _ask_member(places, Key(trimmed(secret), "given"))
+        return _ask_member(places, _certified(command, secret))
     except (OSError, ValueError) as error:
         raise CommandError(f"--at {place}: {error}") from None
 

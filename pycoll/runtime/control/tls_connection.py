@@ -28,8 +28,8 @@ _REFUSAL = 1 << 31
 _READ = 1 << 16  # bytes at a time
 
 
-class NotSecure(Denied):
-    """This end has a certificate, and the other only a key."""
+class NeedsCertificate(Denied):
+    """The other end belongs to a secure job, and this one does not."""
 
 
 class TlsConnection(Connection):
@@ -116,10 +116,8 @@ class TlsConnection(Connection):
         return _LENGTH.pack(_REFUSAL | len(sentence)) + sentence
 
     def _refuse(self, reason: str, sentence: str) -> NoReturn:
-        # Damaged bytes say nothing about the next attempt, and a command tries a certificate before the key.
-        if reason == "protocol" or (reason == "certificates" and self.service and not self.claims_rank):
-            raise ConnectionError(sentence) from None
-        raise (NotSecure if reason == "shared key" else Denied)(sentence) from None
+        # Damaged bytes say nothing about the next attempt.
+        raise {"protocol": ConnectionError, "certificates": NeedsCertificate}.get(reason, Denied)(sentence) from None
 
     @contextmanager
     def _failures(self) -> Iterator[None]:

@@ -175,6 +175,7 @@ def test_a_failed_search_finds_no_sites(step, monkeypatch, warnings):
 
         monkeypatch.setattr(site_probe, "FAR", 0)  # Near hosts would not ping.
         monkeypatch.setattr(site_probe, "_PINGING", 0)
+        monkeypatch.setattr("pycoll._core.TcpLink.round_trip_to", lambda *_: 0.0)
         if comm.rank == 1:
             monkeypatch.setattr(site_probe, step, refuse)
         peers = [peer._replace(node=node) for peer, node in zip(comm._roster.peers, "abca", strict=True)]

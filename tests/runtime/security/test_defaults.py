@@ -1,10 +1,7 @@
 """Without any setting, a job between machines has a key and uses TLS, or does not start."""
 
-import hashlib
-import hmac
 import io
 import os
-import socket
 import stat
 import subprocess
 import sys
@@ -22,11 +19,7 @@ from support.waiting import DEADLINE, until
 import pycoll
 from pycoll.runtime.bootstrap import tcp_rendezvous
 from pycoll.runtime.control import dial as dialing
-from pycoll.runtime.control.server import Listener, reply
-from pycoll.runtime.control.sockets import bind, free_port
-from pycoll.runtime.control.tls_connection import TlsConnection
 from pycoll.runtime.security import user_key
-from pycoll.runtime.security.authority import Authority
 from pycoll.runtime.security.key import Key, draw, split_address
 
 CAPTURED = str(Path(__file__).parents[2] / "support" / "capture.py")
@@ -263,7 +256,7 @@ def test_top_sees_all_hosts_and_prometheus_needs_no_certificate():
     pytest.importorskip("prometheus_client")
     from urllib.request import ProxyHandler, build_opener
 
-    from pycoll.cli.top.choice import choose
+    from pycoll.cli.top import choice
     from pycoll.cli.top.job import running_jobs
 
     def body(rank):
@@ -273,7 +266,8 @@ def test_top_sees_all_hosts_and_prometheus_needs_no_certificate():
         if rank == 0:
             capture = Capture()
             until(running_jobs)
-            for job in running_jobs()[0], choose(Namespace(at=address, command="top")):
+            choice._certified = None  # It would import cryptography, and call in vain.
+            for job in running_jobs()[0], choice.choose(Namespace(at=address, command="top")):
                 with closing(job):
                     until(lambda job=job: sorted(job.look()) == [0, 1])
             assert b"barrier" not in capture.stop()
@@ -351,82 +345,3 @@ def test_one_machine_keeps_its_key_out_of_the_store_and_needs_no_file(tmp_path, 
         for done in pool.map(lambda line: run_command(line, 2 * DEADLINE), lines):
             assert done.returncode == 0, done
     assert not key_file.exists()
-
-
-# ---- Control connections and the file
-
-
-def test_a_caller_of_a_forwarded_port_calls_again_in_tls(monkeypatch):
-    key = draw()
-    monkeypatch.setattr("pycoll.runtime.control.connection.is_near", lambda _: False)
-    listener = Listener(bind("127.0.0.1"), "probe", key, lambda caller, _, body: reply(caller, body))
-    with closing(listener), closing(dialing.dial([f"127.0.0.1:{listener.port}"], key, DEADLINE, once=True)) as caller:
-        caller.request("probe", b"hello", DEADLINE)
-        assert caller.receive(DEADLINE) == b"hello" and isinstance(caller, TlsConnection) and not listener.refusal
-
-
-@pytest.mark.parametrize(
-    "other", [lambda key: draw(), lambda key: key.derived("monitor"), lambda key: Key("", "given")]
-)
-def test_tls_refuses_another_key_and_one_that_may_only_watch(other, monkeypatch):
-    key = draw()
-    monkeypatch.setattr(dialing, "is_near", lambda _: False)
-    with closing(Listener(bind("127.0.0.1"), "probe", key, lambda *_: None)) as listener:
-        with pytest.raises(ConnectionError, match="the keys differ"):
-            dialing.dial([f"127.0.0.1:{listener.port}"], other(key), DEADLINE)
-        until(lambda: listener.refusal)
-        assert "the keys differ" in listener.refusal
-
-
-def test_a_tls_client_that_is_no_rank_does_not_end_a_rendezvous():
-    import ssl
-
-    listener = Listener(bind("127.0.0.1", free_port()), "rendezvous", draw(), lambda *_: None)
-    with closing(listener), socket.create_connection(("127.0.0.1", listener.port), DEADLINE) as scanner:
-        with pytest.raises(ssl.SSLError):
-            ssl.create_default_context().wrap_socket(scanner, server_hostname="pycoll")
-        dialing.dial([f"127.0.0.1:{listener.port}"], listener.key, DEADLINE).close()  # One thread hears both.
-        assert not listener.refused_rank and not listener.refusal
-
-
-def test_only_generated_keys_skip_scrypt():
-    """Stored certificates and audit logs depend on both derivations."""
-
-    def seed(secret):
-        return Authority.of_secret(secret).key.private_bytes_raw()
-
-    salt, digits = b"pycoll authority", "0123456789abcdef" * 2
-    for secret in f"pycoll1_{digits}", draw().secret, user_key.read_secret():
-        assert seed(secret) == hmac.digest(salt, secret.encode(), "sha256")
-    for secret in digits, "pycoll1_hunter2", f"pycoll1_{digits}0":
-        assert seed(secret) == hashlib.scrypt(secret.encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=32)
-
-
-def test_the_pre_shared_key_of_a_chosen_secret_is_slow_to_guess():
-    slow = hashlib.scrypt(b"hunter2", salt=b"pycoll shared key", n=1 << 14, r=8, p=1, dklen=32)
-    assert Key("hunter2").shared_key() == hmac.digest(slow, b"", "sha256")
-    assert Key("hunter2").derived("token").shared_key() == hmac.digest(slow, b"token", "sha256")
-
-
-def test_ranks_that_start_together_make_one_file(key_file):
-    with ThreadPoolExecutor(8) as pool:
-        assert set(pool.map(lambda _: user_key.read_secret(), range(8))) == {key_file.read_text().strip()}
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_copied_file_is_read_and_hidden_from_other_users(key_file, encoding):
-    key_file.parent.mkdir()
-    key_file.write_bytes("0123456789abcdef \r\n".encode(encoding))
-    key_file.chmod(0o644)
-    assert user_key.read_secret() == "0123456789abcdef" and stat.S_IMODE(key_file.stat().st_mode) == 0o600
-
-
-@pytest.mark.parametrize("cause", ["is empty", "cannot be made"])
-def test_without_a_usable_file_the_key_is_random_and_the_refusal_says_why(key_file, cause, monkeypatch):
-    monkeypatch.setattr(user_key, "_WRITING", 0)
-    monkeypatch.setattr(user_key, "_trouble", "")
-    if cause == "is empty":
-        key_file.parent.mkdir()
-    (key_file if cause == "is empty" else key_file.parent).write_text("\n")
-    assert "" != user_key.user_secret() != user_key.user_secret()
-    assert f"{key_file} {cause}" in user_key.keys_differ()

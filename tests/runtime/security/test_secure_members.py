@@ -14,7 +14,7 @@ from contextlib import closing
 
 import pytest
 from support.ports import listening
-from support.secure_jobs import Job, command, ends, events, forks, keys, last_words, parties
+from support.secure_jobs import SECRET, Job, command, ends, events, forks, keys, last_words, parties
 from support.waiting import DEADLINE, Flags, until
 
 import pycoll
@@ -104,6 +104,16 @@ def test_an_observer_watches_and_only_an_admin_evicts(running, monkeypatch):
         assert code == 2 and said.endswith("may not evict\n")
     code, said = command("evict", "bob", *at)
     assert code == 2 and "the keys differ" in said
+
+
+def test_a_holder_of_the_secret_watches(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYCOLL_SECRET", SECRET)
+    with Job(tmp_path, [{"SECURE": 1}] * 2) as job:
+        for secure in "1", "":
+            monkeypatch.setenv("PYCOLL_SECURE", secure)
+            code, said = command("top", "--once", "--json", "--at", job.address)
+            assert code == 0 and len(json.loads(said)["ranks"]) == 2
+    assert [event["reason"] for event in events(job.audit, "refusal")] == ["no certificate"]
 
 
 def test_an_observer_gets_no_state(running):

@@ -69,6 +69,8 @@ class Connections {
   Routes& routes(int rank) { return peers_[rank].routes; }
   // Seconds that a packet takes to the rank and back, as last measured.
   double round_trip(int rank);
+  // Whether the connection for notes has shown no proxy.
+  bool is_direct(int rank) const { return entries_.at({rank}).is_direct; }
   // Nothing is dialled without a place. Places are in rank order, and those that are known already stay.
   void connect(std::vector<Place> places, const std::vector<std::string>& interfaces);
   // A new connection for data, which is ready once the rank has taken it.

@@ -121,6 +121,12 @@ double TcpLink::round_trip() {
   return longest;
 }
 
+double TcpLink::round_trip_to(int rank) {
+  const std::lock_guard lock(mutex_);
+  const bool is_known = notes_.contains(rank) && detector_.is_neighbour(rank) && connections_.is_direct(rank);
+  return is_known ? connections_.round_trip(rank) : 0;
+}
+
 void TcpLink::ping() {
   const std::lock_guard lock(mutex_);
   for (const int rank : detector_.neighbours())

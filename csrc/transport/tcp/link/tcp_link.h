@@ -58,6 +58,8 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   void set_lingers(bool lingers) { lingers_ = lingers; }
   // Seconds that a packet takes there and back, to the farthest rank.
   double round_trip();
+  // The same to one rank. It is 0 for one that is no neighbour, or is behind a proxy, which acknowledges in its place.
+  double round_trip_to(int rank);
   // Sends each neighbour a heartbeat, whose acknowledgement gives round_trip() another sample.
   void ping();
   // A number that changes while data move.
