@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 from ..errors import TransportError
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 #: The system does not say which of them has refused a thread.
 THREAD_LIMITS = "wanted a higher `ulimit -u`, pids.max of the cgroup, or `ulimit -v`"
@@ -38,6 +40,22 @@ def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
     except RuntimeError as error:
         raise TransportError(f"{who} could not start its thread: {error}; {THREAD_LIMITS}") from error
     return thread
+
+
+def once(function: Callable[P, None]) -> Callable[P, None]:
+    """Decorates a function that is to succeed only once for the same arguments, such as one that patches a library.
+
+    Ranks may be threads. Unlike with functools.cache alone, one that comes during another's call waits for its end.
+    """
+    cached: Any = functools.cache(function)
+    locks: dict[int, threading.Lock] = {}  # By process, since a fork lacks the thread that may hold its parent's.
+
+    @functools.wraps(cached)
+    def call(*given: P.args, **named: P.kwargs) -> None:
+        with locks.setdefault(os.getpid(), threading.Lock()):
+            cached(*given, **named)
+
+    return call
 
 
 class PerProcess(Generic[T]):

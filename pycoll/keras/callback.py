@@ -10,6 +10,7 @@ from typing import Any
 import keras
 
 from ..base.logger import level_of_program
+from ..base.threads import once
 from ..errors import InvalidArgument, MismatchError
 from . import metrics
 from .files import leave_one_writer
@@ -191,7 +192,7 @@ class SyncCallback(keras.callbacks.Callback):
                 self._replicas.equalize(self.model.weights, root=every.index(True))
 
 
-@functools.cache
+@once
 def _watch_callback_lists() -> None:
     """Keras tells a callback nothing of the others, and gives it only a copy of what evaluate() returns."""
     lists = keras.callbacks.CallbackList

@@ -13,6 +13,7 @@ import numpy as np
 from keras import ops
 
 from ..base.arguments import check_flag
+from ..base.threads import once
 from ..base.torch_versions import release_of
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument, MismatchError
@@ -74,7 +75,7 @@ def wrapper_of(optimizer: Any) -> Wrapper | None:
     return wrapper if isinstance(wrapper, Wrapper) else None
 
 
-@functools.cache
+@once
 def _watch_loss_scaling() -> None:
     """Gradients must be averaged before a LossScaleOptimizer sees them, or a rank that overflows would skip alone."""
     construct = _LossScale.__init__

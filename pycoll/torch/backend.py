@@ -15,6 +15,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from _pycoll_startup.replace_gloo import IN_PLACE_OF_GLOO
 
+from ..base.threads import once
 from ..comm.internal import node_of
 from ..errors import InvalidArgument
 from ..runtime.environment.settings import Settings
@@ -34,12 +35,17 @@ _ROUTED = (*(name for form in FORMS for name in form.names), "_start_coalescing"
 _MESSAGES = ("send", "recv")
 
 
+@once
+def _patch_torch() -> None:
+    add_fast_path(ProcessGroup, _ALLREDUCE, NAMES)
+    keep_work_of_join()
+
+
 def create(options: Any, backend_options: Any = None) -> ProcessGroup:
     """Collective over the group's ranks."""
     if not torch.cuda.device_count():  # unlike is_available(), it leaves CUDA usable in forks of this process
         dist.Backend.backend_capability["pycoll"] = ["cpu"]  # torch makes tensors on the last of them
-    add_fast_path(ProcessGroup, _ALLREDUCE, NAMES)
-    keep_work_of_join()
+    _patch_torch()
     timeout = options.timeout.total_seconds()
     if getattr(options, "enable_reconfigure", False):
         if more := set(named_backends().values()) - {"pycoll"}:

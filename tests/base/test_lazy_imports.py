@@ -136,9 +136,9 @@ def test_the_collector_is_left_as_it_was():
 @needs_torch
 def test_the_hook_finds_ddp_without_the_optimizers():
     program = (
-        "import sys, torch, pycoll.torch; from pycoll.runtime.torch_internals import ddp; "
+        "import sys, torch, pycoll.torch; "
         "assert 'pycoll.optim.checks.model_wrappers' not in sys.modules; "
-        "assert torch.nn.parallel.DistributedDataParallel._pre_forward is ddp._patch"
+        "assert 'pycoll' in torch.nn.parallel.DistributedDataParallel._pre_forward.__code__.co_filename"
     )
     done = run_command([sys.executable, "-c", program], 120)
     assert done.returncode == 0, done

@@ -8,28 +8,21 @@ what they always did.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 
 import torch
 
+from ...base.threads import once
 from ...runtime.torch_internals.clipping import Prepare, watch_clipping, watch_clipping_by_norm
 from ...runtime.torch_internals.grad_scaler import watch_unscaling
 
-_lock = threading.Lock()
-_watching = False
 
-
+@once
 def watch_readers(
     before_clipping: Prepare, before_clipping_by_norm: Prepare, before_unscaling: Callable[[list[torch.Tensor]], None]
 ) -> None:
-    """From now on these are called with the parameters whose gradients are about to be read. Later calls do nothing."""
-    global _watching
-    with _lock:
-        if _watching:
-            return
-        watch_clipping(before_clipping)
-        watch_clipping_by_norm(before_clipping_by_norm)
-        # If a scaler saw each rank's own gradients, some ranks would skip a step that others make.
-        watch_unscaling(before_unscaling)
-        _watching = True
+    """From now on these are called with the parameters whose gradients are about to be read."""
+    watch_clipping(before_clipping)
+    watch_clipping_by_norm(before_clipping_by_norm)
+    # If a scaler saw each rank's own gradients, some ranks would skip a step that others make.
+    watch_unscaling(before_unscaling)

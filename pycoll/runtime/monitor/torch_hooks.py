@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 import threading
@@ -10,12 +9,13 @@ import time
 import weakref
 from typing import Any
 
+from ...base.threads import once
 from . import clock
 from .journal import journal
 
 _OTHERS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
 _MOST_RANGES = 1_000_000  # after which no further profile is joined
-_installing, _counting = threading.Lock(), threading.local()
+_counting = threading.local()
 os.register_at_fork(after_in_child=lambda: vars(_counting).clear())  # A child counts its own optimizer's steps.
 #: Optimizers whose steps are not the rank's.
 uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -24,10 +24,9 @@ uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
 def install() -> None:
     """May be called again and again. Does not import torch."""
     if "torch.optim.optimizer" in sys.modules:
-        with _installing:  # Ranks that are threads come here together, and a second hook would count each step twice.
-            _count_steps()
-            if journal().keeps_history:
-                _join_profiler()
+        _count_steps()
+        if journal().keeps_history:
+            _join_profiler()
 
 
 def note_step(optimizer: object, *_: Any) -> None:
@@ -44,12 +43,12 @@ def note_step(optimizer: object, *_: Any) -> None:
     journal().step()
 
 
-@functools.cache
+@once
 def _count_steps() -> None:
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(note_step)
 
 
-@functools.cache
+@once
 def _join_profiler() -> None:
     from ..torch_internals.profiler import watch_profiles  # It imports torch.
 

@@ -19,7 +19,6 @@ from .dynamo import not_compiled
 from .modes import OBSERVERS
 
 _SUM = c10d.ReduceOp.SUM
-_patched = False
 
 
 def _is_real(tensor: Any) -> bool:
@@ -39,18 +38,14 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
     """Calls on plain tensors go straight to the communicator of a group of this class.
 
     method: its allreduce, which a program may have replaced to see the calls.
-    operations: the core's names of torch's reduce operations. Later calls do nothing.
+    operations: the core's names of torch's reduce operations.
     """
-    global _patched
-    if _patched:
-        return
     cells: Any = getattr(c10d.all_reduce, "__closure__", None) or ()
     original: Any = cells[0].cell_contents if len(cells) == 1 else None
     world = c10d._world
     if not (_is_known(original) and hasattr(world, "_default_pg") and hasattr(world, "pg_coalesce_state")):
         warn_unsupported("patch dist.all_reduce", "small all-reduces will be slower")
         return
-    _patched = True
     names, coalescing = {id(op): name for op, name in operations.items()}, world.pg_coalesce_state
     obstacles, is_compiling = (torch._C._is_torch_function_mode_enabled, *OBSERVERS), torch.compiler.is_dynamo_compiling
 

@@ -18,6 +18,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ...base.logger import level_of_program
+from ...base.threads import once
 from . import unsupported
 
 #: It marks a dict. In a loaded one it is the only key, and has a tuple of one state for each rank that was read.
@@ -54,9 +55,9 @@ def is_loaded(state: Any) -> bool:
     return isinstance(state, Mapping) and state.keys() == {BY_RANK}
 
 
-@functools.cache
+@once
 def patch_planners(saver: Any, loader: Any) -> None:
-    """Wraps set_up_planner of these classes, once."""
+    """Wraps set_up_planner of these classes."""
     save: Any = getattr(saver, "set_up_planner", None)
     load: Any = getattr(loader, "set_up_planner", None)
     if not save or not load or list(inspect.signature(load).parameters)[1:3] != ["state_dict", "metadata"]:

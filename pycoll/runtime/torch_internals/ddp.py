@@ -14,24 +14,26 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from ...base.threads import once
 from . import warn_unsupported
 from .dynamo import frame_skipper, not_compiled
 
 _models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 _callbacks: list[Callable[[Any], None]] = []
-_patch: Any = None
 
 
 def watch_ddp(on_first_forward: Callable[[Any], None] | None = None) -> None:
     """The callback gets each DistributedDataParallel before its next forward pass."""
-    global _patch
     _callbacks.extend(filter(None, [on_first_forward]))
+    _patch()
+
+
+@once
+def _patch() -> None:
     kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
     plain = getattr(kind, "_pre_forward", None)
     if plain is None:
         _warn()
-        return
-    if plain is _patch:
         return
     is_compiling = getattr(torch.compiler, "is_dynamo_compiling", bool)
 
@@ -44,7 +46,7 @@ def watch_ddp(on_first_forward: Callable[[Any], None] | None = None) -> None:
                 callback(self)
         return plain(self, *inputs, **named)
 
-    kind._pre_forward = _patch = not_compiled(pre_forward) if frame_skipper() else torch._disable_dynamo(pre_forward)
+    kind._pre_forward = not_compiled(pre_forward) if frame_skipper() else torch._disable_dynamo(pre_forward)
 
 
 def averages_any(model: Any, parameters: list[torch.Tensor]) -> bool:

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 
+from ...base.threads import once
 from .codec_option import Option, UseWatch
 from .dynamo import not_compiled, not_traced
 
@@ -101,7 +102,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         watch_joins()
         return make_join_hook(self, **named)
 
-    @functools.cache
+    @once
     def watch_joins() -> None:
         notify = Join.notify_join_context
 

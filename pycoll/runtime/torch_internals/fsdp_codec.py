@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.distributed import _composable_state
 
+from ...base.threads import once
 from . import warn_unsupported
 from .codec_option import Option, UseWatch
 from .dynamo import not_traced
@@ -37,7 +38,7 @@ def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
             root._pycoll_setup = load().Setup(model, option, connections)
         return bool(root._pycoll_setup.begin_pass())
 
-    @functools.cache
+    @once
     def patch(kind: Any) -> None:
         if (plain := getattr(kind, "_pre_backward", None)) is None:
             return warn_unsupported("detect FSDP2's backward pass", "PYCOLL_CODEC does not compress its gradients")

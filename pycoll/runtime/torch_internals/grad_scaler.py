@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from ...base.threads import once
 from . import unsupported
 
 
@@ -32,8 +33,6 @@ class _Pass:
 _passes: weakref.WeakValueDictionary[tuple[str, int], _Pass] = weakref.WeakValueDictionary()
 # By scaler, until its update(): the optimizers that its step() was given.
 iterations: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
-_lock = threading.Lock()
-_watching = False
 _task_id: Callable[[], int] = getattr(torch._C, "_current_graph_task_id", lambda: -1)
 
 
@@ -73,35 +72,31 @@ def watch_unscaling(prepare: Callable[[list[torch.Tensor]], None]) -> None:
     kind.unscale_ = unscale_
 
 
+@once
 def watch_scalers() -> None:
-    """Patches scale(), step() and update(). Idempotent."""
-    global _watching
-    with _lock:
-        if _watching:
-            return
-        kind, engine = _scaler_class(), torch.autograd.Variable._execution_engine
-        has_methods = all(hasattr(kind, name) for name in ("scale", "step", "update"))
-        if not (has_methods and hasattr(engine, "queue_callback") and hasattr(torch._C, "_current_graph_task_id")):
-            raise unsupported("patch GradScaler", "residuals would miss changes of the loss scale")
-        plain_scale, plain_step, plain_update = kind.scale, kind.step, kind.update
+    """Patches scale(), step() and update()."""
+    kind, engine = _scaler_class(), torch.autograd.Variable._execution_engine
+    has_methods = all(hasattr(kind, name) for name in ("scale", "step", "update"))
+    if not (has_methods and hasattr(engine, "queue_callback") and hasattr(torch._C, "_current_graph_task_id")):
+        raise unsupported("patch GradScaler", "residuals would miss changes of the loss scale")
+    plain_scale, plain_step, plain_update = kind.scale, kind.step, kind.update
 
-        @functools.wraps(plain_scale)
-        def scale(self: Any, outputs: Any) -> Any:
-            scaled = plain_scale(self, outputs)
-            return _marked(self, scaled) if self.is_enabled() else scaled
+    @functools.wraps(plain_scale)
+    def scale(self: Any, outputs: Any) -> Any:
+        scaled = plain_scale(self, outputs)
+        return _marked(self, scaled) if self.is_enabled() else scaled
 
-        @functools.wraps(plain_step)
-        def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-            iterations.get(self, []).append(optimizer)
-            return plain_step(self, optimizer, *args, **kwargs)
+    @functools.wraps(plain_step)
+    def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        iterations.get(self, []).append(optimizer)
+        return plain_step(self, optimizer, *args, **kwargs)
 
-        @functools.wraps(plain_update)
-        def update(self: Any, *args: Any, **kwargs: Any) -> Any:
-            iterations.pop(self, []).clear()  # An optimizer is not to be kept alive by its own LossScaling.
-            return plain_update(self, *args, **kwargs)
+    @functools.wraps(plain_update)
+    def update(self: Any, *args: Any, **kwargs: Any) -> Any:
+        iterations.pop(self, []).clear()  # An optimizer is not to be kept alive by its own LossScaling.
+        return plain_update(self, *args, **kwargs)
 
-        kind.scale, kind.step, kind.update = scale, step, update
-        _watching = True
+    kind.scale, kind.step, kind.update = scale, step, update
 
 
 def _marked(scaler: Any, scaled: Any) -> Any:

@@ -65,7 +65,6 @@ def keep(thing: dist.Work | dist.ProcessGroup) -> None:
                 start_thread("pycoll references", functools.partial(_watch, lock))
 
 
-@functools.cache
 def keep_work_of_join() -> None:
     """Under join(), DDP gives its reducer the Work that counts the ranks with inputs, and drops it before the wait."""
     reducer: Any = dist.Reducer

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from ...base.threads import once
 from .dynamo import not_compiled
 
 #: The hooks that torch calls for every module.
@@ -49,7 +50,7 @@ def _values(hooks: Any) -> Any:
     return _of_program(hooks).values()
 
 
-@functools.cache
+@once
 def _exempt_from_warning() -> None:
     """A compiled module warns that global hooks also run for its wrapper, which is what ours are there to find."""
     if original := getattr(torch.nn.modules.module, "_has_any_global_hook", None):

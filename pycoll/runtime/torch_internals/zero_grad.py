@@ -7,10 +7,11 @@ from collections.abc import Callable
 
 import torch
 
+from ...base.threads import once
 from .dynamo import not_traced
 
 
-@functools.cache
+@once
 def watch_zero_grad(note: Callable[[torch.nn.Module, bool], None]) -> None:
     """From now on `note` follows each call, with the module and set_to_none."""
     plain = torch.nn.Module.zero_grad

@@ -165,7 +165,7 @@ def test_threads_that_begin_together_install_one_hook():
 
     def body(comm):
         sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook = register
-        pycoll.runtime.monitor.torch_hooks._count_steps.cache_clear()
+        pycoll.runtime.monitor.torch_hooks._count_steps.__wrapped__.cache_clear()
         pycoll.loopback.run(2, lambda _: None)
         assert len(hooks) == 1
 

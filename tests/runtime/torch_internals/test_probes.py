@@ -52,10 +52,11 @@ def in_fork(body):
 
     def rank(_):
         (cell,) = c10d.all_reduce.__closure__
-        cell.cell_contents, all_reduce._patched = c10d.all_reduce.__wrapped__, False
+        cell.cell_contents = c10d.all_reduce.__wrapped__
         for clip in (torch.nn.utils.clip_grad_norm_, torch.nn.utils.clip_grad_value_):
             clip.__closure__[0].cell_contents = clip.__wrapped__
-        grad_scaler._watching = gradient_readers._watching = False
+        for patch in grad_scaler.watch_scalers, gradient_readers.watch_readers, ddp._patch:
+            patch.__wrapped__.cache_clear()
         warn_unsupported.cache_clear()
         dynamo.frame_skipper.cache_clear()
         body()
