@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from functools import partial
 
 import torch
 
@@ -17,7 +17,7 @@ class RunningStatistics:
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         # Asking a module for an attribute would cost more than all the rest.
         self._places = [(vars(entry.module())["_buffers"], entry.attribute) for entry in entries]
-        self._under_way: tuple[Any, torch.Tensor, list[torch.Tensor]] | None = None
+        self._under_way: tuple[Callable[[], object], torch.Tensor, list[torch.Tensor]] | None = None
 
     @staticmethod
     def takes(entry: Entry) -> bool:
@@ -27,23 +27,20 @@ class RunningStatistics:
         return entry.is_shared and entry.is_running and tensor.is_floating_point() and tensor.dim() == 1
 
     def post(self, comm: Communicator) -> None:
-        """Starts the broadcast. Collective, and in order with the communicator's others."""
+        """Lets the broadcast travel until wait(). Both are collective, and in order with the communicator's others."""
         tensors = [tensor for buffers, name in self._places if (tensor := buffers[name]) is not None]
         if tensors:
             flat = torch.cat(tensors)
-            work = None
-            if comm.node_size == comm.size:  # Waiting is then quicker than handing the call to another thread.
-                comm.broadcast(flat, 0)
-            else:
-                work = comm.broadcast(flat, 0, wait=False)
-            self._under_way = work, flat, tensors if comm.rank else []
+            # Within a node, handing the call to another thread would take longer than the call.
+            is_near = comm.node_size == comm.size
+            finish = partial(comm.broadcast, flat, 0) if is_near else comm.broadcast(flat, 0, wait=False).wait
+            self._under_way = finish, flat, tensors if comm.rank else []
 
     def wait(self) -> None:
         """Ends what post() has started, if anything."""
         if self._under_way:
-            (work, flat, tensors), self._under_way = self._under_way, None
-            if work:
-                work.wait()
+            (finish, flat, tensors), self._under_way = self._under_way, None
+            finish()
             if tensors:  # Autograd is not told, since a graph that the script has retained may have saved them.
                 parts = flat.split_with_sizes(list(map(torch.Tensor.numel, tensors)))
                 torch._foreach_copy_([tensor.data for tensor in tensors], parts)

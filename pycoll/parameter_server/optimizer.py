@@ -145,6 +145,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
         if self._delay:
             gradients = {name: gradient.clone() for name, gradient in gradients.items()}
         pending = self.server.push_pull(gradients, wait=False)
+        if self._workers and self._takes_means and not self._continues:
+            self.server._buffers.statistics.post(self._workers)  # They travel beside the push and the pull.
         self._await_pull()  # behind the push, which says what its gradients were computed from
         self._pending = pending
         if not self._delay:
@@ -160,7 +162,6 @@ class PSOptimizer(Ending, OptimizerWrapper):
         if (workers := self._workers) and not self._continues:
             if is_due:
                 buffers.note_mismatch()
-            buffers.statistics.post(workers)
             buffers.statistics.wait()
             buffers.end_step(lambda work: work(workers))
         elif (is_due or self._steps <= 2) and (name := buffers.keeps_changing()):

@@ -6,17 +6,21 @@ import os
 import signal
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 from support.launch import run_group  # noqa: E402
+from support.sum_order import regrouped  # noqa: E402
+from support.waiting import until  # noqa: E402
 from torch import nn  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll import DiLoCo, DistributedOptimizer, LocalSGD, ShardedOptimizer, SparseLoCo  # noqa: E402
 from pycoll.gossip import GossipOptimizer  # noqa: E402
+from pycoll.parameter_server.worker import Pending  # noqa: E402
 
 AVERAGING = [DistributedOptimizer, ShardedOptimizer, partial(DistributedOptimizer, on_failure="continue")]
 LOCAL = [partial(kind, sync_every=2) for kind in (LocalSGD, DiLoCo, SparseLoCo)]
@@ -289,6 +293,24 @@ def test_workers_with_a_delay_share_their_buffers():
         with pycoll.PSOptimizer(sgd(model), model.named_parameters(), comm, delay=1) as optimizer:
             train(comm, model, [optimizer], 3)
             assert not differing(comm, model) & dict(model.named_buffers()).keys()
+
+    run_group(2, body)
+
+
+def test_the_statistics_of_distant_workers_travel_beside_the_pull(tmp_path):
+    def body(near):
+        def wait_for_broadcast_first(pending):
+            until(lambda: optimizer._workers.stats()["operations"] > before)
+            return wait(pending)
+
+        comm, wait = regrouped(near, tmp_path, nodes="01"), Pending.wait
+        model = Model(comm.rank, first=99)
+        with pycoll.PSOptimizer(sgd(model), model.named_parameters(), comm) as optimizer:
+            train(comm, model, [optimizer], 1)
+            before = optimizer._workers.stats()["operations"]
+            with mock.patch.object(Pending, "wait", wait_for_broadcast_first):
+                train(comm, model, [optimizer], 1)
+            assert not differing(comm, model)
 
     run_group(2, body)
 
