@@ -12,7 +12,7 @@ from support.codec_table import CODECS, normal, same_bits
 from support.launch import run_group
 from support.starts import Start, over_ranks
 from support.sum_order import regrouped
-from support.waiting import Flags
+from support.waiting import Flags, until
 
 import pycoll
 from pycoll.codec import decode, encode
@@ -168,15 +168,27 @@ def test_other_hosts_name_a_rank_that_is_lost_while_its_host_makes_a_group(tmp_p
 
 
 def test_events_blame_a_late_rank_and_not_its_leader(on_hosts):
-    calling = Flags()
+    def is_waiting(comm):
+        event = comm.events()[-1]
+        return not event["ended"] and (comm.rank not in (0, 4) or event["awaited"] == 1)  # These two are leaders.
 
-    def body(comm, _):
-        comm.barrier()
+    def longest_barrier(comm, outside, lateness):
+        begin = time.monotonic()
+        if comm.rank != 3:
+            work = comm.barrier(wait=False)
+            until(lambda: is_waiting(comm))
+        outside.barrier()
         if comm.rank == 3:
-            calling.wait(0, 1, 2, 4)
-            time.sleep(1)
-        calling.set(comm.rank)
+            time.sleep(lateness)
+            work = comm.barrier(wait=False)
+        work.wait()
+        return max(outside.allgather_object(time.monotonic() - begin))
+
+    def body(comm, outside):
         comm.barrier()
+        lateness = 0.2
+        while longest_barrier(comm, outside, lateness) > 2 * lateness:  # Another wait may have been the longest.
+            lateness *= 2
         assert comm.events()[-1]["late"] == (None if comm.rank == 3 else 3)
 
     on_hosts(body)

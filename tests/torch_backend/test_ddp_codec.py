@@ -92,10 +92,10 @@ def test_a_variable_that_only_one_rank_has_is_named(tmp_path, owner):
         os.environ["PYCOLL_REPLACE_GLOO"] = "0"
         _pycoll_startup.torch.register()
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
-        pair = dist.new_group(timeout=timedelta(seconds=2))
+        dist.distributed_c10d._set_pg_timeout(timedelta(seconds=0.2))
         kind, words = (pycoll.Timeout, "PYCOLL_CODEC is in effect") if comm.rank == owner else (RuntimeError, None)
         with pytest.raises(kind, match=words):
-            nn.parallel.DistributedDataParallel(nn.Linear(64, 64), process_group=pair)
+            nn.parallel.DistributedDataParallel(nn.Linear(64, 64))
         comm.barrier()
 
     run_group(2, run)

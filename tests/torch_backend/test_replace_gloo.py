@@ -373,10 +373,27 @@ def test_pycoll_run_replaces_gloo_unless_told_to_keep_it(tmp_path, options, owne
     assert (done.returncode, done.stdout.split(), done.stderr) == (0, [owner] * 2, "")
 
 
+LATE = """
+import time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+store, comm = dist.distributed_c10d._get_default_store(), dist.group.WORLD.communicator
+for step in "012":
+    if comm.rank == 1:
+        store.wait([step])
+        time.sleep(0.05)
+    work = dist.all_reduce(torch.ones(1), async_op=True)
+    if comm.rank == 0:
+        while all(event["ended"] for event in comm.events()):
+            time.sleep(0.001)
+        store.set(step, "")
+    work.wait()
+dist.destroy_process_group()
+"""
+
+
 @pytest.mark.slow
 def test_a_wait_in_the_scripts_own_collective_is_charged_to_the_straggler(tmp_path):
-    late = UNCHANGED.replace("dist.all_reduce", "import time; time.sleep(dist.get_rank()); dist.all_reduce")
-    (program := tmp_path / "late.py").write_text(late)
+    (program := tmp_path / "late.py").write_text(LATE)
     done = check_command([*PYCOLL, "run", "--codec", "int8", "-n", "2", program], 120)
     assert re.search("waiting .* for rank 1", done.stderr), done.stderr
 

@@ -50,19 +50,25 @@ def test_at_20_mbit_a_step_sends_a_fraction_of_the_gradients(front_end, places, 
         net = torch.nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype)
         exact = copy.deepcopy(net)
         model, optimizer = front_end(net)
-        comm, counts = pycoll.init(), []
-        for step in range(8):
+        comm, counts, means = pycoll.init(), [], []
+        # A stall can make a decision wrong, and a later one mends it. test_auto_decisions.py checks how soon they come.
+        for step in range(64):
             optimizer.zero_grad()
             loss_of(model, rank, step).backward()
             optimizer.step()
             comm.barrier()
             counts.append(sent_by_host())
-        # The first steps are dense and probe the link. After them, the mildest codec sends a byte an element.
-        each = statistics.median(after - before for before, after in pairwise(counts[4:]))
-        assert 1 / 8 < each / WIDTH**2 < 1.2, counts
-        (sum(loss_of(exact, other, step) for other in range(comm.size)) / comm.size).backward()
+            means.append(net.weight.grad.to(torch.float32, copy=True))
+            latest = [(after - before) / WIDTH**2 for before, after in pairwise(counts[-4:])]
+            is_compressed = len(latest) == 3 and all(1 / 8 < each < 1.2 for each in latest)  # int8 sends a byte each.
+            if all(comm.allgather_object(is_compressed)):
+                break
+        else:
+            raise AssertionError(counts)
+        # A new codec's first step leaves a tenth in the residual, so the last three count together.
+        (sum(loss_of(exact, other, step - i) for other in range(comm.size) for i in range(3)) / comm.size).backward()
         # Rounding errors are nearly orthogonal to the mean, so a wrong scale shows in the projection on it.
-        mean, wanted = net.weight.grad.float(), exact.weight.grad.float()
+        mean, wanted = sum(means[-3:]), exact.weight.grad.float()
         assert (mean * wanted).sum() / wanted.square().sum() == pytest.approx(1, abs=0.1)
         assert len(set(comm.allgather_object(mean.numpy().tobytes()))) == 1
         assert ('codec="auto" trains with' in caplog.text) == (rank == 0)
