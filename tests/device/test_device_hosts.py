@@ -31,23 +31,17 @@ def test_collectives(start, case):
     start.check(case)
 
 
+# Only the mock counts costs. They come first, since the memory of other cases would be freed while they are counted.
+FOR_NCCL = ["device_nccl_costs"] * (not cuda_stand_in.has_gpu()) + ["device_nccl_hook"]
+
+
 @pytest.mark.skipif(not HAS_TORCH, reason="torch has no CUDA tensors here")
 @over_ranks(
-    on_hosts("0,0,1,1", "device_nccl_hook", seed=1, INIT_METHOD="mpi://"),
-    on_hosts("0,1,0", "device_nccl_hook", seed=2, INIT_METHOD="mpi://").campaign(),
+    on_hosts("0,0,1,1", *FOR_NCCL, seed=1, INIT_METHOD="mpi://"),
+    on_hosts("0,1,0", *FOR_NCCL, seed=2, INIT_METHOD="mpi://").campaign(),
 )
 @pytest.mark.slow
 def test_a_script_for_nccl(start, case):
-    start.check(case)
-
-
-@pytest.mark.skipif(cuda_stand_in.has_gpu() or not HAS_TORCH, reason="wants the mock's counters, with torch")
-@over_ranks(
-    on_hosts("0,0,1,1", "device_nccl_costs", seed=1, INIT_METHOD="mpi://"),
-    on_hosts("0,1,0", "device_nccl_costs", seed=2, INIT_METHOD="mpi://").campaign(),
-)
-@pytest.mark.slow
-def test_the_costs_of_the_hook_over_nccl(start, case):
     start.check(case)
 
 

@@ -69,15 +69,16 @@ class Sharded(Wrapper):
 
 
 class Hook(Wrapper):
-    group = None
+    group = None  # It is that of runs with a codec.
 
     def set_up(self, codec):
+        group = self.group if codec else None
         self.model = nn.parallel.DistributedDataParallel(
-            self.net, process_group=self.group, bucket_cap_mb=0.02, find_unused_parameters=self.net.has_unused
+            self.net, process_group=group, bucket_cap_mb=0.02, find_unused_parameters=self.net.has_unused
         )
         if codec:
             named = self.net.named_parameters()
-            self.parts["hook"] = pycoll.torch.state(codec, named_parameters=named, process_group=self.group)
+            self.parts["hook"] = pycoll.torch.state(codec, named_parameters=named, process_group=group)
             self.model.register_comm_hook(self.parts["hook"], pycoll.torch.compress_hook)
         return self.sgd()
 
@@ -119,7 +120,7 @@ FRONT_ENDS = {"wrapper": Wrapper, "sharded": Sharded, "hook": Hook, "fsdp": Fsdp
 class Training:
     """Makes the models of one run of a loop, and their losses."""
 
-    def __init__(self, comm, front_end, codec, dtype, device, width):
+    def __init__(self, comm, front_end, codec, device, dtype, width):
         self.comm, self._front_end, self.codec, self._dtype, self._device = comm, front_end, codec, dtype, device
         self.made, self._width = [], width
 
@@ -268,12 +269,15 @@ def _moves(comm, front_end, loop, codec, *options):
 
 
 def check_cell(comm, front_end, loop, codecs, dtype, device="cpu"):
-    """Collective. `comm` must span several hosts. codecs: some of TOLERANCES, or only LOW_RANK."""
-    options = DTYPES[dtype], device, LOW_RANK_WIDTH if LOW_RANK in codecs else 48
-    dense = _moves(comm, front_end, LOOPS[loop], None, *options)
+    """Collective. `comm` must span several hosts. codecs: some of TOLERANCES, or only LOW_RANK.
+
+    device: of the runs with a codec. The dense one is on the CPU.
+    """
+    options = DTYPES[dtype], LOW_RANK_WIDTH if LOW_RANK in codecs else 48
+    dense = _moves(comm, front_end, LOOPS[loop], None, "cpu", *options)
     for codec in codecs:
         cell = f"{front_end.__name__}, {loop}, {codec}, {dtype}"
-        for wanted, came in zip(dense, _moves(comm, front_end, LOOPS[loop], codec, *options), strict=True):
+        for wanted, came in zip(dense, _moves(comm, front_end, LOOPS[loop], codec, device, *options), strict=True):
             assert all(each.equal(came) for each in comm.allgather_object(came)), f"{cell}: the ranks differ"
             distance = float((came - wanted).norm() / wanted.norm())
             tolerance = LOW_RANK_TOLERANCE if codec == LOW_RANK else TOLERANCES[codec]

@@ -51,7 +51,11 @@ class Tensors(nn.Module):
         return [torch.randn(each.shape, generator=numbers).to(each.dtype) for each in self.weights]
 
     def forward(self, step):
-        return sum((w * g.cuda()).sum() for w, g in zip(self.weights, self.gradients(RANK, step), strict=True))
+        # On the mock, an operation costs far more than its elements do.
+        weights, gradients = (
+            torch.cat([x.view(-1) for x in each]) for each in (self.weights, self.gradients(RANK, step))
+        )
+        return (weights * gradients.cuda()).sum()
 
 
 def train(net, hook, steps, **settings):
