@@ -13,6 +13,7 @@ from ..base.arguments import check_name, check_whole
 from ..base.migrations import lift_batches
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
+from ..runtime.membership.follower import Change, Follower, follower_of
 from ..runtime.messages.agreement import agreement
 from ..training.state.state_dicts import VERSION, Entries
 from .ledger import Ledger
@@ -64,8 +65,6 @@ class Batches:
         MismatchError: ranks have different arguments.
     """
 
-    _ledger: Ledger
-    _used: int
     _is_resuming = False  # from load_state_dict() until the next pass
     _is_in_order = True  # Its loader delivers batches as it has taken them.
 
@@ -88,33 +87,35 @@ class Batches:
             shares = fractions("Batches", comm.size, weights)
             facts.update(count=count, batch=batch, shuffle=shuffle, seed=seed, weights=shares, last=last)
         self._epochs = Epochs(int(count), int(batch), shuffle, np.asarray(seed).tolist(), last)
-        self._rank, self._member = comm.rank, comm.members[comm.rank]
-        self._begin(Plan(self._epochs, Position(0, 0, []), comm.members, shares.tolist()))
+        self._cursor = Cursor(self._epochs, comm, shares.tolist())
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the next batch, once the loop has asked for it."""
+        return self._cursor.epoch
 
     def __len__(self) -> int:
         """Steps in a whole epoch."""
-        return len(self._epochs.ends(0, self._epochs.count, len(self._plan.members)))
+        return len(self._epochs.ends(0, self._epochs.count, len(self._cursor.plan.members)))
 
     def __iter__(self) -> Iterator[list[int]]:
-        if self._used == len(self._plan):
-            self._follow(self._plan.at(self._plan.position(self._used)))
-        # What an earlier loader had prefetched and not delivered comes again.
-        self._handed, self._pass_begin = self._used, self._used
-        self.epoch = self._plan.epoch
-        loader = loader_of(self, sys._getframe(1), self._plan.position(self._used), self._member)
+        cursor = self._cursor
+        cursor.begin_pass()
+        loader = loader_of(self, sys._getframe(1), cursor.position(), cursor.member)
         self._is_resuming, self._is_in_order = False, loader is None or loader.is_in_order
-        return _Pass(self, loader)
+        return _Pass(cursor, loader)
 
     def set_epoch(self, epoch: int) -> None:
         """Starts epoch `epoch` from its first batch, unless a position in it has just been loaded. Samples that lost
         ranks left for later stay due, unless this goes back."""
-        now, done, again = self._plan.position(self._used)
+        cursor = self._cursor
+        now, done, again = cursor.position()
         if self._is_resuming and epoch == now:
             return
         if (epoch, 0) < (now, done):
-            self._begin(self._plan.at(Position(int(epoch), 0, [])))
+            cursor.reset(cursor.plan.at(Position(int(epoch), 0, [])))
         else:
-            self._follow(self._plan.at(Position(int(epoch), 0, again[max(done - self._epochs.count, 0) :])))
+            cursor.follow(cursor.plan.at(Position(int(epoch), 0, again[max(done - self._epochs.count, 0) :])))
 
     def state_dict(self, steps: int | None = None, members: Collection[int] | None = None) -> dict[str, Any]:
         """Returns the current position. After the last batch, this is the start of the next epoch.
@@ -126,18 +127,18 @@ class Batches:
 
         Raises InvalidArgument within a pass of a DataLoader with ``in_order=False``.
         """
-        used = self._used
-        if not self._is_in_order and self._pass_begin < used < len(self._plan):
+        cursor, used = self._cursor, self._cursor.used
+        if not self._is_in_order and cursor.pass_begin < used < len(cursor.plan):
             raise InvalidArgument(
                 "Batches: a DataLoader with in_order=False has no position within an epoch; pass in_order=True, or "
                 "save between epochs"
             )
         if steps is not None:
-            least, most = max(-self._pass_begin, 0), len(self._plan) - self._pass_begin
-            used = self._pass_begin + check_whole("Batches", "steps", steps, least, most)
+            least, most = max(-cursor.pass_begin, 0), len(cursor.plan) - cursor.pass_begin
+            used = cursor.pass_begin + check_whole("Batches", "steps", steps, least, most)
         if members is not None:
-            self._ledger.lose(set(self._plan.members) - set(members), used)
-        epoch, done, again = self._plan.position(used, self._ledger.owed(used))
+            cursor.ledger.lose(set(cursor.plan.members) - set(members), used)
+        epoch, done, again = cursor.plan.position(used, cursor.ledger.owed(used))
         return {
             "version": VERSION,
             "epoch": epoch,
@@ -152,7 +153,7 @@ class Batches:
 
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of other samples.
         """
-        saved = Entries("Batches", lift_batches(state), self._rank).versioned()
+        saved = Entries("Batches", lift_batches(state), self._cursor.rank).versioned()
         for what, mine in (("count", self._epochs.count), ("seed", self._epochs.seed)):
             if not np.array_equal(saved.get(what), mine):
                 raise InvalidArgument(
@@ -163,7 +164,7 @@ class Batches:
         if done > self._epochs.count + len(places):
             raise saved.wrong("done", f"at most the epoch's {self._epochs.count + len(places)} samples")
         again = self._epochs.order(epoch)[places].tolist() if places else []
-        self._begin(self._plan.at(Position(epoch, done, again), defers=bool(again)))
+        self._cursor.reset(self._cursor.plan.at(Position(epoch, done, again), defers=bool(again)))
         self._is_resuming = True
 
     def move(self, comm: Communicator, members: Collection[int] | None = None) -> None:
@@ -173,78 +174,103 @@ class Batches:
         comm: all of its ranks call this after the same batch. members: as in state_dict(). Weights are discarded if the
         number of ranks changes.
         """
-        self._check_size(comm.size)
+        cursor = self._cursor
+        cursor.check_size(comm.size)
         if members is not None:
-            self._ledger.lose(set(self._plan.members) - set(members), self._used)
-        self._make_move(comm.rank, self._plan_move(comm, self._prefetched))
+            cursor.ledger.lose(set(cursor.plan.members) - set(members), cursor.used)
+        cursor.commit((comm.rank, cursor.plan_move(comm, cursor.prefetched)))
 
-    # For a Handover, whose ranks agree on a move before any of them makes it.
+
+follower_of.register(Batches, lambda batches: batches._cursor)
+
+
+class Cursor(Follower):
+    """One member's position in the current plan of a Batches."""
+
+    ledger: Ledger
+    used: int
+
+    def __init__(self, epochs: Epochs, comm: Communicator, weights: list[float]) -> None:
+        self._epochs, self.rank, self.member = epochs, comm.rank, comm.members[comm.rank]
+        self.reset(Plan(epochs, Position(0, 0, []), comm.members, weights))
+
+    def reset(self, plan: Plan) -> None:
+        """Goes on with `plan`, and forgets what was taken before."""
+        self.ledger = Ledger(plan, self.member)
+        self.follow(plan)
+
+    def follow(self, plan: Plan) -> None:
+        """Goes on with `plan`."""
+        self.plan = plan if len(plan) else plan.at(plan.position(0))
+        self.ledger.follow(self.plan)
+        self.epoch = self.plan.epoch
+        # Batches of the plan: given to a loader, delivered by it to the loop, and delivered when the pass began.
+        self.handed = self.used = self.pass_begin = 0
+
+    def position(self) -> Position:
+        return self.plan.position(self.used)
+
+    def begin_pass(self) -> None:
+        """Starts an iteration. What an earlier loader had prefetched and not delivered comes again."""
+        if self.used == len(self.plan):
+            self.follow(self.plan.at(self.position()))
+        self.handed, self.pass_begin, self.epoch = self.used, self.used, self.plan.epoch
 
     @property
-    def _prefetched(self) -> int:
+    def prefetched(self) -> int:
         """Batches that a loader has taken and not delivered yet."""
-        return self._handed - self._used
+        return self.handed - self.used
 
-    def _has_room(self) -> bool:
+    def is_ready(self) -> bool:
         """Whether the epoch has samples left for newcomers' shares of the batches that are prefetched."""
-        _, done, again = self._plan.inside(self._handed)
-        return self._epochs.count + len(again) - done >= self._prefetched * len(self._plan.members)
+        _, done, again = self.plan.inside(self.handed)
+        return self._epochs.count + len(again) - done >= self.prefetched * len(self.plan.members)
 
-    def _check_size(self, size: int) -> None:
+    def prepare(self, change: Change) -> tuple[int, Move]:
+        """Returns this rank's new number, and the root's division of the rest of the epoch."""
+        comm, root = change.comm, change.root
+        prefetched = int(comm.allreduce(np.array([self.prefetched]), "max")[0])
+        self.check_size(comm.size)
+        move = self.plan_move(comm, prefetched) if comm.rank == root else None
+        return comm.rank, comm.broadcast_object(move, root=root)
+
+    def commit(self, plan: tuple[int, Move]) -> None:
+        prefetched, in_pass = self.prefetched, self.used - self.pass_begin
+        self.rank, move = plan
+        self.member = move.members[self.rank]
+        new = Plan(self._epochs, move.position, move.members, move.weights, move.fixed, defers=True)
+        self.ledger = Ledger(new, self.member, move.uncounted, self.ledger.averages)
+        self.follow(new)
+        self.handed, self.pass_begin = prefetched, -in_pass
+
+    def check_size(self, size: int) -> None:
         if size > (batch := self._epochs.batch):
             raise InvalidArgument(f"Batches: a batch has {batch} samples, wanted one for each of {size} ranks")
 
-    def _plan_move(self, comm: Communicator, prefetched: int) -> Move:
-        """prefetched: the most that a rank has."""
-        old = self._plan
-        uncounted = self._ledger.uncounted(self._used)
-        end = min(max(self._used + prefetched, len(old.fixed)), len(old))
-        fixed = [old.shares(i) for i in range(self._used, end)]
+    def plan_move(self, comm: Communicator, prefetched: int) -> Move:
+        """Divides the rest of the epoch among the ranks of `comm`. prefetched: the most that a rank has."""
+        old = self.plan
+        uncounted = self.ledger.uncounted(self.used)
+        end = min(max(self.used + prefetched, len(old.fixed)), len(old))
+        fixed = [old.shares(i) for i in range(self.used, end)]
         owed = [
             sample
             for shares in (uncounted, *fixed)
             for member in old.members
-            if member not in comm.members or (shares is uncounted and member in self._ledger.lost)
+            if member not in comm.members or (shares is uncounted and member in self.ledger.lost)
             for sample in shares.pop(member, [])
         ]
         position = old.fill(fixed, old.inside(end, owed), comm.members) if fixed else old.position(end, owed)
         weights = old.weights if comm.size == len(old.members) else [1 / comm.size] * comm.size
         return Move(position, comm.members, weights, fixed, uncounted)
 
-    def _make_move(self, rank: int, move: Move) -> None:
-        prefetched, in_pass = self._prefetched, self._used - self._pass_begin
-        self._rank, self._member = rank, move.members[rank]
-        plan = Plan(self._epochs, move.position, move.members, move.weights, move.fixed, defers=True)
-        self._ledger = Ledger(plan, self._member, move.uncounted, self._ledger.averages)
-        self._follow(plan)
-        self._handed, self._pass_begin = prefetched, -in_pass
-
-    # Inside.
-
-    def _begin(self, plan: Plan) -> None:
-        """Forgets what was taken before."""
-        self._ledger = Ledger(plan, self._member)
-        self._follow(plan)
-
-    def _follow(self, plan: Plan) -> None:
-        self._plan = plan if len(plan) else plan.at(plan.position(0))
-        self._ledger.follow(self._plan)
-        self.epoch = self._plan.epoch  # of the next batch, once the loop has asked for it
-        # Batches of the plan: given to a loader, delivered by it to the loop, and delivered when the pass began.
-        self._handed = self._used = self._pass_begin = 0
-
-    def _deliver(self) -> None:
-        if self._used < self._handed:
-            self._used += 1
-            self._ledger.take()
-
 
 class _Pass:
     """An iterator over Batches. Unlike a generator it can go on after its end: a DataLoader asks again for each batch
     that it delivers, and by then move() may have made the epoch longer."""
 
-    def __init__(self, batches: Batches, loader: Loader | None) -> None:
-        self._batches, self._loader = batches, loader
+    def __init__(self, cursor: Cursor, loader: Loader | None) -> None:
+        self._cursor, self._loader = cursor, loader
         self._ahead = loader.prefetches if loader else 0
         self._calls = 0
         self._epoch: int | None = None
@@ -253,7 +279,7 @@ class _Pass:
         return self
 
     def __next__(self) -> list[int]:
-        batches, plan = self._batches, self._batches._plan
+        cursor, plan = self._cursor, self._cursor.plan
         if not self._calls:
             self._epoch = plan.epoch
             if self._loader:
@@ -261,13 +287,14 @@ class _Pass:
         self._calls += 1
         if self._epoch != plan.epoch:
             raise StopIteration
-        has_next = batches._handed < len(plan)
-        batches._handed += has_next
-        if self._calls > self._ahead:
-            batches._deliver()
+        has_next = cursor.handed < len(plan)
+        cursor.handed += has_next
+        if self._calls > self._ahead and cursor.prefetched:  # The loader delivers a batch.
+            cursor.used += 1
+            cursor.ledger.take()
         if has_next:
-            samples = plan.share(batches._handed - 1, batches._member)
+            samples = plan.share(cursor.handed - 1, cursor.member)
             return self._loader.task(samples, plan.epoch) if self._loader else samples
-        if batches._used == len(plan):
-            batches.epoch, self._epoch = plan.epoch + 1, None
+        if cursor.used == len(plan):
+            cursor.epoch, self._epoch = plan.epoch + 1, None
         raise StopIteration

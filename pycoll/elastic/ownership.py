@@ -5,16 +5,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 
-from ..base.device_arrays import lacks_storage
 from ..comm import Communicator
 from ..data import by_size
-from ..errors import InvalidArgument
-from ..optim import DistributedOptimizer, ShardedOptimizer
-from .state_tree import take_apart
 
 Tensors = dict[str, torch.Tensor]
 
@@ -29,42 +24,6 @@ class State:
     others: Tensors  # of which it is not known
     weights: Collection[str] = ()  # the names of the models' parameters
     masks: Collection[str] = ()  # those of them whose infinities are intended
-
-
-def kept_equal(model: Any, optimizer: Any, size: int) -> tuple[set[int], bool]:
-    """What `optimizer` keeps the same on `size` ranks: addresses of parameters, and whether its own state is."""
-    if not isinstance(optimizer, (DistributedOptimizer, ShardedOptimizer)) or not isinstance(model, torch.nn.Module):
-        return set(), False
-    # Ranks with learning rates of their own drift apart, and an optimizer of some ranks knows nothing of the others.
-    if optimizer.own_options or optimizer._comm.size != size:
-        return set(), False
-    addresses = {p.data_ptr() for group in optimizer.param_groups for p in group["params"] if p.numel()}
-    return addresses, isinstance(optimizer, DistributedOptimizer) and not has_own_state(optimizer)
-
-
-def has_own_state(optimizer: Any) -> bool:
-    """True for a DistributedOptimizer under error reset, whose ranks step with different gradients."""
-    return isinstance(optimizer, DistributedOptimizer) and optimizer._has_own_state
-
-
-def tell_apart(
-    states: Mapping[str, Any], things: Mapping[str, Any], size: int
-) -> tuple[dict[str, bytes], Tensors, Tensors]:
-    """States of things without their tensors, and these by "model.0.weight": those that are the same on `size` ranks,
-    and those of which it is not known."""
-    addresses, and_state = kept_equal(things.get("model"), things.get("optimizer"), size)
-    trees: dict[str, bytes] = {}
-    common: Tensors = {}
-    others: Tensors = {}
-    for what, state in states.items():
-        trees[what], tensors = take_apart(state)
-        for name, tensor in tensors.items():
-            if why := lacks_storage(tensor):
-                raise InvalidArgument(f"state_dict: '{name}' of {what} is {why}")
-            equal = what == "model" and tensor.data_ptr() in addresses
-            equal |= what == "optimizer" and and_state and name.startswith("state.")
-            (common if equal else others)[f"{what}.{name}"] = tensor
-    return trees, common, others
 
 
 def share_of(tensors: Mapping[str, torch.Tensor], names: Sequence[str], rank: int, size: int) -> Tensors:

@@ -9,8 +9,6 @@ from typing import Any
 
 import torch
 
-from ..base.device_arrays import lacks_storage
-from ..errors import InvalidArgument
 from ..optim.local.shards import is_dtensor
 from ..runtime.messages.unpickling import DeviceUnpickler
 
@@ -34,7 +32,7 @@ def rebuild(pickled: bytes, tensor_of: TensorOf) -> Any:
     return _Unpickler(io.BytesIO(pickled), tensor_of).load()
 
 
-def _is_plain(thing: Any) -> bool:
+def is_plain(thing: Any) -> bool:
     """True for a tensor that is copied as memory; others are pickled."""
     return (
         type(thing) in (torch.Tensor, torch.nn.Parameter) and thing.layout == torch.strided and not thing.is_quantized
@@ -54,7 +52,7 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
     def persistent_id(self, thing: Any) -> Any:
-        if not _is_plain(thing):
+        if not is_plain(thing):
             return None
         name = self._names.get(id(thing), f"tensor {len(self.tensors)}")  # in an object that _names() did not look into
         self.tensors[name] = thing
@@ -91,28 +89,6 @@ def _names(state: Any) -> dict[int, str]:
 
     walk(state, "")
     return names
-
-
-def check_state(who: str, what: str, thing: Any) -> None:
-    """Raises InvalidArgument unless `thing` has a state that `who` can save as `what`."""
-    if not what.isidentifier() or what in ("random", "trees") or what.startswith("rank"):
-        raise InvalidArgument(f"{who}: '{what}' is reserved, wanted another name for what is saved")
-    if not all(callable(getattr(thing, method, None)) for method in ("state_dict", "load_state_dict")):
-        kind = type(thing).__name__
-        wanted = "something with state_dict and load_state_dict"
-        if isinstance(thing, (torch.utils.data.DataLoader, torch.utils.data.Sampler)):
-            wanted += ": a pycoll.data.Batches, which a DataLoader takes as its batch_sampler"
-        raise InvalidArgument(f"{who}: {what} is of type {kind}, wanted {wanted}")
-    for name, parameter in thing.named_parameters() if isinstance(thing, torch.nn.Module) else ():
-        if parameter.is_meta:
-            raise InvalidArgument(f"{who}: parameter '{name}' of {what} is on the meta device, wanted one with values")
-        if who == "Handover" and is_dtensor(parameter):
-            raise InvalidArgument(
-                f"{who}: parameter '{name}' of {what} is a DTensor (fully_shard?), wanted a plain tensor: its mesh "
-                "cannot change its ranks"
-            )
-        if who == "Handover" and _is_plain(parameter) and (why := lacks_storage(parameter)):
-            raise InvalidArgument(f"{who}: parameter '{name}' of {what} is {why}")
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

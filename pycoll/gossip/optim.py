@@ -89,6 +89,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
             )
         self.goes_on, self._on_members = on_failure == "continue", on_members
         super().__init__(comm)
+        self._follower.in_lockstep = False  # Until a Handover makes all ranks meet after each step.
         self._overlap, self._sync_every, self._steps = overlap, sync_every, 0
         if self.goes_on:
             self._recovery = Recovery(self._comm, on_members)
@@ -109,7 +110,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
     def _communicate(self) -> None:
         self._steps += 1
         if self._steps % self._sync_every == 0:
-            self._repeat(self._mix, self._steps, confirmed=self._in_step)
+            self._repeat(self._mix, self._steps, confirmed=self._follower.in_lockstep)
         self._held.record()
 
     def _read(self) -> torch.Tensor:
@@ -174,7 +175,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._rebuild()
 
     def _survivors(self, members: Collection[int]) -> Communicator | None:
-        if not self._in_step:  # Ranks then recover at different steps.
+        if not self._follower.in_lockstep:  # Ranks then recover at different steps.
             return None
         if not (self._comm.closed or set(self._comm.members) <= set(members)):
             self._repeat(lambda: self._comm.barrier(), self._steps + 1)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import weakref
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
 from operator import attrgetter
 from typing import Any
 
@@ -12,10 +14,12 @@ import torch
 from ..base.torch_versions import CLIPPING, OLDEST, check_torch
 from ..comm import Communicator
 from ..errors import InvalidArgument
+from ..runtime.membership.follower import follower_of
 from ..runtime.torch_internals.checkpoint_callers import is_initializing_state
 from ..runtime.torch_internals.dynamo import not_traced
 from ..training.state.torch_checkpoint import pack
 from .checks.model_wrappers import FirstPass
+from .follower import OptimizerFollower
 
 
 def _delegated(name: str, doc: str) -> Any:
@@ -90,7 +94,10 @@ class OptimizerWrapper(torch.optim.Optimizer):
     goes_on = False
     """Whether ranks may be lost, and come, in training."""
 
-    _in_step = False  # all ranks meet after each step, on another communicator
+    @cached_property
+    def _follower(self) -> OptimizerFollower:
+        own = weakref.proxy(self)  # Dropping the last reference to an optimizer closes it.
+        return OptimizerFollower(lambda: own._comm, lambda comm: own.move(comm), lambda job: own._survivors(job))
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`. Newcomers switch from a single-rank
@@ -101,6 +108,10 @@ class OptimizerWrapper(torch.optim.Optimizer):
         """Drops the ranks that the job has lost, and returns the communicator over which the state is divided then.
         Collective. members: those of the job. None if ranks may disagree on that communicator."""
         return None
+
+    def _from_snapshot(self, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
+        """See from_snapshot()."""
+        return state
 
     def common_state(self) -> Any:
         """Returns the state that a newcomer needs in addition to move(). Any rank can supply it."""
@@ -125,3 +136,11 @@ class OptimizerWrapper(torch.optim.Optimizer):
         if name == "optimizer":
             raise AttributeError(name)
         return getattr(self.optimizer, name)
+
+
+follower_of.register(OptimizerWrapper, lambda optimizer: optimizer._follower)
+
+
+def from_snapshot(optimizer: OptimizerWrapper, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
+    """What the optimizer is to load of a snapshot. state: one rank's. readers: each reads the state of one rank."""
+    return optimizer._from_snapshot(state, readers)

@@ -133,7 +133,7 @@ def test_what_a_lost_rank_had_comes_again(taken, last):
         shares = []
         for _, share in zip(range(steps), batches, strict=False):
             shares.append(share)
-            if len(shares) >= min(steps, len(batches._plan)) - 1:  # lost are the last two shares
+            if len(shares) >= min(steps, len(batches._cursor.plan)) - 1:  # lost are the last two shares
                 batches.state_dict(members=members)
         return shares, batches.state_dict(members=members), batches.epoch
 

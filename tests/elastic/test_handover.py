@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import itertools
 import mmap
 import os
 import signal
@@ -22,6 +23,7 @@ torch = pytest.importorskip("torch")
 
 import pycoll  # noqa: E402
 from pycoll.elastic.handover import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
+from pycoll.elastic.handover.join_poll import JoinPoll  # noqa: E402
 from pycoll.runtime.membership import recovery  # noqa: E402
 from pycoll.runtime.membership.confirmation import confirm  # noqa: E402
 
@@ -131,9 +133,9 @@ def test_a_member_is_lost_while_the_others_divide_their_log() -> None:
             return look(step)
 
         program = Program(comm, pycoll.DistributedOptimizer, 1000)
-        image, learn, look = program.handover._image, program.handover._learn, program.handover._look
+        image, learn, look = program.handover._image, program.handover._learn, program.handover._poll
         program.handover._image = lambda *given: os.kill(os.getpid(), signal.SIGKILL) if me == 0 else image(*given)
-        program.handover._learn, program.handover._look = learn_a_logged_step, serve_until_learnt
+        program.handover._learn, program.handover._poll = learn_a_logged_step, serve_until_learnt
         everybody.barrier()
         program.train(3, 5, 0)
         assert me != 3 or program.handover.stats()["steps_taken"] > 0
@@ -228,6 +230,35 @@ def test_what_does_not_fit() -> None:
         everybody.barrier()
 
     run(2, 1, body)
+
+
+def test_the_maximum_of_two_polls_has_what_either_reports() -> None:
+    for own, other in itertools.product(itertools.product([False, True], repeat=4), repeat=2):
+        most = np.maximum(JoinPoll(3, 3, *own).encode(), JoinPoll(5, 5, *other).encode())
+        asking, is_stale, waiting, fetching = np.logical_or(own, other).tolist()
+        assert most.nbytes == 32
+        assert JoinPoll.decode(most) == (3, 5, asking, is_stale and not asking, waiting, fetching and not waiting)
+
+
+def test_which_objects_of_a_program_move_at_a_join_and_at_a_loss() -> None:
+    class Moving(torch.nn.Module):
+        sizes: tuple[int, ...] = ()
+
+        def move(self, comm: pycoll.Communicator) -> None:
+            self.sizes += (comm.size,)
+
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        data, keyword, listed = Moving(), Moving(), Moving()
+        taking = pycoll.Handover(data=data, comm=comm, followers=[listed], keyword=keyword)
+        step = taking.grow(0)
+        while not listed.sizes:
+            step = taking.grow(step + 1)
+        if me == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        taking.grow(step + 1)
+        assert data.sizes == listed.sizes == (3, 2) and keyword.sizes == (3,)
+
+    run(2, 1, body, lost=frozenset({1}))
 
 
 def test_ranks_at_different_steps() -> None:

@@ -14,7 +14,7 @@ PROGRAM = """
 import atexit, gc, multiprocessing, os, sys, threading, time
 atexit.register(print, "exit handler", end=", ")  # It comes after pycoll's.
 import torch, pycoll
-from pycoll.elastic.snapshot import snapshot, writing
+from pycoll.elastic.snapshot import writer, writing
 
 def refuse(*_):
     raise OSError(28, "No space left on device")
@@ -31,7 +31,7 @@ def save(way):
         except pycoll.Error:
             pass
     if "dropped" in way or "replaced" in way:
-        taken._thread.join()
+        taken._writer._thread.join()
     if "replaced" in way:
         writing._write_part = write_part
         pycoll.Snapshot(torch.nn.Linear(2, 2), directory=way).save(2)
@@ -47,7 +47,7 @@ def write_after_the_end(*_):
 for way in ("works", "fails", "fails, dropped", "fails, handled", "fails, replaced", "raises"):
     if not (child := os.fork()):
         if way == "raises":
-            writes, snapshot.write = threading.Event(), write_after_the_end
+            writes, writer.write = threading.Event(), write_after_the_end
             save(way)
             writes.wait(60)
             raise ValueError("the next batch is damaged")

@@ -13,21 +13,22 @@ from ...base.arguments import check_whole
 from ...base.logger import log
 from ...comm import Communicator, ContinuingCommunicator, init
 from ...comm.continuing import recovery_of
-from ...data import Batches
-from ...data.batches import Move
+from ...data.batches import Cursor
 from ...errors import Error, InvalidArgument, MismatchError
 from ...optim import DistributedOptimizer
 from ...optim.data_parallel import DataParallelOptimizer
 from ...optim.wrapper import OptimizerWrapper
+from ...runtime.membership.follower import Change, Follower, follower_of
 from ...runtime.membership.lineage import lineage_of
 from ...runtime.messages.agreement import agreement
 from ...runtime.monitor.journal import journal
 from ...runtime.monitor.torch_hooks import uncounted
-from ..ownership import has_own_state, tell_apart
 from ..private_state import digests_of
 from ..random_state import RandomState
-from ..state_tree import check_state, rebuild
+from ..state_tree import rebuild
+from ..training_state import TrainingState, has_own_state
 from .difference import complete, share_residuals
+from .join_poll import JoinPoll
 from .state_fetch import StateFetch
 from .state_source import Image, StateSource
 from .step_log import StepLog
@@ -87,31 +88,34 @@ class Handover:
         comm = init(on_failure="continue", wait=False) if comm is None else comm
         self._comm = comm if isinstance(comm, ContinuingCommunicator) else ContinuingCommunicator(comm)
         self._lineage = lineage_of(self._comm)
-        given = {"model": model, "optimizer": optimizer, "data": data, **others}
-        self._things = {what: thing for what, thing in given.items() if thing is not None}
-        self._followers = list(followers)
+        self._state = TrainingState(model, optimizer, data, others)
+        self._listed = list(followers)  # A Follower does not keep its owner alive.
+        # Of the objects with state, all but the data deal with losses by themselves.
+        given = [(stateful, name == "data") for name, stateful in self._state.items()]
+        given += [(each, True) for each in self._listed]
+        self._followers: list[Follower] = [follower_of(each) or _Mover(each, on_loss) for each, on_loss in given]
+        self._cursors = [each for each in self._followers if isinstance(each, Cursor)]
         with agreement(self._comm, "Handover") as facts:  # type: ignore[arg-type]
-            facts["what is handed over"] = ", ".join(self._things)
-            for what, thing in self._things.items():
-                check_state("Handover", what, thing)
-            if isinstance(optimizer, OptimizerWrapper) and not optimizer.goes_on:
-                raise InvalidArgument('Handover: the optimizer has on_failure="raise", wanted "continue"')
-            if isinstance(optimizer, OptimizerWrapper) and self._lineage.outside and optimizer._comm.size > 1:
-                raise InvalidArgument("Handover: the optimizer was created before comm.rejoin(), wanted a new one")
+            facts["what is handed over"] = ", ".join(self._state)
+            self._state.check("Handover")
+            if isinstance(optimizer, OptimizerWrapper):
+                if not optimizer.goes_on:
+                    raise InvalidArgument('Handover: the optimizer has on_failure="raise", wanted "continue"')
+                if self._lineage.outside and follower_of(optimizer).comm().size > 1:
+                    raise InvalidArgument("Handover: the optimizer was created before comm.rejoin(), wanted a new one")
         if isinstance(optimizer, OptimizerWrapper):
-            optimizer._in_step = True
-        self._batches = [each for each in (*self._things.values(), *self._followers) if isinstance(each, Batches)]
+            follower_of(optimizer).in_lockstep = True  # All ranks meet in grow().
         self._tells = isinstance(optimizer, DataParallelOptimizer)  # its Batches whose gradients were averaged
         self._stepped_ns: list[int] = []  # when another optimizer took its last step, if there is one
         self._hook = None
-        if self._batches and not self._tells and isinstance(optimizer, torch.optim.Optimizer):
+        if self._cursors and not self._tells and isinstance(optimizer, torch.optim.Optimizer):
             stepped = self._stepped_ns = [time.perf_counter_ns()]
             self._hook = optimizer.register_step_post_hook(lambda *_: stepped.__setitem__(0, time.perf_counter_ns()))
         self._source: StateSource | None = None  # while somebody fetches the state
         self._fetch: StateFetch | None = None  # of a newcomer
         self._members = [] if self._lineage.outside else self._comm.members  # that know the state
         self._has_admitted = False  # in the latest grow()
-        self._moving = False  # things have begun to move, and have to arrive even if the newcomers are lost
+        self._moving = False  # A join has begun, and followers must finish it even if the newcomers are lost.
         self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
 
     @property
@@ -137,20 +141,21 @@ class Handover:
             recovery_of(self._comm).follow(self._lineage.join(self._learn))
             return self._take_in(step, time.monotonic())
         begin = time.monotonic()
-        members, asking, learning, waiting, is_stale = self._look(step)
+        members, poll = self._poll(step)
+        is_stale = poll.is_stale
         if self._has_admitted:
             self._has_admitted = False
-            is_stale |= self._abandon_partial_saves()
-        for batches in self._batches:
+            is_stale |= self._abandon_partial_calls()
+        for cursor in self._cursors:
             if self._tells:
-                batches._ledger.averages = True
+                cursor.ledger.averages = True
             else:  # who has come here has taken part in the steps before
-                batches._ledger.count(members, *self._stepped_ns)
-        if self._source and (self._source.members != members or not (asking or learning or waiting)):
+                cursor.ledger.count(members, *self._stepped_ns)
+        if self._source and (self._source.members != members or not (poll.asking or poll.fetching or poll.waiting)):
             self._close_source()
-        if asking:
+        if poll.asking:
             self._answer()
-        if waiting and self._has_room():
+        if poll.waiting and self._are_ready():
             members = self._comm.grow().members
         return self._take_in(step, begin) if members != self._members or is_stale else step
 
@@ -173,9 +178,8 @@ class Handover:
 
     # Members.
 
-    def _look(self, step: int) -> tuple[list[int], bool, bool, bool, bool]:
-        """Who has looked; whether somebody there asks, has been answered, or waits to be let in; and whether a
-        Snapshot needs a new communicator, which is reported only while nobody asks."""
+    def _poll(self, step: int) -> tuple[list[int], JoinPoll]:
+        """Returns the members that have taken part, and what they report. Collective."""
         refusal = None
         try:
             check_whole("Handover.grow", "step", step, 0)
@@ -185,36 +189,35 @@ class Handover:
         join_server = self._lineage.poll_join_server()
         # comm.grow() sees to both.
         waiting = join_server.needs_grow or not join_server.directory.knows(self._comm.members)
-        is_stale = any(snapshot._has_lost_a_rank for snapshot in self._lineage.snapshots.values())
-        # 32 bytes, which travel in one cache line.
-        here = np.array(
-            [step, -step, 2 if join_server.asking else is_stale, 2 * bool(waiting) + bool(join_server.learning)]
-        )
+        is_stale = any(follower.is_stale() for follower in self._lineage.followers.values())
+        own = JoinPoll(step, step, bool(join_server.asking), is_stale, waiting, bool(join_server.learning))
         recovery = recovery_of(self._comm)
-        members, most = recovery.run(lambda: (recovery.comm.members, recovery.comm.allreduce(here.copy(), "max")))
-        latest, earliest, asking, others = most.tolist()
+        members, most = recovery.run(lambda: (recovery.comm.members, recovery.comm.allreduce(own.encode(), "max")))
+        poll = JoinPoll.decode(most)
         if refusal:
             raise refusal
-        if latest != -earliest:
-            raise MismatchError(f"Handover.grow: ranks are at steps {-earliest} to {latest}, wanted the same on all")
-        return members, asking > 1, others > 0, others > 1, asking == 1
+        if poll.earliest != poll.latest:
+            raise MismatchError(
+                f"Handover.grow: ranks are at steps {poll.earliest} to {poll.latest}, wanted the same on all"
+            )
+        return members, poll
 
-    def _abandon_partial_saves(self) -> bool:
+    def _abandon_partial_calls(self) -> bool:
         """Whether members have called Snapshot.save() after the grow() that admitted a rank, whose program begins
         further on. Collective."""
-        snapshots = list(self._lineage.snapshots.values())
-        saves = sum(snapshot._saves for snapshot in snapshots)
-        most, negated_least = self._comm.allreduce(np.array([saves, -saves]), "max").tolist()
+        followers = list(self._lineage.followers.values())
+        calls = sum(follower.calls for follower in followers)
+        most, negated_least = self._comm.allreduce(np.array([calls, -calls]), "max").tolist()
         if most == -negated_least:
             return False
-        for snapshot in snapshots:
-            snapshot._abandon("has called save() without a rank that had just joined; call it before Handover.grow()")
+        for follower in followers:
+            follower.abandon("has called save() without a rank that had just joined; call it before Handover.grow()")
         return True
 
-    def _has_room(self) -> bool:
-        """Newcomers wait while loaders have prefetched the epoch's last samples. Collective."""
-        full = not all(batches._has_room() for batches in self._batches)
-        return not self._comm.allreduce(np.array([full], np.uint8), "max")[0]
+    def _are_ready(self) -> bool:
+        """Whether the followers of all members can take newcomers. Collective."""
+        must_wait = not all(follower.is_ready() for follower in (*self._followers, *self._lineage.followers.values()))
+        return not self._comm.allreduce(np.array([must_wait], np.uint8), "max")[0]
 
     def _answer(self) -> None:
         """Says to those who ask where they can fetch the state as it is now, or was for the one who asked first."""
@@ -224,7 +227,7 @@ class Handover:
             image = self._image(comm.size, private)
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
             steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
-            optimizer = self._things.get("optimizer")
+            optimizer = self._state.optimizer
             stepping = None if has_own_state(optimizer) else getattr(optimizer, "optimizer", None)
             self._source = StateSource(image, stepping, steps, comm.members, join_server, comm.timeout)
         addresses, divided_among = zip(
@@ -243,7 +246,7 @@ class Handover:
     @property
     def _inner(self) -> torch.optim.Optimizer | None:
         """Whose steps newcomers can take by themselves: all ranks give it the same gradients."""
-        optimizer = self._things.get("optimizer")
+        optimizer = self._state.optimizer
         return (
             optimizer.optimizer
             if isinstance(optimizer, DistributedOptimizer) and not has_own_state(optimizer)
@@ -261,9 +264,9 @@ class Handover:
         self._stats["fetch_seconds"] = time.monotonic() - begin
         self._stats["fetched_bytes"] = sum(t.nbytes for t in (*image.common.values(), *image.others.values()))
         self._load(image)
-        self._follow()
+        self._replay()
 
-    def _follow(self) -> None:
+    def _replay(self) -> None:
         """Takes the steps that the others have taken. Where they are not to be had, more is different later."""
         if (fetch := self._fetch) and self._inner:
             uncounted.add(self._inner)  # The members' count includes these steps.
@@ -283,55 +286,52 @@ class Handover:
     def _load(self, image: Image) -> None:
         tensors = {**image.common, **image.others}
 
-        def tensor_of(name: str, strides: tuple[int, ...]) -> torch.Tensor:
-            found = tensors[f"{what}.{name}"]
+        def tensor_of(key: str, strides: tuple[int, ...]) -> torch.Tensor:
+            found = tensors[f"{name}.{key}"]
             if found.stride() == strides:
                 return found
             return torch.empty_strided(found.shape, strides, dtype=found.dtype).copy_(found)
 
-        for what, thing in (self._things | self._only_in_snapshots()).items():
-            if what in self._things or what in image.trees:
-                state = rebuild(image.trees[what], tensor_of)
+        for name, stateful in self._objects().items():
+            if name in self._state or name in image.trees:
+                state = rebuild(image.trees[name], tensor_of)
                 if isinstance(state, str) and state == _PRIVATE:
                     raise InvalidArgument(
-                        f"Handover: each member has its own state of '{what}', so a new rank cannot get it; give the "
+                        f"Handover: each member has its own state of '{name}', so a new rank cannot get it; give the "
                         "object a method move(comm) that divides the work anew, and pass it in followers= instead"
                     )
-                getattr(thing, "load_common_state", thing.load_state_dict)(state)
+                getattr(stateful, "load_common_state", stateful.load_state_dict)(state)
 
     # All.
 
     def _private(self, comm: Communicator | ContinuingCommunicator) -> set[str]:
-        """The things whose state differs between members. Collective."""
-        every = comm.allgather_object(digests_of(self._things | self._only_in_snapshots()) if self._members else {})
+        """The names of the objects whose state differs between members. Collective."""
+        every = comm.allgather_object(digests_of(self._objects()) if self._members else {})
         first: dict[str, bytes] = next(filter(None, every), {})
-        return {what for each in every for what, digest in each.items() if first.get(what, digest) != digest}
+        return {name for each in every for name, digest in each.items() if first.get(name, digest) != digest}
 
     def _image(self, size: int, private: set[str]) -> Image:
-        things = self._things | self._only_in_snapshots()
-        states = {what: getattr(thing, "common_state", thing.state_dict)() for what, thing in things.items()}
-        return Image(*tell_apart(states | dict.fromkeys(private, _PRIVATE), things, size))
+        states = {name: getattr(each, "common_state", each.state_dict)() for name, each in self._objects().items()}
+        return Image(*self._state.split(states | dict.fromkeys(private, _PRIVATE), size))
 
-    def _only_in_snapshots(self) -> dict[str, Any]:
-        """What Snapshots have by keyword. A newcomer that has called load() gets it here, as its disk may lack it."""
-        return {
-            f"{what} in {directory}": thing
-            for directory, snapshot in self._lineage.snapshots.items()
-            for what, thing in (snapshot._keywords.items() if self._members or snapshot._has_loaded else ())
-            if not hasattr(thing, "move") and all(thing is not own for own in self._things.values())
+    def _objects(self) -> dict[str, Any]:
+        """All objects whose state a newcomer gets: the Handover's own, and those that followers add."""
+        return self._state | {
+            f"{name} in {key}": stateful
+            for key, follower in self._lineage.followers.items()
+            for name, stateful in follower.extra_state(is_member=bool(self._members)).items()
+            if not hasattr(stateful, "move") and all(stateful is not own for own in self._state.values())
         }
 
     def _take_in(self, step: int, begin: float) -> int:
-        """All that there is goes over to the ranks that there are now; newcomers get the state of the others."""
+        """Moves all followers to the present members, and gives newcomers the state. Collective."""
         recovery = recovery_of(self._comm)
         before = set(self._members)
-        rank, self._members, (step, moves) = recovery.run(
-            lambda: (recovery.comm.rank, recovery.comm.members, self._pass_on(recovery.comm, step))
-        )
+        self._members, (step, plans) = recovery.run(lambda: (recovery.comm.members, self._prepare(recovery.comm, step)))
         self._has_admitted, journal().is_joining = not before.issuperset(self._members), False
-        # Only here is it certain that all survivors have the same moves, and that no others will follow instead.
-        for batches, move in zip(self._batches, moves, strict=True):
-            batches._make_move(rank, move)
+        # Only here is it certain that all survivors have the same plans, and that no others will follow instead.
+        for follower, plan in plans:
+            follower.commit(plan)
         self._moving = False
         self._close_source()
         self._close_fetch()
@@ -340,21 +340,35 @@ class Handover:
             log.info("members %s continue at step %d: %s", self._members, step, self._stats)
         return step
 
-    def _pass_on(self, comm: Communicator, step: int) -> tuple[int, list[Move]]:
+    def _prepare(self, comm: Communicator, step: int) -> tuple[int, list[tuple[Follower, Any]]]:
+        """The part of _take_in() that a loss repeats. Returns the members' step, and each follower with its plan."""
         knows, moving = comm.allgather(np.array([bool(self._members), self._moving])).reshape(-1, 2).T
         members = np.flatnonzero(knows).tolist()
         if not members:
             raise Error("Handover: all ranks that had the state are lost; restart from a snapshot")
-        moves = [_agree_on_move(batches, comm, members[0]) for batches in self._batches]
-        self._move_snapshots(comm)
-        if knows.all() and not moving.any():  # there were losses only, which optimizers have dealt with
-            for each in (self._things.get("data"), *self._followers):
-                _move(each, comm)
-            return step, moves
-        self._moving = True
-        self._follow()
-        for each in (*self._things.values(), *self._followers):
-            _move(each, comm)
+        change = Change(comm, members[0], is_join=bool(moving.any() or not knows.all()))
+        followers = self._ordered_followers(comm)
+        if change.is_join:
+            self._moving = True
+            self._replay()
+        plans = [(follower, follower.prepare(change)) for follower in followers]
+        return self._transfer(comm, step, members) if change.is_join else step, plans
+
+    def _ordered_followers(self, comm: Communicator) -> list[Follower]:
+        """All followers, in one order on all ranks. Collective.
+
+        Those of the lineage that only some ranks have are left to follow by themselves.
+        """
+        own = dict(self._lineage.followers)
+        shared = set(own).intersection(*comm.allgather_object(list(own)))
+        for key in own.keys() - shared:
+            del self._lineage.followers[key]
+        unlisted = [own[key] for key in sorted(shared) if own[key] not in self._followers]
+        # Cursors come first, since they may refuse the number of ranks.
+        return [*self._cursors, *unlisted, *(each for each in self._followers if each not in self._cursors)]
+
+    def _transfer(self, comm: Communicator, step: int, members: list[int]) -> int:
+        """Gives newcomers what they still lack, and returns the step. Collective. members: the ranks that have it."""
         random = RandomState()
         step, seed, counted = comm.broadcast_object((step, random.draw_seed(), journal().steps), root=members[0])
         image, self._stats["different_bytes"] = complete(comm, self._image(comm.size, self._private(comm)), members)
@@ -362,29 +376,17 @@ class Handover:
             self._load(image)
             journal().steps = max(journal().steps, counted)
             random.seed((seed + comm.members[comm.rank]) % (1 << 32))  # two ranks with the same numbers would be one
-        if isinstance(optimizer := self._things.get("optimizer"), OptimizerWrapper):
+        if isinstance(optimizer := self._state.optimizer, OptimizerWrapper):
             share_residuals(comm, optimizer.residuals(), members)
-        return step, moves
-
-    def _move_snapshots(self, comm: Communicator) -> None:
-        """Those that only some ranks have are left to follow by themselves. Collective."""
-        own = dict(self._lineage.snapshots)
-        shared = set(own).intersection(*comm.allgather_object(list(own)))
-        for directory in sorted(own):
-            if directory not in shared:
-                del self._lineage.snapshots[directory]
-            elif all(own[directory] is not each for each in self._followers):
-                own[directory].move(comm)
+        return step
 
 
-def _agree_on_move(batches: Batches, comm: Communicator, root: int) -> Move:
-    """How the rank `root`, which has the state, divides the rest of the epoch. Collective."""
-    prefetched = int(comm.allreduce(np.array([batches._prefetched]), "max")[0])
-    batches._check_size(comm.size)
-    move: Move = comm.broadcast_object(batches._plan_move(comm, prefetched) if comm.rank == root else None, root=root)
-    return move
+class _Mover(Follower):
+    """Calls move(comm) of a program's object, if it has that method: at a join, and with `on_loss` at any change."""
 
+    def __init__(self, owner: Any, on_loss: bool) -> None:
+        self._owner, self._on_loss = owner, on_loss
 
-def _move(thing: Any, comm: Communicator) -> None:
-    if hasattr(thing, "move") and not isinstance(thing, Batches):
-        thing.move(comm)
+    def prepare(self, change: Change) -> None:
+        if hasattr(self._owner, "move") and (change.is_join or self._on_loss):
+            self._owner.move(change.comm)

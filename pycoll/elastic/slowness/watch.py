@@ -15,6 +15,7 @@ from ...base.logger import log
 from ...comm import Communicator, init
 from ...errors import Error, InvalidArgument
 from ...runtime.membership.confirmation import LOSSES, confirm
+from ...runtime.membership.follower import follower_of
 from ...runtime.messages.agreement import agreement
 from ...runtime.messages.requests import announce
 from ...runtime.monitor.journal import journal
@@ -82,7 +83,7 @@ class SlownessWatch:
             facts["on_slow"] = check_name("SlownessWatch", "on_slow", on_slow, ["warn", "evict"])
             parameters = [] if optimizer is None else _watched(optimizer)
             # Whose communicator changes when ranks are lost, if they go on then.
-            self._continuing = optimizer if getattr(optimizer, "_on_failure", None) == "continue" else None
+            self._continuing = optimizer if _continues(optimizer) else None
             if on_slow == "evict" and not self._continuing:
                 raise InvalidArgument(
                     "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\""
@@ -164,7 +165,7 @@ class SlownessWatch:
 
     def _has_newcomers(self) -> bool:
         """Their windows are out of step, so all begin anew at once."""
-        comm = self._continuing._comm if self._continuing else self._comm
+        comm = follower_of(self._continuing).comm() if self._continuing else self._comm
         return not set(comm.members) <= set(self._members)
 
     def _compare_or_regroup(self) -> None:
@@ -173,7 +174,7 @@ class SlownessWatch:
             self._compare()
             return
         try:
-            comm, newcomers = self._continuing._comm, self._has_newcomers()
+            comm, newcomers = follower_of(self._continuing).comm(), self._has_newcomers()
             if comm.members != self._members:
                 self._comm.close()
                 own = comm.dup()
@@ -214,7 +215,7 @@ class SlownessWatch:
                 self._callback(each)
             if self._evicts and each.slow and each.rank == self._comm.rank:
                 left_out = Error(f"SlownessWatch: this rank was evicted because {each.evidence}")
-                announce(self._continuing._comm, left_out)  # type: ignore[union-attr]
+                announce(follower_of(self._continuing).comm(), left_out)
                 raise left_out
 
     def _degraded(self) -> list[str]:
@@ -234,6 +235,15 @@ class SlownessWatch:
 
     def _measure(self) -> list[Link]:
         return measure(self._comm, self._rounds, min(0.1, LOOKING / max(1, len(self._rounds))))
+
+
+def _continues(optimizer: Any) -> bool:
+    """Whether it averages gradients in every step, and survives losses."""
+    if not getattr(optimizer, "goes_on", False):
+        return False
+    from ...optim.data_parallel import DataParallelOptimizer  # Without an optimizer the watch needs no torch.
+
+    return isinstance(optimizer, DataParallelOptimizer)
 
 
 def _watched(optimizer: Any) -> list[Any]:

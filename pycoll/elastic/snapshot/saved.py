@@ -20,7 +20,7 @@ from ...optim.data_parallel import DataParallelOptimizer
 from ...optim.local.optimizer import LocalOptimizer
 from ...optim.sharding.state import by_parameter
 from ...optim.sharding.state_parts import Elements, assemble
-from ...optim.wrapper import OptimizerWrapper
+from ...optim.wrapper import OptimizerWrapper, from_snapshot
 from ...runtime.messages.agreement import agreement
 from ...training.gradients.attached import ModelFeedback
 from ...training.state.checkpoint import warn_of_loss
@@ -186,8 +186,8 @@ def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any
     if isinstance(thing, LocalOptimizer) and saved.ranks != size:  # the inner optimizer's state is needed of one only
         return [state if r == own else saved.read(what, r, lambda s: {**s, "state": {}}) for r in range(saved.ranks)]
     ours = state.get("pycoll", {})
-    if ours and hasattr(thing, "_from_snapshot"):  # The optimizers of other systems know what they need.
-        return thing._from_snapshot(state, [partial(saved.read, what, r) for r in range(saved.ranks)])
+    if ours and isinstance(thing, OptimizerWrapper):  # The optimizers of other systems know what they need.
+        return from_snapshot(thing, state, [partial(saved.read, what, r) for r in range(saved.ranks)])
     owed = ours.get("residuals") or any(each["residual"] is not None for each in ours.get("fragments", ()))
     if owed and not isinstance(thing, OptimizerWrapper):
         warn_of_loss("Snapshot", rank, f"drops the saved residuals, because {type(thing).__name__} has no codec")

@@ -2,46 +2,33 @@
 
 from __future__ import annotations
 
-import atexit
 import errno
 import os
-import threading
-import time
-import weakref
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from ...base.arguments import check_number, check_whole, wait_limit
+from ...base.arguments import check_number, check_whole
 from ...base.logger import log
-from ...base.threads import start_thread
-from ...base.uncaught import uncaught_exception
 from ...comm import Communicator, init
-from ...comm.internal import abort
-from ...comm.lifetime import announce_to_all, fail_at_exit
-from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
-from ...runtime.membership.confirmation import LOSSES, confirm
+from ...errors import InvalidArgument
+from ...runtime.membership.follower import follower_of
 from ...runtime.membership.lineage import record
-from ...runtime.messages.agreement import agreement, describe
-from ...runtime.messages.requests import announce
-from ...runtime.monitor.child_error import call_at_childs_end, childs_error
+from ...runtime.messages.agreement import agreement
 from ...runtime.security.data_keys import Encrypt, Keys
-from ...training.gradients.attached import feedback_of
+from ...training.gradients.attached import feedback_of, has_names
 from ...training.state.checkpoint import warn_of_loss
-from ..ownership import State, share_of, tell_apart
+from ..ownership import State, share_of
 from ..random_state import RandomState
 from ..staging import Staging
-from ..state_tree import check_state
+from ..training_state import TrainingState
 from . import gradients
-from .folder import Folder, Refusal
 from .loading import NoneIntact, recover
-from .peer_memory import memory_of, move_to_disk, peer_memory
-from .run import Run, SeveralRuns
+from .run import SeveralRuns
 from .saved import Saved, check_replicated, state_for
 from .weights import infinite_weights, weights_among
-from .writers import Writers
-from .writing import write
+from .writer import Writer
 
 __all__ = ["Snapshot"]
 
@@ -103,46 +90,29 @@ class Snapshot:
         **others: Any,
     ) -> None:
         comm = init() if comm is None else comm
-        given = {"model": model, "optimizer": optimizer, "data": data, **others}
-        self._things = {what: thing for what, thing in given.items() if thing is not None}
+        self._state = TrainingState(model, optimizer, data, others)
         with agreement(comm, "Snapshot") as facts:
-            facts["what is saved"] = ", ".join(self._things)
+            facts["what is saved"] = ", ".join(self._state)
             facts["keep"] = check_whole("Snapshot", "keep", keep, 1)
             if timeout is not None:
                 check_number("Snapshot", "timeout", timeout, above=0)
-            for what, thing in self._things.items():
-                check_state("Snapshot", what, thing)
-            facts["the directory"] = str(_check_directory(Path(directory).absolute(), comm.rank))
+            self._state.check("Snapshot")
+            self._path = _check_directory(Path(directory).absolute(), comm.rank)
+            facts["the directory"] = str(self._path)
             self._keys = Keys("Snapshot", encrypt)
             facts["encrypt"] = str(self._keys)
-        self._masks = infinite_weights(self._things)
+        self._masks = infinite_weights(self._state)
         self._gradients = None
         if isinstance(optimizer, torch.optim.Optimizer):
-            self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(model, optimizer)
-        self._things["random"] = RandomState()
-        self._keywords = {what: thing for what, thing in others.items() if thing is not None}
-        self._path, self._keep = Path(directory).absolute(), keep
-        self._writers = Writers(comm, optimizer, timeout)
-        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
-        self._saves = 0  # on the present communicator
-        self._has_warned = False  # of a rank that this communicator has lost
-        self._saved = self._has_loaded = False
-        self._run = Run()
-        self._met = threading.Event()  # all ranks have called save() for the latest snapshot
+            self._gradients = self._state[gradients.NAME] = gradients.PendingGradients(model, optimizer)
+        self._state["random"] = RandomState()
         self._staging = Staging()
-        self._thread: threading.Thread | None = None
-        self._error: Exception | None = None
-        self._logged: Error | None = None  # why the latest snapshot has failed, if that was only logged
-        _live.add(self)
-        call_at_childs_end(_finish, priority=2)  # before its communicators are closed
-        self._writers.lineage.snapshots[str(self._path)] = self
+        self._writer = Writer(comm, self._state, self._path, keep, self._keys, timeout)
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`. Waits for a snapshot in progress and logs its
         errors. A Snapshot follows its own communicator without this call."""
-        self._switch(comm)
-        self._writers.follow(comm)
-        self._run.share(comm)
+        self._writer.move(comm)
 
     def save(self, step: int, *, batches: int | None = None) -> None:
         """Starts a snapshot of the current state. All ranks call it at the same step.
@@ -163,52 +133,23 @@ class Snapshot:
                 causes a warning.
         """
         check_whole("Snapshot", "step", step, 0)
-        if self._writers.lineage.outside:  # Its state is not the job's yet, and must not become the newest snapshot.
+        writer = self._writer
+        if writer.lineage.outside:  # Its state is not the job's yet, and must not become the newest snapshot.
             log.info("Snapshot: step %d is not saved, because this process has not joined the job yet", step)
-            return
-        _last_to_save[self._path] = id(self)
-        try:
-            with error_context(self._not_saved(step), LOSSES):
-                self._follow()
-        except LOSSES as loss:
-            if not self._writers.survive_losses:
-                raise
-            self._fail(loss)
-            return
-        self._await_previous()
-        state = self._copy(int(step), batches)
-        self._run.arrive(state.step, self._things.get("model"), self._path)
-        self._saved, self._saves, self._logged = True, self._saves + 1, None
-        _failed.discard(self)
-        self._met.clear()
-        self._thread = start_thread(f"Snapshot of step {step} of rank {self._comm.rank}", lambda: self._write(state))
-        _threads[self._thread] = self._comm.timeout
+        elif writer.make_ready(step):
+            state = self._copy(int(step), batches)
+            writer.run.arrive(state.step, self._state.model, self._path)
+            writer.start(state)
 
     def wait(self) -> None:
         """Waits until the latest snapshot is complete. Raises the same errors as save(), and PeerFailed also with
         ``on_failure="continue"``."""
-        thread = self._thread
-        if thread:
-            begin = time.monotonic()
-            thread.join(wait_limit(self._comm.timeout))
-            if not self._met.is_set():  # the thread is about to give up, and knows who has not come
-                thread.join(_LAST_SECONDS)
-            if thread.is_alive():
-                seconds = time.monotonic() - begin
-                raise Timeout(
-                    f"Snapshot: rank {self._comm.rank} has waited {seconds:.0f} s for a snapshot in {self._path}, "
-                    "which is still being written; large snapshots need a longer timeout"
-                )
-            self._thread = None
-        error, self._error = self._error, None
-        if error:
-            _failed.discard(self)
-            raise error
+        self._writer.wait()
 
     @property
     def writing(self) -> bool:
         """True while the latest snapshot is being written; save() would wait."""
-        return self._thread is not None and self._thread.is_alive()
+        return self._writer.is_writing
 
     def load(self) -> int | None:
         """Loads the last complete snapshot and returns its step. If there is none, returns None and changes nothing.
@@ -228,10 +169,10 @@ class Snapshot:
                 another way, a later release has written the snapshot, or the keys of `encrypt` do not open it.
             Any exception from an object's load_state_dict() if its state does not match.
         """
-        self._follow()
+        writer = self._writer
+        writer.follow()
         self.wait()
-        self._has_loaded, is_joining = True, self._writers.lineage.outside
-        run = self._run
+        writer.has_loaded, is_joining, run = True, writer.lineage.outside, writer.run
         run.share(self._comm)
         try:
             found = recover(self._comm, self._path, self._keys, run.damaged, is_quiet=is_joining, run=run.id)
@@ -247,24 +188,24 @@ class Snapshot:
         with found:
             with agreement(self._comm, "Snapshot"):
                 saved = Saved(found)
-                things = self._things_in(saved, found.path)
+                objects = self._objects_in(saved, found.path)
             try:
                 with agreement(self._comm, "Snapshot"):
-                    states = {what: state_for(saved, what, thing, rank, size) for what, thing in things.items()}
-                check_replicated(self._comm, saved, things)
+                    states = {name: state_for(saved, name, stateful, rank, size) for name, stateful in objects.items()}
+                check_replicated(self._comm, saved, objects)
             except InvalidArgument:
                 if is_joining and saved.ranks > 1:  # Some states do not load on another number of ranks.
                     return None
                 raise
         with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
-            for what, thing in things.items():
-                thing.load_state_dict(states.pop(what))
+            for name, stateful in objects.items():
+                stateful.load_state_dict(states.pop(name))
         if not found.has_diverged:
-            self._masks |= infinite_weights(self._things)
+            self._masks |= infinite_weights(self._state)
         step = found.manifest.step
         if not is_joining:  # A rank that joins belongs to the members' run, whatever its disk has.
             run.id, run.infinite_since = found.manifest.run, found.manifest.step if found.has_diverged else None
-            run.arrive(step, self._things.get("model"), self._path)
+            run.arrive(step, self._state.model, self._path)
             record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
         return step
 
@@ -274,145 +215,60 @@ class Snapshot:
         If this object has saved, the replicas move from this machine's memory to its disk. They are not deleted, since
         a job that ends in good order may be about to lose a machine.
         """
-        try:
-            self.wait()
-            if self._saved and self._comm.node_rank == 0 and not self._comm.closed:
-                move_to_disk(memory_of(self._path), self._path)
-            if self._logged:
-                raise self._logged
-        finally:
-            self._logged = None
-            _live.discard(self)
-            _failed.discard(self)
-            if self._writers.lineage.snapshots.get(str(self._path)) is self:
-                del self._writers.lineage.snapshots[str(self._path)]
-            if self._gradients:
-                self._gradients.close()
-            self._comm.close()
-
-    # For a Handover.
-
-    @property
-    def _has_lost_a_rank(self) -> bool:
-        """Whether it needs a new communicator, even if the job has not noticed an outage."""
-        return self._has_warned or isinstance(self._error, PeerFailed)
-
-    def _abandon(self, why: str) -> None:
-        """Fails a snapshot that still waits for ranks which will not call save()."""
-        if self.writing and not self._met.is_set():
-            abort(self._comm, why)
-
-    def _switch(self, comm: Communicator, *, confirmed: bool = False) -> None:
-        """Goes on with the ranks of `comm`. Collective over them. confirmed: all survivors of a loss do, or none."""
-        if not set(self._comm.members) <= set(comm.members):
-            self._abandon("goes on without a rank that has not called save()")
-        try:
-            self.wait()
-        except Error as error:
-            log.warning("%s", error)
-            self._logged = error
-            _failed.add(self)
-        before, own = self._comm, self._writers.duplicate(comm)
-        if confirmed:
-            confirm(comm)
-        self._writers.comm, self._folders, self._saves, self._has_warned = own, None, 0, False
-        before.close()
+        if self._gradients:
+            self._gradients.close()
+        self._writer.close()
 
     # Inside.
 
     @property
     def _comm(self) -> Communicator:
-        return self._writers.comm
-
-    def _follow(self) -> None:
-        if not self._comm.closed and (comm := self._writers.changed()):
-            self._switch(comm, confirmed=self._writers.survive_losses)
-
-    def _await_previous(self) -> None:
-        """The writers may notice a loss one step before the job does. If the job never does, that is an error."""
-        try:
-            self.wait()
-        except PeerFailed as loss:
-            if self._has_warned or not self._writers.survive_losses:
-                raise
-            self._has_warned = True
-            log.warning("%s", loss)
-
-    def _not_saved(self, step: int) -> str:
-        return f"Snapshot: step {step} was not saved, {self._path} is unchanged"
+        return self._writer.comm
 
     def _feedback(self) -> dict[str, Any]:
         """The models' states of compression that were not passed, under names that no keyword can have."""
-        given = self._things.values()
-        found = [state for state in feedback_of(given) if all(state is not thing for thing in given)]
-        if not all(state._has_names for state in found):
+        given = self._state.values()
+        found = [state for state in feedback_of(given) if all(state is not stateful for stateful in given)]
+        if not all(has_names(state) for state in found):
             advice = "pass named_parameters to pycoll.torch.state"
             warn_of_loss("Snapshot", self._comm.rank, f"omits the residuals of compress_hook; to keep them, {advice}")
-        return {f"feedback-{i}": state for i, state in enumerate(found) if state._has_names}
+        return {f"feedback-{i}": state for i, state in enumerate(found) if has_names(state)}
 
-    def _things_in(self, saved: Saved, path: Path) -> dict[str, Any]:
-        """Those that this rank loads. Raises InvalidArgument if the snapshot lacks one that was passed."""
-        things = {what: thing for what, thing in self._things.items() if what != gradients.NAME or saved.has(what)}
-        for what in things:
-            if not saved.has(what):
-                raise InvalidArgument(f"Snapshot: {path} has no '{what}'")
-        for what, state in self._feedback().items():
-            if saved.has(what):
-                things[what] = state
+    def _objects_in(self, saved: Saved, path: Path) -> dict[str, Any]:
+        """The objects that this rank loads. Raises InvalidArgument if the snapshot lacks one that was passed."""
+        objects = {name: each for name, each in self._state.items() if name != gradients.NAME or saved.has(name)}
+        for name in objects:
+            if not saved.has(name):
+                raise InvalidArgument(f"Snapshot: {path} has no '{name}'")
+        for name, state in self._feedback().items():
+            if saved.has(name):
+                objects[name] = state
             else:
                 lack = f"finds no residuals for the model's {type(state).__name__} in {path}"
                 warn_of_loss("Snapshot", self._comm.rank, f"{lack}, so they are not restored")
         # Two ranks with the same random numbers would be one: those that are new keep their own.
         if self._comm.rank >= saved.ranks:
-            del things["random"]
-        return things
+            del objects["random"]
+        return objects
 
     def _copy(self, step: int, batches: int | None) -> State:
         """The state in host memory. No rank waits for another one here."""
         states = {
-            what: thing.state_dict(batches) if what == "data" and batches is not None else thing.state_dict()
-            for what, thing in (self._things | self._feedback()).items()
+            name: stateful.state_dict(batches) if name == "data" and batches is not None else stateful.state_dict()
+            for name, stateful in (self._state | self._feedback()).items()
         }
-        trees, common, others = tell_apart(states, self._things, self._comm.size)
-        for what, tree in trees.items():
-            others[f"trees.{what}"] = torch.frombuffer(bytearray(tree), dtype=torch.uint8)
+        trees, common, others = self._state.split(states, self._comm.size)
+        for name, tree in trees.items():
+            others[f"trees.{name}"] = torch.frombuffer(bytearray(tree), dtype=torch.uint8)
         names = list(common)
         share = share_of(common, names, self._comm.rank, self._comm.size)
         copies = self._staging.copy({**share, **others})
-        own, rest = ({name: copies[name] for name in part} for part in (share, others))
-        weights = weights_among(copies, self._things)
-        return State(step, names, own, rest, weights, weights_among(weights, self._things, self._masks))
+        own, rest = ({key: copies[key] for key in part} for part in (share, others))
+        weights = weights_among(copies, self._state)
+        return State(step, names, own, rest, weights, weights_among(weights, self._state, self._masks))
 
-    def _write(self, state: State) -> None:
-        """In a thread of its own."""
-        what = self._not_saved(state.step)
-        try:
-            with error_context(what, (MismatchError, PeerFailed, Timeout)):
-                self._meet()
-                if self._folders is None:
-                    disk = Folder(self._comm, self._path, self._keep, keys=self._keys)
-                    self._folders = disk, peer_memory(self._comm, self._path)
-                write(self._comm, *self._folders, state, self._run)
-        except Refusal as error:
-            self._fail(Error(f"{what}: {error}"))
-        except Error as error:
-            self._fail(error)
-        except Exception as error:  # of this rank alone: the others wait for it
-            announce(self._comm, error)
-            failure = Error(f"{what}: rank {self._comm.rank} failed: {describe(error)}")
-            failure.__cause__ = error
-            self._fail(failure)
 
-    def _fail(self, error: Exception) -> None:
-        """Leaves the error for the next call, or for the exit."""
-        self._error = error
-        _failed.add(self)
-
-    def _meet(self) -> None:
-        errors = MismatchError, PeerFailed, Timeout
-        with error_context("all ranks must call save()", errors), agreement(self._comm, "Snapshot.save"):
-            pass
-        self._met.set()
+follower_of.register(Snapshot, lambda snapshot: snapshot._writer)
 
 
 def _check_directory(path: Path, rank: int) -> Path:
@@ -421,41 +277,3 @@ def _check_directory(path: Path, rank: int) -> Path:
         cause = os.strerror(errno.ENOTDIR if os.path.exists(path) else errno.ENOENT)  # noqa: PTH110
         raise InvalidArgument(f"Snapshot: rank {rank} cannot write to the directory {path}: {cause}")
     return path
-
-
-_LAST_SECONDS = 10.0  # that a thread gets to find out which ranks have not called save()
-
-#: Those of this process that may have something to write.
-_live: weakref.WeakSet[Snapshot] = weakref.WeakSet()
-#: Those whose error the program has not seen. They are held, since it may drop them.
-_failed: set[Snapshot] = set()
-#: For each directory, the id() of the one that was last asked to save there.
-_last_to_save: dict[Path, int] = {}
-#: The writers, with their timeouts. One that is inside torch while Python finalizes would abort the process.
-_threads: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
-
-
-def _forget() -> None:
-    """A fork has none of its parent's snapshots."""
-    _live.clear()
-    _threads.clear()
-
-
-os.register_at_fork(after_in_child=_forget)
-
-
-@atexit.register
-def _finish() -> None:
-    """A program that ends with code 0 has its last snapshot."""
-    if (cause := uncaught_exception() or childs_error()) is None:
-        for snapshot in list(_live):
-            try:
-                snapshot.close()
-            except Error as error:
-                log.error("%s", error)
-                if _last_to_save.get(snapshot._path) == id(snapshot):
-                    fail_at_exit(error)
-    elif any(thread.is_alive() for thread in _threads):
-        announce_to_all(cause)  # which ends the writers at their next collective
-    for thread, timeout in list(_threads.items()):
-        thread.join(wait_limit(timeout))

@@ -19,6 +19,7 @@ from ..messages.agreement import agreement
 from ..monitor.journal import journal
 from .communicator import Communicator
 from .confirmation import give_up_spares
+from .follower import Follower
 from .recovery import repeat
 from .survivors import Survivors
 
@@ -40,8 +41,8 @@ class Lineage:
         self.exclusion = ""  # Why the next shrink() must raise PartitionLost, if that is known before.
         self.weight_senders: dict[object, Any] = {}  # The copies that broadcast_weights() keeps on its root.
         self.is_part = comm.size < journal().size  # It lacks some of the job's ranks, so its losses are not the job's.
-        #: A Handover moves these along with the members. They are keyed by their directories.
-        self.snapshots: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        #: A Handover moves these without being given them. A key is the same on all ranks.
+        self.followers: weakref.WeakValueDictionary[str, Follower] = weakref.WeakValueDictionary()
 
     @property
     def current(self) -> Any:

@@ -15,7 +15,7 @@ _by_part: weakref.WeakValueDictionary[int, ModelFeedback] = weakref.WeakValueDic
 class ModelFeedback:
     """A state that a Snapshot of the model finds and saves without being given it."""
 
-    _has_names = True  # Without them it cannot be saved.
+    _has_names = True
 
     def _attach(self, parts: Iterable[torch.nn.Module | torch.Tensor]) -> None:
         self._parts = list(parts)  # They must keep their ids while this lives.
@@ -27,3 +27,8 @@ def feedback_of(things: Iterable[Any]) -> list[ModelFeedback]:
     models = [thing for thing in things if isinstance(thing, torch.nn.Module)] if _by_part else []
     parts = (part for model in models for part in chain(model.modules(), model.parameters()))
     return list(dict.fromkeys(state for part in parts if (state := _by_part.get(id(part)))))
+
+
+def has_names(feedback: ModelFeedback) -> bool:
+    """Whether it knows its parameters' names, without which it cannot be saved."""
+    return feedback._has_names

@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 
 import pycoll
-from pycoll.elastic.snapshot import snapshot
+from pycoll.elastic.snapshot import writer
 from pycoll.runtime.monitor.exporters import samples_of
 from pycoll.runtime.monitor.journal import journal
 
@@ -115,10 +115,10 @@ after(argparse.ArgumentParser, "parse_args", lambda arguments, *_: seen.update(a
 after(pycoll.Snapshot, "__init__", on_snapshot)
 after(pycoll.Snapshot, "save", lambda _result, _self, step: log("save", step=step, **state()))
 after(pycoll.Snapshot, "load", lambda step, _self: log("load", step=step, joins="PYCOLL_JOIN" in os.environ, **state()))
-after(pycoll.Snapshot, "close", lambda *_: log("close"))
+after(writer.Writer, "close", lambda *_: log("close"))
 after(pycoll.DistributedOptimizer, "_end_step", lambda _result, optimizer: diverge(optimizer))
 after(pycoll.Handover, "grow", on_grow)
-after(snapshot, "write", on_written)
+after(writer, "write", on_written)
 log("start")
 sys.path.insert(0, str(EXAMPLE.parent))
 runpy.run_path(str(EXAMPLE), run_name="__main__")

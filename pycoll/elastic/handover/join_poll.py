@@ -1,0 +1,30 @@
+"""What the members tell each other in every Handover.grow()."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+
+class JoinPoll(NamedTuple):
+    """One member's report, or the maximum of all members' encoded reports.
+
+    It travels in 32 bytes, one cache line. So the flags share two numbers in pairs, where the first hides the second.
+    """
+
+    earliest: int  # step
+    latest: int
+    asking: bool  # A process asks where it can fetch the state.
+    is_stale: bool  # A follower needs a new communicator.
+    waiting: bool  # A process waits to be admitted.
+    fetching: bool  # A process has been answered, and does not wait yet.
+
+    def encode(self) -> np.ndarray:
+        pairs = (self.asking, self.is_stale), (self.waiting, self.fetching)
+        return np.array([self.latest, -self.earliest, *(2 if first else int(second) for first, second in pairs)])
+
+    @classmethod
+    def decode(cls, numbers: np.ndarray) -> JoinPoll:
+        latest, negated, first, second = numbers.tolist()
+        return cls(-negated, latest, first == 2, first == 1, second == 2, second == 1)

@@ -1,0 +1,275 @@
+"""Writes a Snapshot's copies in the background, on a communicator that follows the members of the job."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from ...base.arguments import wait_limit
+from ...base.logger import log
+from ...base.threads import start_thread
+from ...base.uncaught import uncaught_exception
+from ...comm import Communicator, ContinuingCommunicator
+from ...comm.continuing import recovery_of
+from ...comm.internal import abort, expects_losses, use_in_background
+from ...comm.lifetime import announce_to_all, fail_at_exit
+from ...errors import Error, MismatchError, PeerFailed, Timeout, error_context
+from ...optim.wrapper import OptimizerWrapper
+from ...runtime.membership.confirmation import LOSSES, confirm
+from ...runtime.membership.follower import Change, Follower, follower_of
+from ...runtime.membership.lineage import lineage_of
+from ...runtime.messages.agreement import agreement, describe
+from ...runtime.messages.requests import announce
+from ...runtime.monitor.child_error import call_at_childs_end, childs_error
+from ...runtime.security.data_keys import Keys
+from ..ownership import State
+from ..training_state import TrainingState
+from .folder import Folder, Refusal
+from .peer_memory import memory_of, move_to_disk, peer_memory
+from .run import Run
+from .writing import write
+
+
+class Writer(Follower):
+    """Writes one snapshot at a time in a thread, and keeps its error for the next call. Construction is collective.
+
+    `comm` is a duplicate of the job's communicator. timeout: of that duplicate; by default the job's.
+    """
+
+    def __init__(
+        self, job: Any, state: TrainingState, path: Path, keep: int, keys: Keys, timeout: float | None
+    ) -> None:
+        self.path, self._keep, self._keys, self._timeout = path, keep, keys, timeout
+        optimizer, self._others = state.optimizer, state.others
+        follows = isinstance(optimizer, OptimizerWrapper) and optimizer.goes_on
+        self._optimizer = optimizer if follows and follower_of(optimizer).comm().members == job.members else None
+        self.lineage, self._continuing = lineage_of(job), _weakly(job)
+        self.comm = self._duplicate(job)
+        self.run = Run()
+        self.has_loaded = self._has_saved = False
+        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
+        self._has_warned = False  # of a rank that this communicator has lost
+        self._met = threading.Event()  # all ranks have called save() for the latest snapshot
+        self._thread: threading.Thread | None = None
+        self._error: Exception | None = None
+        self._logged: Error | None = None  # why the latest snapshot has failed, if that was only logged
+        _live.add(self)
+        call_at_childs_end(_finish, priority=2)  # before its communicators are closed
+        self.lineage.followers[str(path)] = self
+
+    def make_ready(self, step: int) -> bool:
+        """Follows the members and waits for the previous snapshot. Returns False if a loss prevents this one."""
+        _last_to_save[self.path] = id(self)
+        try:
+            with error_context(self._not_saved(step), LOSSES):
+                self.follow()
+        except LOSSES as loss:
+            if not self._survives_losses:
+                raise
+            self._fail(loss)
+            return False
+        try:
+            self.wait()
+        except PeerFailed as loss:  # It may notice one a step before the job does. If the job never does, it raises.
+            if self._has_warned or not self._survives_losses:
+                raise
+            self._has_warned = True
+            log.warning("%s", loss)
+        return True
+
+    def start(self, state: State) -> None:
+        """Starts to write, after make_ready()."""
+        self._has_saved, self.calls, self._logged = True, self.calls + 1, None
+        _failed.discard(self)
+        self._met.clear()
+        name = f"Snapshot of step {state.step} of rank {self.comm.rank}"
+        self._thread = start_thread(name, lambda: self._write(state))
+        _threads[self._thread] = self.comm.timeout
+
+    @property
+    def is_writing(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def wait(self) -> None:
+        """As Snapshot.wait()."""
+        thread = self._thread
+        if thread:
+            begin = time.monotonic()
+            thread.join(wait_limit(self.comm.timeout))
+            if not self._met.is_set():  # the thread is about to give up, and knows who has not come
+                thread.join(_LAST_SECONDS)
+            if thread.is_alive():
+                seconds = time.monotonic() - begin
+                raise Timeout(
+                    f"Snapshot: rank {self.comm.rank} has waited {seconds:.0f} s for a snapshot in {self.path}, "
+                    "which is still being written; large snapshots need a longer timeout"
+                )
+            self._thread = None
+        error, self._error = self._error, None
+        if error:
+            _failed.discard(self)
+            raise error
+
+    def close(self) -> None:
+        """As Snapshot.close()."""
+        try:
+            self.wait()
+            if self._has_saved and self.comm.node_rank == 0 and not self.comm.closed:
+                move_to_disk(memory_of(self.path), self.path)
+            if self._logged:
+                raise self._logged
+        finally:
+            self._logged = None
+            _live.discard(self)
+            _failed.discard(self)
+            if self.lineage.followers.get(str(self.path)) is self:
+                del self.lineage.followers[str(self.path)]
+            self.comm.close()
+
+    def _write(self, state: State) -> None:
+        """The body of the thread."""
+        context, errors = self._not_saved(state.step), (MismatchError, PeerFailed, Timeout)
+        try:
+            with error_context(context, errors):
+                with error_context("all ranks must call save()", errors), agreement(self.comm, "Snapshot.save"):
+                    pass
+                self._met.set()
+                if self._folders is None:
+                    disk = Folder(self.comm, self.path, self._keep, keys=self._keys)
+                    self._folders = disk, peer_memory(self.comm, self.path)
+                write(self.comm, *self._folders, state, self.run)
+        except Refusal as error:
+            self._fail(Error(f"{context}: {error}"))
+        except Error as error:
+            self._fail(error)
+        except Exception as error:  # of this rank alone: the others wait for it
+            announce(self.comm, error)
+            failure = Error(f"{context}: rank {self.comm.rank} failed: {describe(error)}")
+            failure.__cause__ = error
+            self._fail(failure)
+
+    def _fail(self, error: Exception) -> None:
+        """Leaves the error for the next call, or for the exit."""
+        self._error = error
+        _failed.add(self)
+
+    def _not_saved(self, step: int) -> str:
+        return f"Snapshot: step {step} was not saved, {self.path} is unchanged"
+
+    # Changes of members.
+
+    def is_stale(self) -> bool:
+        return self._has_warned or isinstance(self._error, PeerFailed)
+
+    def prepare(self, change: Change) -> None:
+        self.move(change.comm)
+
+    def abandon(self, why: str) -> None:
+        if self.is_writing and not self._met.is_set():
+            abort(self.comm, why)
+
+    def extra_state(self, *, is_member: bool) -> dict[str, Any]:
+        """The Snapshot's keyword arguments. A newcomer that has called load() needs them, as its disk may lack them."""
+        return self._others if is_member or self.has_loaded else {}
+
+    def move(self, job: Any) -> None:
+        """As Snapshot.move()."""
+        self._switch(job)
+        if lineage_of(job) is not self.lineage:
+            self.lineage, self._continuing = lineage_of(job), _weakly(job)
+        self.run.share(job)
+
+    def follow(self) -> None:
+        """Switches to the ranks that have the state now, if they are other ones. Collective."""
+        if not self.comm.closed and (comm := self._changed()):
+            self._switch(comm, confirmed=self._survives_losses)
+
+    def _switch(self, comm: Communicator, *, confirmed: bool = False) -> None:
+        """Goes on with the ranks of `comm`. Collective over them. confirmed: all survivors of a loss do, or none."""
+        if not set(self.comm.members) <= set(comm.members):
+            self.abandon("goes on without a rank that has not called save()")
+        try:
+            self.wait()
+        except Error as error:
+            log.warning("%s", error)
+            self._logged = error
+            _failed.add(self)
+        before, own = self.comm, self._duplicate(comm)
+        if confirmed:
+            confirm(comm)
+        self.comm, self._folders, self.calls, self._has_warned = own, None, 0, False
+        before.close()
+
+    def _duplicate(self, comm: Communicator) -> Communicator:
+        own = comm.dup()
+        own.timeout = comm.timeout if self._timeout is None else self._timeout
+        use_in_background(own)
+        return own
+
+    @property
+    def _survives_losses(self) -> bool:
+        return self._optimizer is not None or expects_losses(self.lineage.current or self.comm)
+
+    def _changed(self) -> Communicator | None:
+        """The communicator of the ranks that have the state now, if they are other ones. Collective.
+
+        An optimizer and the job each notice a loss in their own next operation, and all survivors alike. The state is
+        divided among the optimizer's ranks, so those count.
+        """
+        continuing = self._continuing()
+        job = recovery_of(continuing).comm if continuing else self.lineage.current
+        job = job if job is not None and not job.closed else None
+        own = follower_of(self._optimizer).survivors((job or self.comm).members) if self._optimizer else None
+        if own is not None and not own.closed:
+            return own if own.members != self.comm.members else None
+        # Ranks that have joined the job without a Handover need not have a Snapshot.
+        return job if job is not None and set(job.members) < set(self.comm.members) else None
+
+
+def _weakly(comm: Any) -> Callable[[], ContinuingCommunicator | None]:
+    """A strong reference would keep a dropped communicator open."""
+    return weakref.ref(comm) if isinstance(comm, ContinuingCommunicator) else lambda: None
+
+
+_LAST_SECONDS = 10.0  # that a thread gets to find out which ranks have not called save()
+
+#: The writers of this process that may have something to write.
+_live: weakref.WeakSet[Writer] = weakref.WeakSet()
+#: Those whose error the program has not seen. They are held, since it may drop them.
+_failed: set[Writer] = set()
+#: For each directory, the id() of the one that was last asked to save there.
+_last_to_save: dict[Path, int] = {}
+#: Their threads, with timeouts. One that is inside torch while Python finalizes would abort the process.
+_threads: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
+
+
+def _forget() -> None:
+    """A fork has none of its parent's snapshots."""
+    _live.clear()
+    _threads.clear()
+
+
+os.register_at_fork(after_in_child=_forget)
+
+
+@atexit.register
+def _finish() -> None:
+    """A program that ends with code 0 has its last snapshot."""
+    if (cause := uncaught_exception() or childs_error()) is None:
+        for writer in list(_live):
+            try:
+                writer.close()
+            except Error as error:
+                log.error("%s", error)
+                if _last_to_save.get(writer.path) == id(writer):
+                    fail_at_exit(error)
+    elif any(thread.is_alive() for thread in _threads):
+        announce_to_all(cause)  # which ends the writers at their next collective
+    for thread, timeout in list(_threads.items()):
+        thread.join(wait_limit(timeout))

@@ -1,0 +1,85 @@
+"""The objects whose state a Snapshot saves and a Handover transfers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from ..base.device_arrays import lacks_storage
+from ..errors import InvalidArgument
+from ..optim import DistributedOptimizer, ShardedOptimizer
+from ..optim.local.shards import is_dtensor
+from ..runtime.membership.follower import follower_of
+from .ownership import Tensors
+from .state_tree import is_plain, take_apart
+
+
+class TrainingState(dict[str, Any]):
+    """Objects with state_dict() and load_state_dict(), by name. Arguments that are None are left out."""
+
+    def __init__(self, model: Any, optimizer: Any, data: Any, others: Mapping[str, Any]) -> None:
+        given = {"model": model, "optimizer": optimizer, "data": data, **others}
+        super().__init__((name, stateful) for name, stateful in given.items() if stateful is not None)
+        self.model, self.optimizer = model, optimizer
+        self.others = {name: stateful for name, stateful in others.items() if stateful is not None}
+
+    def check(self, caller: str) -> None:
+        """Raises InvalidArgument for a name or an object that `caller` cannot take."""
+        for name, stateful in self.items():
+            _check(caller, name, stateful)
+
+    def split(self, states: Mapping[str, Any], size: int) -> tuple[dict[str, bytes], Tensors, Tensors]:
+        """Returns the states without their tensors, then the tensors that are known to be the same on `size` ranks, and
+        then the others. Tensors have names like "model.0.weight"."""
+        addresses, and_state = self._replicated(size)
+        trees: dict[str, bytes] = {}
+        common: Tensors = {}
+        others: Tensors = {}
+        for name, state in states.items():
+            trees[name], tensors = take_apart(state)
+            for key, tensor in tensors.items():
+                if why := lacks_storage(tensor):
+                    raise InvalidArgument(f"state_dict: '{key}' of {name} is {why}")
+                equal = name == "model" and tensor.data_ptr() in addresses
+                equal |= name == "optimizer" and and_state and key.startswith("state.")
+                (common if equal else others)[f"{name}.{key}"] = tensor
+        return trees, common, others
+
+    def _replicated(self, size: int) -> tuple[set[int], bool]:
+        """What the optimizer keeps the same on `size` ranks: addresses of parameters, and whether its own state is."""
+        optimizer, has_model = self.optimizer, isinstance(self.model, torch.nn.Module)
+        if not (has_model and isinstance(optimizer, (DistributedOptimizer, ShardedOptimizer))):
+            return set(), False
+        # Ranks with their own learning rates drift apart, and an optimizer of some ranks knows nothing of the others.
+        if optimizer.own_options or follower_of(optimizer).comm().size != size:
+            return set(), False
+        addresses = {p.data_ptr() for group in optimizer.param_groups for p in group["params"] if p.numel()}
+        return addresses, isinstance(optimizer, DistributedOptimizer) and not has_own_state(optimizer)
+
+
+def has_own_state(optimizer: Any) -> bool:
+    """True for a DistributedOptimizer under error reset, whose ranks step with different gradients."""
+    return isinstance(optimizer, DistributedOptimizer) and optimizer._has_own_state
+
+
+def _check(caller: str, name: str, stateful: Any) -> None:
+    if not name.isidentifier() or name in ("random", "trees") or name.startswith("rank"):
+        raise InvalidArgument(f"{caller}: '{name}' is reserved, wanted another name for what is saved")
+    if not all(callable(getattr(stateful, method, None)) for method in ("state_dict", "load_state_dict")):
+        kind = type(stateful).__name__
+        wanted = "something with state_dict and load_state_dict"
+        if isinstance(stateful, (torch.utils.data.DataLoader, torch.utils.data.Sampler)):
+            wanted += ": a pycoll.data.Batches, which a DataLoader takes as its batch_sampler"
+        raise InvalidArgument(f"{caller}: {name} is of type {kind}, wanted {wanted}")
+    for key, parameter in stateful.named_parameters() if isinstance(stateful, torch.nn.Module) else ():
+        subject = f"{caller}: parameter '{key}' of {name}"
+        if parameter.is_meta:
+            raise InvalidArgument(f"{subject} is on the meta device, wanted one with values")
+        if caller == "Handover" and is_dtensor(parameter):
+            raise InvalidArgument(
+                f"{subject} is a DTensor (fully_shard?), wanted a plain tensor: its mesh cannot change its ranks"
+            )
+        if caller == "Handover" and is_plain(parameter) and (why := lacks_storage(parameter)):
+            raise InvalidArgument(f"{subject} is {why}")
