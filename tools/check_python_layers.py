@@ -3,7 +3,7 @@
 
 No imports form a cycle, even under `if TYPE_CHECKING:` or within functions. Only control/ opens network sockets, only
 listed modules load a pickle, only comm/ uses a communicator's private attributes, and only torch_internals/ reads frame
-locals or closures or searches the heap.
+locals or closures or searches the heap. In the elastic parts, a private attribute is used only in its class's module.
 Prints one line for each broken rule and exits with 1 if there is any.
 """
 
@@ -49,6 +49,10 @@ INSPECTION_NAMES |= {"get_referrers", "get_referents", "get_objects"}
 
 # These packages lie below comm/. Each may use the private names that the Protocol in its communicator.py declares.
 HAS_PROTOCOL = ("runtime/messages", "runtime/membership")
+
+# These use no private attribute of another module's class, apart from a Protocol's and those of Python and torch.
+ENCAPSULATED = ("elastic/", "data/", "runtime/membership/", "optim/follower.py", "optim/group.py")
+FOREIGN_NAMES = {"_getframe", "_replace", "_local_tensor", "_metadata", "_version"}
 
 
 class Import(NamedTuple):
@@ -190,10 +194,13 @@ def private_attributes(trees: dict[str, ast.Module]) -> Iterator[str]:
         if package == "comm":
             continue
         declared = private_names(classes_in(trees, f"{package}/communicator.py")) if package in HAS_PROTOCOL else set()
+        allowed = declared | FOREIGN_NAMES | private_names(classes_in(trees, path))
         for line, owner, name in private_uses(tree):
             named_so = re.search(r"(\b|_)(comm|communicator)$", owner, re.IGNORECASE)
             if name not in declared and (named_so or name in only_theirs):
                 yield f"{path}:{line}: uses {owner}.{name}: only comm/ uses a communicator's private attributes"
+            elif path.startswith(ENCAPSULATED) and name not in allowed:
+                yield f"{path}:{line}: uses {owner}.{name}: that is private to another module"
 
 
 def complaints(root: Path) -> list[str]:

@@ -10,6 +10,7 @@ import torch
 from ..base.device_arrays import lacks_storage
 from ..errors import InvalidArgument
 from ..optim import DistributedOptimizer, ShardedOptimizer
+from ..optim.distributed import has_own_state
 from ..optim.local.shards import is_dtensor
 from ..runtime.membership.follower import follower_of
 from .ownership import Tensors
@@ -57,11 +58,6 @@ class TrainingState(dict[str, Any]):
             return set(), False
         addresses = {p.data_ptr() for group in optimizer.param_groups for p in group["params"] if p.numel()}
         return addresses, isinstance(optimizer, DistributedOptimizer) and not has_own_state(optimizer)
-
-
-def has_own_state(optimizer: Any) -> bool:
-    """True for a DistributedOptimizer under error reset, whose ranks step with different gradients."""
-    return isinstance(optimizer, DistributedOptimizer) and optimizer._has_own_state
 
 
 def _check(caller: str, name: str, stateful: Any) -> None:

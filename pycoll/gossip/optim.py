@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 import numpy as np
@@ -174,12 +174,8 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._model.restart()
         self._rebuild()
 
-    def _survivors(self, members: Collection[int]) -> Communicator | None:
-        if not self._follower.in_lockstep:  # Ranks then recover at different steps.
-            return None
-        if not (self._comm.closed or set(self._comm.members) <= set(members)):
-            self._repeat(lambda: self._comm.barrier(), self._steps + 1)
-        return self._comm
+    def _barrier(self) -> None:
+        self._repeat(lambda: self._comm.barrier(), self._steps + 1)
 
     def _rebuild(self) -> None:
         self._options.move(self._comm)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -40,7 +40,7 @@ class DataParallelOptimizer(OptimizerWrapper):
     ) -> dict[str, object]:
         """Checks and keeps the arguments that both kinds have. Returns what must be the same on all ranks."""
         who = type(self).__name__
-        self._on_failure = check_name(who, "on_failure", on_failure, ("raise", "continue"))
+        check_name(who, "on_failure", on_failure, ("raise", "continue"))
         self.goes_on = on_failure == "continue"
         check_optimizer(optimizer, DataParallelOptimizer)
         self.optimizer = optimizer
@@ -58,7 +58,7 @@ class DataParallelOptimizer(OptimizerWrapper):
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None) -> None:
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
         recovery = StepRecovery(on_members) if self.goes_on else None
-        self._group = Group(self, comm.dup(), self._parameters.named(), recovery)
+        self._group = Group(self, comm.dup(), self._parameters.named(), recovery, self._regroup)
         self._buckets: BucketQueue[Any] = BucketQueue(keeps=self.goes_on)
         self._hooks = GradientHooks(self, type(self)._on_gradient)
         self._finalizer = weakref.finalize(self, _release, self._hooks, self._comm)
@@ -130,6 +130,12 @@ class DataParallelOptimizer(OptimizerWrapper):
     def synchronize(self) -> None:
         """Gives every rank the averaged gradients, to read or change before ``step()``. Collective."""
 
+    def move(self, comm: Communicator) -> None:
+        """Switches to the communicator `comm`. Collective over `comm`."""
+        if not self.goes_on:
+            super().move(comm)  # which refuses
+        self._group.move(comm)
+
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the gradient communicator, including wire bytes since construction. See
         ``comm.stats``."""
@@ -191,21 +197,19 @@ class DataParallelOptimizer(OptimizerWrapper):
         if self.goes_on:
             await_devices(self._comm)
 
-    def _move(self, comm: Communicator) -> None:
-        if not self.goes_on:
-            super().move(comm)  # which refuses
-        self._group.move(comm)
-
-    def _survivors(self, members: Collection[int]) -> Communicator | None:
-        if not (self._comm.closed or set(self._comm.members) <= set(members)):
-            self._group.repeat(lambda: self._comm.barrier())
-        return self._comm
+    def _barrier(self) -> None:
+        self._group.repeat(lambda: self._comm.barrier())
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
         self.synchronize()
 
     def _before_unscaling(self) -> None:
         self.synchronize()
+
+
+def is_averaging(optimizer: object) -> bool:
+    """True for a DataParallelOptimizer whose collectives for the next step have started."""
+    return isinstance(optimizer, DataParallelOptimizer) and optimizer._buckets.is_started
 
 
 def _release(hooks: GradientHooks, comm: Communicator) -> None:

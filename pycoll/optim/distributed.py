@@ -325,7 +325,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         communicator, then load a common_state(). After a PeerFailed, the survivors call this again."""
         if self.goes_on:
             self._restart()
-        self._move(comm)
+        super().move(comm)
         self._move_buckets()
 
     def residuals(self) -> list[torch.Tensor]:
@@ -361,3 +361,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         super().close()
         if self._codec:
             self._codec.close()
+
+
+def has_own_state(optimizer: object) -> bool:
+    """True for a DistributedOptimizer under error reset, whose ranks step with different gradients."""
+    return isinstance(optimizer, DistributedOptimizer) and optimizer._has_own_state

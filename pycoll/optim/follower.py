@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from ..comm import Communicator
+from ..comm import Communicator, ContinuingCommunicator
+from ..comm.continuing import recovery_of
 from ..runtime.membership.follower import Change, Follower
 
 
@@ -15,9 +16,23 @@ class OptimizerFollower(Follower):
 
     comm: Callable[[], Communicator]  # Returns that communicator.
     move: Callable[[Communicator], object]
-    survivors: Callable[[Collection[int]], Communicator | None]
+    barrier: Callable[[], object]  # On that communicator, with recovery.
     in_lockstep: bool = True  # All ranks recover from a loss in the same step.
 
     def prepare(self, change: Change) -> None:
         if change.is_join:
             self.move(change.comm)
+
+    def survivors(self, members: Collection[int]) -> Communicator | None:
+        """Drops the ranks that the job has lost, and returns the communicator over which the state is divided then.
+        Collective. members: those of the job. None if ranks may disagree on that communicator."""
+        if not self.in_lockstep:
+            return None
+        comm = self._current()
+        if not (comm.closed or set(comm.members) <= set(members)):
+            self.barrier()
+        return self._current()
+
+    def _current(self) -> Communicator:
+        comm = self.comm()
+        return recovery_of(comm).comm if isinstance(comm, ContinuingCommunicator) else comm

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from itertools import chain
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import torch
 
@@ -19,30 +19,28 @@ from .checks.bypass import BypassWatch
 from .checks.divergence import OptionWatch
 from .recovery import StepRecovery
 from .shared_model import SharedModel
+from .wrapper import OptimizerWrapper
 
 Result = TypeVar("Result")
-
-
-class Owner(Protocol):
-    """What a group needs of its optimizer."""
-
-    own_options: Collection[str]
-
-    @property
-    def optimizer(self) -> torch.optim.Optimizer: ...
-
-    def _regroup(self, comm: Communicator) -> None: ...
 
 
 class Group:
     """Runs an optimizer's collectives on `comm`, which a loss or a move replaces. A round is one average.
 
-    recovery: is given with on_failure="continue".
+    recovery: is given with on_failure="continue". regroup: the owner's method that moves it to the survivors.
     """
 
-    def __init__(self, owner: Owner, comm: Communicator, named: list[Named], recovery: StepRecovery | None) -> None:
+    def __init__(
+        self,
+        owner: OptimizerWrapper,
+        comm: Communicator,
+        named: list[Named],
+        recovery: StepRecovery | None,
+        regroup: Callable[[Communicator], None],
+    ) -> None:
         self.who, self.comm, self.recovery = type(owner).__name__, comm, recovery
-        self._owner: Owner = weakref.proxy(owner)  # Dropping the last reference to an optimizer closes it.
+        # Dropping the last reference to an optimizer closes it.
+        self._owner, self._regroup = weakref.proxy(owner), weakref.WeakMethod(regroup)
         self.model = SharedModel(self.who, shares_statistics=True)
         self._checksums = Checksums()
         self.doubt_weights()  # A script may load them on one rank before the first step.
@@ -60,7 +58,7 @@ class Group:
 
     def repeat(self, work: Callable[[], Result], undo: Callable[[Error], object] | None = None) -> Result:
         """Does collective work; with recovery, until no rank is lost in it."""
-        return self.recovery.run(work, undo, self._owner._regroup) if self.recovery else work()
+        return self.recovery.run(work, undo, self._regroup()) if self.recovery else work()
 
     # A step, in the order of the calls.
 

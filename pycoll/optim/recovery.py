@@ -35,7 +35,7 @@ class StepRecovery:
         self,
         work: Callable[[], Result],
         undo: Callable[[Error], object] | None,
-        regroup: Callable[[Communicator], object],
+        regroup: Callable[[Communicator], object] | None,
     ) -> Result:
         """Does collective work, until no rank is lost in it. See Recovery.run()."""
         return self._loop.run(work, undo, regroup) if self._loop else work()

@@ -97,17 +97,16 @@ class OptimizerWrapper(torch.optim.Optimizer):
     @cached_property
     def _follower(self) -> OptimizerFollower:
         own = weakref.proxy(self)  # Dropping the last reference to an optimizer closes it.
-        return OptimizerFollower(lambda: own._comm, lambda comm: own.move(comm), lambda job: own._survivors(job))
+        return OptimizerFollower(lambda: own._comm, lambda comm: own.move(comm), lambda: own._barrier())
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`. Newcomers switch from a single-rank
         communicator, then load a common_state()."""
         raise InvalidArgument(f'{type(self).__name__}.move: wanted an optimizer with on_failure="continue"')
 
-    def _survivors(self, members: Collection[int]) -> Communicator | None:
-        """Drops the ranks that the job has lost, and returns the communicator over which the state is divided then.
-        Collective. members: those of the job. None if ranks may disagree on that communicator."""
-        return None
+    def _barrier(self) -> None:
+        """Waits for all ranks, and with on_failure="continue" drops the lost ones. Collective."""
+        self._comm.barrier()
 
     def _from_snapshot(self, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
         """See from_snapshot()."""

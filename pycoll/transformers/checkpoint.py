@@ -17,7 +17,7 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from ..base.checksums import check_zip
 from ..base.migrations import lift_trainer
 from ..errors import InvalidArgument
-from ..optim.distributed import DistributedOptimizer
+from ..optim.distributed import DistributedOptimizer, has_own_state
 from ..optim.local.optimizer import LocalOptimizer
 from ..optim.sharded import ShardedOptimizer
 from ..runtime.messages.agreement import agreement
@@ -35,7 +35,7 @@ def save(folder: Path, replica: Replica, scheduler: Any) -> None:
     own = {"version": VERSION, "kind": type(optimizer).__name__, **replica.state_dict()}
     own["evaluation"] = replica.evaluations.last
     whole = optimizer.full_state_dict() if isinstance(optimizer, ShardedOptimizer) else own["optimizer"]
-    if isinstance(optimizer, DistributedOptimizer) and not optimizer._has_own_state:  # The rest is the same everywhere.
+    if isinstance(optimizer, DistributedOptimizer) and not has_own_state(optimizer):  # All ranks have the same rest.
         own["optimizer"] = {key: value for key, value in own["optimizer"].items() if key not in _PLAIN}
     with agreement(comm, "saving a checkpoint"):
         folder.mkdir(parents=True, exist_ok=True)

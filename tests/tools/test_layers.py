@@ -134,6 +134,8 @@ def test_the_package_keeps_its_rules():
         ({**COMMUNICATOR, "pool/pool.py": "ranks._leave()"}, PRIVATE),
         ({**PROTOCOL, "runtime/messages/requests.py": "comm._roster"}, PRIVATE),
         ({**PROTOCOL, "pool/pool.py": "comm._abort()"}, PRIVATE),
+        ({"elastic/handover.py": "batches._cursor"}, "private to another module"),
+        ({"data/ledger.py": "getattr(optimizer, '_on_failure', None)"}, "private to another module"),
     ],
     ids=str,
 )
@@ -167,6 +169,7 @@ def test_sockets_pickles_and_private_names_that_are_allowed_pass(tmp_path):
         "runtime/messages/pickling.py": "import pickle\npickle.loads(data)",
         "runtime/messages/requests.py": "comm._abort()",
         "comm/world.py": "comm._roster",
+        "data/batches.py": "class Batches:\n    _cursor = None\n\nbatches._cursor, position._replace()",
         "runtime/torch_internals/frames.py": "frame.f_locals, gc.get_objects()",
         "pool/pool.py": "class Pool:\n    _roster = []\n\npool._roster, self._comm.rank, comm.__class__",
     }

@@ -17,6 +17,7 @@ from ...data.batches import Cursor
 from ...errors import Error, InvalidArgument, MismatchError
 from ...optim import DistributedOptimizer
 from ...optim.data_parallel import DataParallelOptimizer
+from ...optim.distributed import has_own_state
 from ...optim.wrapper import OptimizerWrapper
 from ...runtime.membership.follower import Change, Follower, follower_of
 from ...runtime.membership.lineage import lineage_of
@@ -26,7 +27,7 @@ from ...runtime.monitor.torch_hooks import uncounted
 from ..private_state import digests_of
 from ..random_state import RandomState
 from ..state_tree import rebuild
-from ..training_state import TrainingState, has_own_state
+from ..training_state import TrainingState
 from .difference import complete, share_residuals
 from .join_poll import JoinPoll
 from .state_fetch import StateFetch

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from ...errors import InvalidArgument
-from ...optim.data_parallel import DataParallelOptimizer
+from ...optim.data_parallel import is_averaging
 from ...runtime.torch_internals.fsdp import holds_back_gradients
 from ..state_tree import parameters_of
 
@@ -32,7 +32,7 @@ class PendingGradients:
 
     def state_dict(self) -> dict[int, torch.Tensor]:
         """Raises InvalidArgument while there are gradients that cannot be saved."""
-        if isinstance(self._optimizer, DataParallelOptimizer) and self._optimizer._buckets.is_started:
+        if is_averaging(self._optimizer):
             raise InvalidArgument(
                 "Snapshot: gradients are being averaged; call save() after step(), or accumulate inside no_sync()"
             )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from itertools import chain
@@ -224,12 +224,6 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for fragment in self._fragments:
             fragment.forget_masks()  # Newcomers know nothing of earlier rounds.
         return None
-
-    def _survivors(self, members: Collection[int]) -> Communicator | None:
-        recovery = recovery_of(cast("ContinuingCommunicator", self._comm))
-        if not (recovery.comm.closed or set(recovery.comm.members) <= set(members)):
-            self._comm.barrier()
-        return recovery.comm
 
     def residuals(self) -> list[torch.Tensor]:
         """This rank's error feedback residuals, as one flat tensor per fragment (not copies)."""

@@ -308,7 +308,7 @@ class DividedOptimizer(DataParallelOptimizer):
         if self._comm.size == 1 and comm.members[comm.rank] != before:
             self._members = []  # nobody needs what a newcomer has
         self._bring_home()
-        self._move(comm)
+        super().move(comm)
         if auto := self._codecs.reducer.auto:
             auto.restart()
         self._mode = None  # Newcomers do not know it, and all ranks must gather alike.
