@@ -24,10 +24,13 @@ from ..training.gradients.bucket_size import DEFAULT_BYTES
 from ..training.gradients.compression import Compression
 from ..training.gradients.warnings import warn_if_idle, warn_if_sparse
 from ..training.state.checkpoint import entries_of, gather_states, states_of
+from ..training.state.torch_checkpoint import pack_optional, unpack_optional
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
+from .buckets.builder import BucketBuilder
 from .buckets.codec_buckets import CodecBuckets, read_without_codec, state_without_codec
+from .buckets.order import KEY as ORDER
 from .data_parallel import DataParallelOptimizer
 from .error_reset_strategy import ErrorResetStrategy, read_changes
 from .frameworks import TakesKeras
@@ -52,11 +55,11 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             loss(model(x), y).backward()
             optimizer.step()
 
-    Gradients are stored in symmetric buckets (``comm.empty``) of one dtype each, filled in reverse parameter order;
-    ``parameter.grad`` is a view of its bucket. A hook on each parameter counts gradients as the backward pass produces
-    them, and a complete bucket is averaged in the background while the pass continues. Buckets start in the same order
-    on every rank, whatever the order of the hooks. ``step()`` starts the remaining buckets, waits for all of them, then
-    steps.
+    Gradients are stored in symmetric buckets (``comm.empty``) of one dtype each; ``parameter.grad`` is a view of its
+    bucket. A hook on each parameter counts gradients as the backward pass produces them, and a complete bucket is
+    averaged in the background while the pass continues. Buckets start in the same order on every rank. The ranks
+    compare now and then in which order gradients come, and arrange the buckets by it. ``step()`` starts the remaining
+    buckets, waits for all of them, then steps.
 
     A parameter that gets a gradient on some ranks only counts as zero on the others. A parameter with no gradient on
     any rank keeps ``grad=None``, so that the wrapped optimizer skips it, as in a single process.
@@ -139,11 +142,13 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             self._codec = CodecBuckets(how, parameters, group.comm, bucket_bytes, continues=self.goes_on)
         auto = self._codec.reducer.auto if self._codec else None
         self._switch: StrategySwitch | None = None
+        self._builder: BucketBuilder | None = None
         self._strategy: Strategy
         if always_resets and (comm.size > 1 or self.goes_on):  # Ranks may join a single one.
             self._strategy = ErrorResetStrategy(group, parameters, reset_codec)
         else:
-            self._strategy = GradientAveraging(group, parameters, self._buckets, self._bucket_bytes, self._codec)
+            self._builder = BucketBuilder(group, parameters, self._buckets, self._bucket_bytes, self._codec)
+            self._strategy = GradientAveraging(group, parameters, self._buckets, self._builder)
             if auto and self._codec:
                 self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._codec)
                 self._time_by(self._switch.timing)
@@ -234,11 +239,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         return self._has_own_state or self._buckets.is_averaged
 
     def _average(self) -> None:
-        self._averaging.synchronize()
-
-    @property
-    def _averaging(self) -> Strategy:
-        return self._switch.averaging if self._switch else self._strategy
+        (self._switch.averaging if self._switch else self._strategy).synchronize()
 
     # Checkpoints.
 
@@ -247,10 +248,15 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
         With a codec or error reset, the key ``"pycoll"`` holds this rank's residuals by parameter name. They differ
         between ranks, so each rank saves its own. It holds PowerSGD's factors and the choice of ``"auto"`` too. On the
-        same ranks, training resumes bit for bit, unless ``"auto"`` then chooses differently.
+        same ranks, training resumes bit for bit, unless ``"auto"`` then chooses differently. Where results depend on
+        the order of buckets, the key ``"pycoll_bucket_order"`` holds it.
         """
         state = self._state(is_common=False)
-        return self._per_rank(state, has_own_state=self._has_own_state) if "pycoll" in state else state
+        if self._builder and self._builder.changes_results:
+            state = {**state, ORDER: self._builder.order.state_dict()}
+        if "pycoll" in state:
+            return self._per_rank(state, has_own_state=self._has_own_state)
+        return pack_optional(state, ORDER) if ORDER in state else state
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""
@@ -274,6 +280,9 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         choice = self._switch.read(entries) if self._switch else None
         resets = choice.error_reset if choice else self._has_own_state
         changes = read_changes(comm, self._parameters.trained, entries, is_wanted=resets)
+        order = None
+        if self._builder and (entry := unpack_optional(states[0], ORDER)) is not None:
+            order = self._builder.order.read(entries_of(states[0], comm.rank).within(ORDER, entry))
         own = states[comm.rank % len(states)]
         self.optimizer.load_state_dict(own if changes and "state" in own else states[0])
         if self._switch and choice:
@@ -281,6 +290,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._strategy.load(changes)
         if self._codec:
             self._codec.load(comm, residuals)
+        if self._builder and order:
+            self._builder.order.load(order)
 
     def broadcast_state(self, root: int = 0) -> None:
         """Overwrites the model, optimizer state and hyperparameters with rank `root`'s. Collective."""
@@ -292,8 +303,10 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         if self._switch:
             self._strategy = self._switch.broadcast(root)
         self._strategy.broadcast(root)
+        if self._builder:
+            self._builder.broadcast(root)
         if self._codec:
-            self._codec.broadcast(self._comm, root, self._averaging.choose_buckets)
+            self._codec.broadcast(self._comm, root)
         if self._switch:  # The broadcast is no part of the next step.
             self._switch.auto.restart()
         self._raise_pending_loss()
@@ -326,6 +339,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         if self.goes_on:
             self._restart()
         super().move(comm)
+        if self._builder:
+            self._builder.agree()
         self._move_buckets()
 
     def residuals(self) -> list[torch.Tensor]:
@@ -359,6 +374,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         last reference does the same."""
         self._strategy.close()
         super().close()
+        if self._builder:
+            self._builder.close()
         if self._codec:
             self._codec.close()
 

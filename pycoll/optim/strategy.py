@@ -67,10 +67,6 @@ class Strategy(ABC):
         """Takes this rank's share of the ranks' checked entries."""
         return
 
-    def choose_buckets(self) -> None:
-        """Takes the buckets that a checkpoint asks for, unless a round is under way."""
-        return
-
     def broadcast(self, root: int) -> None:
         """Takes from rank `root` what all ranks must have in common. Collective."""
         return

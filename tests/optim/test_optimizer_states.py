@@ -58,7 +58,7 @@ def test_a_newer_or_damaged_state_is_refused_and_changes_nothing(kind):
                 optimizer.load_state_dict(form)
         damaged = [None, [], [3], {}]
         for way in [lambda s: s, ours] + [lambda s: ours(s)["fragments"][0]] * (kind == "diloco"):
-            for key in way(state).keys() - {"version", "pycoll", "pycoll_by_rank", "feedback"}:
+            for key in way(state).keys() - {"version", "pycoll", "pycoll_by_rank", "pycoll_bucket_order", "feedback"}:
                 damaged += [deepcopy(state), deepcopy(state)]
                 del way(damaged[-2])[key]
                 way(damaged[-1])[key] = "text"

@@ -66,7 +66,7 @@ def state_dict_round_trip():
     train(mine, optimizer, lambda step: mine.loss(step, RANK), 3)
     train(reference, plain, lambda step: reference.joined(step), 3)
     saved, weights = copy.deepcopy(optimizer.state_dict()), copy.deepcopy(mine.state_dict())
-    assert saved.keys() == plain.state_dict().keys()
+    assert saved.keys() - plain.state_dict().keys() == ({"pycoll_bucket_order"} if SIZE > 2 else set())
 
     again = Free()
     resumed = pycoll.DistributedOptimizer(make(again.parameters()), again.named_parameters())

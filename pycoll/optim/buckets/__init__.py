@@ -24,7 +24,7 @@ def plan(
     bucket_bytes: int | Callable[[torch.Tensor], int],
     kind_of: Callable[[torch.Tensor], Hashable] = lambda p: p.dtype,
 ) -> list[list[Named]]:
-    """Divides parameters into buckets, in reverse order: a backward pass reaches the last ones first.
+    """Divides parameters into buckets, in reverse order: the last ones are expected to get their gradients first.
 
     A bucket holds parameters of one kind (their dtype) and at most `bucket_bytes` bytes, or one larger parameter.
     Buckets are ordered by their last parameter, so by when a backward pass can have filled them.

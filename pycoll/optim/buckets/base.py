@@ -120,6 +120,13 @@ class BucketBase:
         self.waiting -= 1
         self.note()
 
+    def take_over(self, entry: Entry) -> None:
+        """Moves a gradient here from a bucket that goes. A script that holds on to it has the new memory too."""
+        old = entry.parameter.grad
+        if old is not None and (old.dtype, old.device) == (entry.view.dtype, entry.view.device):
+            entry.fill()
+            old.data = entry.view
+
     def note(self) -> None:
         """Remembers how gradients are. Torch counts what it writes, and views share their memory's counter."""
         self._version = self._memory._version

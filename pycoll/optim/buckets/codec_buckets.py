@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -35,85 +35,73 @@ class CodecBuckets:
         self.reducer = Reducer(how)
         self.store = self.reducer.store
         is_cpu = all(parameter.is_cpu for _, parameter in parameters.named())
-        self._sizes = BucketSizes(comm, bucket_bytes, how.codec, is_cpu=is_cpu, continues=continues)
-        self._added: list[tuple[list[Named], int]] = []  # Parameters are added in groups, each with its bucket size.
+        self.sizes = BucketSizes(comm, bucket_bytes, how.codec, is_cpu=is_cpu, continues=continues)
+        self.least = self.sizes.least  # This one stays while a round is under way.
         # A residual that holds gradients is still due to a parameter that gets no new one.
         self._is_absent = is_frozen if self.reducer.holds_gradients else _lacks_gradient
+        # The dense bucket that reports on the others can know their gradients only if it starts after them.
+        self._reports_last = self._is_absent is _lacks_gradient
         self.compressed: list[CompressedBucket] = []
-        self._dense: list[Bucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._overlap = BucketOverlap(how, continues=continues)
         self._were_idle: bool | None = None  # The residuals were placed for this state of "auto".
 
-    def add(self, comm: Communicator, trained: list[Named]) -> list[Bucket | CompressedBucket]:
-        """Makes the buckets of new parameters. Collective."""
-        buckets = self._make(comm, trained, [])
-        self._watch_use(comm)
-        # Recovery from a failure follows one communicator only.
-        if self._used and not self._used.all_watched and comm.size > 1 and not self._continues:
-            self._used.duplicate = self._duplicate = self._duplicate or comm.dup()
+    def take_size(self) -> None:
+        """Follows a checkpoint that has come from a run with other buckets, on which a codec's results depend."""
+        self.least = self.sizes.least
+
+    def plan(self, named: list[Named]) -> list[list[Named]]:
+        """The members of each bucket."""
+        takes, size, dense_size = self.how.takes, self.sizes.of(named, self.least), self.sizes.dense(named)
+        planned = plan(named, lambda p: size if takes(p) else dense_size, lambda p: (p.dtype, takes(p)))
+        if self._reports_last:
+            dense = [i for i, members in enumerate(planned) if not takes(members[0][1])]
+            planned += [planned.pop(i) for i in dense[-1:]]
+        return planned
+
+    def build(self, comm: Communicator, named: list[Named]) -> list[Bucket | CompressedBucket]:
+        """Returns new buckets for all parameters, which keep what the old ones carry from step to step. Collective."""
+        planned = self.plan(named)
+        dense = self._make_dense(comm, planned)  # A loss may interrupt it, so nothing has changed yet.
+        step, seen = max((view.step for view in self.store.views), default=0), self._seen()
+        for view in list(self.store.views):
+            self.store.retire(view)
+        buckets = [
+            dense.get(i) or CompressedBucket(comm, its, self.reducer, self._overlap) for i, its in enumerate(planned)
+        ]
+        self.compressed = [bucket for bucket in buckets if isinstance(bucket, CompressedBucket)]
+        self._were_idle = None
+        for view in self.store.views:
+            view.step = step
+        if entries := [entry for bucket in self.compressed for entry in bucket.entries]:
+            self._used = UsedParameters(
+                comm, entries, [each for each in dense.values() if each.watched], self._is_absent
+            )
+            self._used.note(set(seen))
+            # Recovery from a failure follows one communicator only.
+            if not self._used.all_watched and comm.size > 1 and not self._continues:
+                self._used.duplicate = self._duplicate = self._duplicate or comm.dup()
         if len(self.compressed) > 1:
             self._overlap.open(comm, self.compressed[0].entries[0].view)
         return buckets
 
-    def has_other_sizes(self) -> bool:
-        """Whether a checkpoint has come from a run with other buckets, on which a codec's results depend."""
-        return self._sizes.take_news() and any(self._sizes.of(trained) != size for trained, size in self._added)
-
-    def remake(self, comm: Communicator) -> list[Bucket | CompressedBucket]:
-        """Returns all buckets, with new compressed ones that keep their state. It does not communicate."""
-        steps = {parameter: view.step for view in self.store.views for parameter in view.layout.keys}
-        for view in list(self.store.views):
-            self.store.retire(view)
-        added, dense = self._added, self._dense
-        self._added, self.compressed, self._dense = [], [], []
-        buckets = [bucket for trained, _ in added for bucket in self._make(comm, trained, dense)]
-        for view in self.store.views:
-            view.step = max(steps[parameter] for parameter in view.layout.keys)
-        self._watch_use(comm)
-        return buckets
-
-    def _make(self, comm: Communicator, trained: list[Named], kept: list[Bucket]) -> list[Bucket | CompressedBucket]:
-        """kept: dense buckets that it takes in turn instead of making them, which is collective."""
-        how, size = self.how, self._sizes.of(trained)
-        self._added.append((trained, size))
-        self._were_idle = None
-        buckets: list[Bucket | CompressedBucket] = []
-        unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
-        dense_size = self._sizes.dense(trained)
-        planned = plan(trained, lambda p: size if how.takes(p) else dense_size, lambda p: (p.dtype, how.takes(p)))
-        waits = bool(unwatched) and self._is_absent is _lacks_gradient
-        if waits:  # The dense bucket that reports on the others can know their gradients only if it starts after them.
-            dense = [i for i, members in enumerate(planned) if not how.takes(members[0][1])]
-            planned += [planned.pop(i) for i in dense[-1:]]
-        for members in planned:
-            if how.takes(members[0][1]):
-                self.compressed.append(CompressedBucket(comm, members, self.reducer, self._overlap))
-                buckets.append(self.compressed[-1])
+    def _make_dense(self, comm: Communicator, planned: list[list[Named]]) -> dict[int, Bucket]:
+        """By their places in the plan. One of them reports which compressed parameters are absent."""
+        takes, momentum, store = self.how.takes, self.how.momentum, self.store
+        unwatched = [parameter for members in planned for _, parameter in members if takes(parameter)]
+        dense = {}
+        for i, members in enumerate(planned):
+            if takes(members[0][1]):
                 continue
-            watched = [] if waits and members is not planned[-1] else unwatched
-            self._dense.append(kept.pop(0) if kept else self._make_dense(comm, members, watched))
-            buckets.append(self._dense[-1])
-            if self._dense[-1].watched:
+            watched = [] if self._reports_last and members is not planned[-1] else unwatched
+            velocities = [store.dense_velocity(parameter) for _, parameter in members if momentum]
+            dense[i] = dense_bucket(
+                comm, members, momentum, velocities, watched, self._is_absent, continues=self._continues
+            )
+            if dense[i].watched:
                 unwatched = []
-        return buckets
-
-    def _make_dense(self, comm: Communicator, members: list[Named], watched: list[torch.Tensor]) -> Bucket:
-        momentum = self.how.momentum
-        velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if momentum]
-        return dense_bucket(comm, members, momentum, velocities, watched, self._is_absent, continues=self._continues)
-
-    def _watch_use(self, comm: Communicator) -> None:
-        entries = [entry for bucket in self.compressed for entry in bucket.entries]
-        if not entries:
-            return
-        seen = self._seen()
-        self._used = UsedParameters(
-            comm, entries, [bucket for bucket in self._dense if bucket.watched], self._is_absent
-        )
-        self._used.note(seen)
-        self._used.duplicate = self._duplicate
+        return dense
 
     # A round.
 
@@ -180,27 +168,25 @@ class CodecBuckets:
         """is_common: only what is the same on all ranks."""
         names = self._names()
         state = common_feedback(comm, self.store, names) if is_common else save_feedback(comm, self.reducer, names)
-        return {**state, "seen": self._seen(), "feedback": self.reducer.state_dict(), **self._sizes.state_dict()}
+        return {**state, "seen": self._seen(), "feedback": self.reducer.state_dict(), **self.sizes.state_dict()}
 
     def read(self, comm: Communicator, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Checks an optimizer's states, and returns what load() takes. Changes nothing."""
         saved = read_feedback(comm, self.store, self._names(), states)
         for state in saved:
-            self._sizes.check(comm.rank, state)
+            self.sizes.check(comm.rank, state)
         return saved
 
     def load(self, comm: Communicator, saved: list[dict[str, Any]]) -> None:
         """Takes this rank's share of the residuals."""
         load_feedback(comm, self.reducer, self._names(), saved)
         if saved:
-            self._sizes.load(saved[0])
+            self.sizes.load(saved[0])
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
 
-    def broadcast(self, comm: Communicator, root: int, choose_buckets: Callable[[], None]) -> None:
+    def broadcast(self, comm: Communicator, root: int) -> None:
         """Takes from rank `root` what all ranks must have in common. Collective."""
-        self._sizes.use(comm.broadcast_object(self._sizes.least, root))
-        choose_buckets()
         broadcast_tensors(comm, self.store.dense_velocities.values(), root)
         for view in self.store.views:
             step = torch.tensor([view.step])
@@ -222,15 +208,14 @@ class CodecBuckets:
 
     def close(self) -> None:
         """Frees the buckets and the residuals."""
-        self.compressed, self._dense, self._added, self._used = [], [], [], None
+        self.compressed, self._used = [], None
         self.store.clear()
         self._overlap.close()
         if self._duplicate:
             self._duplicate.close()
 
     def _names(self) -> dict[Any, str]:
-        buckets: Iterable[Bucket | CompressedBucket] = (*self.compressed, *self._dense)
-        return {entry.parameter: entry.name for bucket in buckets for entry in bucket.entries}
+        return {parameter: name for name, parameter in self._parameters.trained}
 
     def _seen(self) -> list[str]:
         return self._used.seen() if self._used else []

@@ -136,6 +136,10 @@ class InPlaceBucket(Bucket):
         entry.ready, self.waiting = True, 0
         self.note()
 
+    def take_over(self, entry: Entry) -> None:
+        if (old := entry.parameter.grad) is not None:
+            old.data = entry.parameter.grad = old.clone()
+
     def launch(self) -> None:
         """Starts averaging the gradient as it is now: zeros where there is none."""
         self._present.fill_(self._take())

@@ -24,7 +24,9 @@ class BucketQueue(Generic[AnyBucket]):
         self._keeps = keeps
         self._buckets: list[AnyBucket] = []
         self._places: dict[int, tuple[AnyBucket, Entry]] = {}  # by the parameter's id
-        self.launched = 0  # These are always the first buckets.
+        self._turns: list[AnyBucket] = []  # These are the buckets in the order of their launches.
+        self.launched = 0  # These are always the first of them.
+        self.arrived: list[torch.Tensor] = []  # These parameters have had their gradient of this round, in turn.
         self.is_syncing = True  # It is False inside no_sync().
         self.is_started = False  # A backward pass outside no_sync() has begun a round that is not finished.
         self.is_averaged = False  # Gradients are averages already, and no gradient came since.
@@ -40,12 +42,24 @@ class BucketQueue(Generic[AnyBucket]):
         """Appends buckets, which are the same on all ranks."""
         for bucket in buckets:
             self._buckets.append(bucket)
+            self._turns.append(bucket)
             self._places.update({id(entry.parameter): (bucket, entry) for entry in bucket.entries})
 
     def replace(self, buckets: Iterable[AnyBucket]) -> None:
         """Takes other buckets, and leaves the round where it is."""
-        self._buckets, self._places = [], {}
+        self._buckets, self._turns, self._places = [], [], {}
         self.extend(buckets)
+
+    def replace_with_gradients(self, buckets: Iterable[AnyBucket]) -> None:
+        """As replace(). Gradients that lie in the old buckets move to the new ones."""
+        moving = [key for key, (_, entry) in self._places.items() if entry.parameter.grad is entry.view]
+        self.replace(buckets)
+        for bucket, entry in (self._places[key] for key in moving if key in self._places):
+            bucket.take_over(entry)
+
+    def launch_in_order(self, key: Callable[[AnyBucket], int]) -> None:
+        """Sorts the launches of later rounds. The key is the same on all ranks."""
+        self._turns = sorted(self._buckets, key=key)
 
     def parameters(self) -> list[torch.Tensor]:
         """Those of all buckets."""
@@ -71,6 +85,7 @@ class BucketQueue(Generic[AnyBucket]):
         if not self.is_syncing:
             return False
         self.is_started = True
+        self.arrived.append(parameter)
         if self._keeps and is_final:
             bucket.hold(entry)
         bucket.receive(entry)
@@ -81,11 +96,11 @@ class BucketQueue(Generic[AnyBucket]):
     @property
     def is_next_full(self) -> bool:
         """Whether the bucket whose turn it is has all its gradients."""
-        return self.launched < len(self._buckets) and self._buckets[self.launched].waiting == 0
+        return self.launched < len(self._turns) and self._turns[self.launched].waiting == 0
 
     def launch_next(self) -> None:
         """Starts that bucket's collective."""
-        bucket = self._buckets[self.launched]
+        bucket = self._turns[self.launched]
         bucket.arrivals.join()
         if self._keeps:
             bucket.keep()
@@ -97,12 +112,12 @@ class BucketQueue(Generic[AnyBucket]):
 
     def launch_rest(self) -> None:
         """Starts all that are left, full or not."""
-        while self.launched < len(self._buckets):
+        while self.launched < len(self._turns):
             self.launch_next()
 
     def rewind(self) -> None:
         """Makes the buckets as they were before their launches."""
-        for bucket in self._buckets[: self.launched]:
+        for bucket in self._turns[: self.launched]:
             bucket.restore()
         self.launched = 0
 
@@ -110,4 +125,4 @@ class BucketQueue(Generic[AnyBucket]):
         """Follows the buckets' finish()."""
         for bucket in self._buckets:
             bucket.let_go()
-        self.launched, self.is_started, self.is_averaged = 0, False, True
+        self.launched, self.arrived, self.is_started, self.is_averaged = 0, [], False, True

@@ -32,18 +32,16 @@ class BucketSizes:
             self._is_open = bool(comm.allreduce(np.array([self._is_open], np.uint8), "min")[0])
         #: The smallest size for the link. None gives compressed buckets the size of dense ones.
         self.least = least_bytes(link, overlaps=is_cpu) if link and self._is_open else None
-        self._has_news = False
 
-    def of(self, trained: Sequence[Named]) -> int:
-        """For the compressed ones among parameters that are added together."""
-        if self.least is None:
+    def of(self, trained: Sequence[Named], least: int | None) -> int:
+        """For the compressed ones among these parameters. least: a value that `self.least` has had."""
+        if least is None:
             return self.dense(trained)
-        return min(bucket_bytes(_bytes_of(trained), self.least, is_cpu=self._is_cpu), _bytes_of(trained))
+        return bucket_bytes(_bytes_of(trained), least, is_cpu=self._is_cpu)
 
     def dense(self, trained: Sequence[Named]) -> int:
-        """For the others. No checkpoint changes it, since ranks make those buckets together."""
-        total = _bytes_of(trained)
-        return min(auto_bytes(total, self._latency, self._given) if self._is_auto else self._given, total)
+        """For the others."""
+        return auto_bytes(_bytes_of(trained), self._latency, self._given) if self._is_auto else self._given
 
     def state_dict(self) -> dict[str, Any]:
         """The entry, if one is needed."""
@@ -62,14 +60,7 @@ class BucketSizes:
 
     def use(self, least: int | None) -> None:
         """Takes that of a checkpoint or of another rank. A size that the script gives wins."""
-        least = least if self._is_open else None
-        self._has_news |= least != self.least
-        self.least = least
-
-    def take_news(self) -> bool:
-        """Whether use() has changed something since the last call."""
-        has_news, self._has_news = self._has_news, False
-        return has_news
+        self.least = least if self._is_open else None
 
 
 def _bytes_of(trained: Sequence[Named]) -> int:

@@ -25,6 +25,7 @@ from ...training.gradients.reducer import read_entry
 from ...training.state.checkpoint import entries_of
 from ..broadcast import on_host
 from ..buckets import Named, plan
+from ..buckets.order import BucketOrder
 from ..buckets.queue import BucketQueue
 from ..buckets.timing import BucketTiming
 from ..data_parallel import DataParallelOptimizer
@@ -76,6 +77,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._versions = 0  # of the parameters, as the last step has left them
         self._edits_differ = False  # since then, the script has written to parameters on some ranks only
         super().__init__(comm, on_members)
+        self._order = BucketOrder(self._parameters)
         self._timing = BucketTiming(self._codecs.reducer) if self._codecs.reducer.auto else None
         if self._timing:
             self._time_by(self._timing)
@@ -100,7 +102,16 @@ class DividedOptimizer(DataParallelOptimizer):
         ]
         self._shards.add(buckets)
         self._buckets.extend(buckets)
+        self._order.add()
         self._hooks.add(parameter for _, parameter in trained)
+
+    def _follow_order(self) -> None:
+        """Shards stay where they are, so only the launches follow the gradients. No result depends on their order."""
+        self._buckets.launch_in_order(_turns(self._order.named()))
+
+    def _plan_launches(self, named: list[Named]) -> list[list[Named]]:
+        buckets = sorted(self._buckets, key=_turns(named))
+        return [[(entry.name, entry.parameter) for entry in bucket.entries] for bucket in buckets]
 
     def _layout_of(self, parameters: list[torch.Tensor]) -> Layout:
         block = self._codecs.block(parameters[0])
@@ -158,6 +169,8 @@ class DividedOptimizer(DataParallelOptimizer):
         self._finish_buckets()
         self._buckets.end_round()
         self._group.end_round()
+        if self._order.end_round(self._plan_launches):
+            self._follow_order()
 
     @torch.no_grad()
     def _finish_buckets(self) -> None:
@@ -176,6 +189,7 @@ class DividedOptimizer(DataParallelOptimizer):
         """Every rank gets the means of its pieces, and of those that it updates for another."""
         self._buckets.launch_rest()
         self._group.post_checks()
+        self._order.post(self._comm, self._buckets.arrived)
         entries = [entry for bucket in self._buckets for entry in bucket.entries]
         is_edited = self._versions != self._sum_of_versions()
         flags = self._shards.stale, self._overflows(), is_edited, not is_edited
@@ -184,6 +198,7 @@ class DividedOptimizer(DataParallelOptimizer):
         )
         present = np.array([*own, *flags], np.uint8)
         self._comm.allreduce(present, "max")
+        self._order.wait()
         *somewhere, stale, overflowed, edited, unedited = present.tolist()
         self._overflowed, self._edits_differ = bool(overflowed), bool(edited and unedited)
         for entry, found in zip(entries, somewhere, strict=True):
@@ -312,6 +327,7 @@ class DividedOptimizer(DataParallelOptimizer):
         if auto := self._codecs.reducer.auto:
             auto.restart()
         self._mode = None  # Newcomers do not know it, and all ranks must gather alike.
+        self._order.state = self._comm.broadcast_object(self._order.state, 0)
         division = self._divide()
         confirm(self._comm)  # else survivors of a loss might have parts of two divisions
         self._take_division(division)
@@ -351,6 +367,7 @@ class DividedOptimizer(DataParallelOptimizer):
 
     def _take_division(self, division: Division) -> None:
         self._buckets.replace(division.buckets)
+        self._follow_order()
         self._shards = division.shards
         self._divided_on, self._members = division.comm, division.comm.members
         self._shards.give(self._shards.groups(), division.states, copies=True)
@@ -435,6 +452,12 @@ def _note_zero_grad(module: torch.nn.Module, set_to_none: bool) -> None:
     for owner, own in owners_of(list(module.parameters())).items():
         if isinstance(owner, DividedOptimizer):
             owner._note_zero_grad(set(map(id, own)), set_to_none=set_to_none)
+
+
+def _turns(named: list[Named]) -> Callable[[ShardedBucket], int]:
+    """Sorts buckets by when they are full, if the last of these parameters gets its gradient first."""
+    places = {id(parameter): -i for i, (_, parameter) in enumerate(named)}
+    return lambda bucket: max(places[id(entry.parameter)] for entry in bucket.entries)
 
 
 def _states(bucket: ShardedBucket, parts: dict[int, list[Part]], number: dict[int, int]) -> dict[torch.Tensor, State]:

@@ -160,7 +160,7 @@ class FeedbackStore:
             for key in layout.keys:
                 if key in self._unplaced[kind]:
                     layout.write(array, key, self._unplaced[kind].pop(key))
-        view.load_factors(self._factors)
+        view.load_factors({key: self._factors.pop(key) for key in layout.keys if key in self._factors})
         self.views.append(view)
         self._view_of.update(dict.fromkeys(layout.keys, view))
         return view
@@ -188,12 +188,13 @@ class FeedbackStore:
         unplaced = self._unplaced.get("residuals", {})
         return {key: unplaced.pop(key) for key in keys if key in unplaced}
 
-    def add_dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
-        """Allocates the velocity of a parameter whose gradient is not compressed."""
+    def dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
+        """The velocity of a parameter whose gradient is not compressed. The first call allocates it."""
         from .layout import FlatLayout
 
-        layout = FlatLayout.without_gaps([parameter])
-        self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
+        if parameter not in self.dense_velocities:
+            layout = FlatLayout.without_gaps([parameter])
+            self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
         return self.dense_velocities[parameter]
 
     def tensors(self) -> list[torch.Tensor]:

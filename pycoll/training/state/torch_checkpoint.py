@@ -49,6 +49,19 @@ def pack(state: State, parameters: Sequence[torch.Tensor] = (), *, has_own_state
     return {"state": inner, "param_groups": groups}
 
 
+def pack_optional(state: State, key: str) -> State:
+    """As pack(), for a torch optimizer's state with a further entry that a checkpoint may lack. Ranks are alike."""
+    if get_state_dict_options() is None:
+        return {**state, key: per_rank({**state[key], OPTIONAL: True})}
+    return pack(state)
+
+
+def unpack_optional(state: State, key: str) -> Any:
+    """That entry of a loaded state, or None."""
+    entry = state.get(key)
+    return unpack(entry)[0] if is_loaded(entry) and isinstance(entry[BY_RANK], Mapping) else entry or None
+
+
 def unpack(saved: Any) -> Any:
     """The list of ranks' states in what torch has made of pack() or per_rank(). Anything else is returned as it is."""
     if is_loaded(saved) and isinstance(saved[BY_RANK], Mapping):

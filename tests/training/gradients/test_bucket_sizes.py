@@ -153,7 +153,6 @@ def test_all_ranks_take_the_buckets_of_a_root_that_alone_has_loaded(link):
         second = Training(comm, "elias:2")
         if comm.rank == 0:
             second.optimizer.load_state_dict(first.optimizer.state_dict())
-            assert len(second.optimizer.residuals()) == 1
         with pytest.warns(match="residuals") if comm.rank else contextlib.nullcontext():
             second.optimizer.broadcast_state()
         assert second.step(1) == [4]

@@ -30,7 +30,7 @@ def filled():
     view.residual.copy_(torch.arange(1, 11))
     view.velocity.copy_(-view.residual)
     view.feedback.factors = {"q": [np.ones((3, 1), np.float32), None]}
-    store.add_dense_velocity(BIAS).fill_(3)
+    store.dense_velocity(BIAS).fill_(3)
     store.step = view.step = 7
     return store, view
 
@@ -173,7 +173,7 @@ def checkpoint(rank, size):
 def resumed(rank, size, states):
     store, position = FeedbackStore(Compression("int8", momentum=0.5)), SimpleNamespace(rank=rank, size=size)
     view_of(store, B, A)
-    store.add_dense_velocity(BIAS)
+    store.dense_velocity(BIAS)
     saved.load_feedback(position, reducer_of(store), NAMES, saved.read_feedback(position, store, NAMES, states))
     return store
 
