@@ -100,19 +100,24 @@ class _Finished(dist.Work):
 
 
 class _Group(dist.ProcessGroup):
-    """Stands for NCCL between two machines. "wire" counts the bytes that the last rank's machine sends."""
+    """Stands for NCCL between two machines, or within one. "wire" counts the bytes that this rank's machine sends."""
+
+    def _count(self, wire: int) -> None:
+        counts["collectives"] += 1
+        if self is dist.group.WORLD:
+            counts.update({"between machines": 1, "wire": wire})
 
     def allreduce(self, tensors: Any, *_: Any) -> _Finished:  # type: ignore[override]
-        counts.update(collectives=1, wire=tensors[0].nbytes)
+        self._count(tensors[0].nbytes)
         return _Finished(tensors)
 
     def alltoall_base(self, out: Any, x: Any, received: Any, sent: Any, *_: Any) -> _Finished:  # type: ignore[override]
         gpus = self.size() // 2
-        counts.update(collectives=1, wire=gpus * sum(sent[:gpus]) * x.itemsize)
+        self._count(gpus * sum(sent[:gpus]) * x.itemsize)
         return _Finished()
 
     def _allgather_base(self, out: Any, x: Any, *_: Any) -> _Finished:  # type: ignore[override]
-        counts.update(collectives=1, wire=x.nbytes)
+        self._count(x.nbytes)
         return _Finished()
 
     all_to_all_single, all_gather_single = alltoall_base, _allgather_base  # type: ignore[assignment]
@@ -136,7 +141,8 @@ class Communicator:
         if codec.needs_matrices:
             return codec.allreduce(self, x, x, feedback, wait, op=op, **options)
         elements = sum(each.numel() for each in (x if isinstance(x, list) else [x]))
-        counts.update({"collectives": 1, "core kernels": _OWN_COLLECTIVE, "wire": most_bytes(codec, elements)})
+        counts.update({"collectives": 1, "between machines": 1, "core kernels": _OWN_COLLECTIVE})
+        counts["wire"] += most_bytes(codec, elements)
         return _Finished()
 
     def dup(self) -> Communicator:

@@ -64,7 +64,7 @@ class Case(NamedTuple):
 TARGETS = {
     **{Case("gpt2", front_end, 1, "lowrank:0.5"): {"host, ms": 20} for front_end in ("hook", "wrapper")},
     **{Case("llama-1b", front_end, 1, "lowrank:0.5"): {"host, ms": 80} for front_end in ("hook", "wrapper")},
-    Case("llama-1b", "hook", 8, "elias:2"): {"host, ms": 40, "more memory, MB": 1000},
+    Case("llama-1b", "hook", 8, "elias:2"): {"host, ms": 40, "between machines": 300, "more memory, MB": 1000},
     Case("llama-1b", "hook", 1, "elias:2"): {"collectives": 200},
 }
 
@@ -113,7 +113,7 @@ def count(case: Case, dtype: torch.dtype = torch.float32) -> dict[str, float]:
         counts.clear()
         step()
     return {
-        **{name: counts[name] for name in (*HOST_SECONDS, "waits")},
+        **{name: counts[name] for name in (*HOST_SECONDS, "between machines", "waits")},
         "host, ms": 1e3 * sum(counts[name] * seconds for name, seconds in HOST_SECONDS.items()),
         "wire, MB": counts["wire"] / 1e6,
         "more memory, MB": (operations.peak - sum(each.nbytes for each in parameters)) / 1e6,

@@ -7,6 +7,7 @@ import torch.distributed as dist  # noqa: E402
 
 import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
+from pycoll.optim.local.shards import clip_sharded_  # noqa: E402
 from pycoll.runtime.bootstrap.store_rendezvous import StoreRendezvous  # noqa: E402
 
 
@@ -20,6 +21,12 @@ def test_a_store_without_check(monkeypatch):
     monkeypatch.setattr(torch, "__version__", "2.1.2")
     with pytest.raises(pycoll.Error, match=r"store needs torch 2\.3"):
         StoreRendezvous(object(), 0, 2, 1.0)
+
+
+def test_clipping_a_sharded_model(monkeypatch):
+    monkeypatch.setattr(torch, "__version__", "2.5.1")
+    with pytest.raises(pycoll.Error, match=r"clipping by an optimizer needs torch 2\.6"):
+        clip_sharded_([], 1.0, 2.0, False)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """The kernels of "lowrank" on a GPU: the bits that ranks must agree on, and the launches of a step."""
 
+from unittest.mock import patch
+
 import cuda_stand_in
 import numpy as np
 import torch
@@ -11,6 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import pycoll
 from pycoll.training.gradients.auto import auto_codec
+from pycoll.training.gradients.auto.step_timer import StepTimer
 from pycoll.training.gradients.reducer import Reducer
 
 CASES = Cases()
@@ -113,3 +116,23 @@ def the_probe_counts_the_time_of_the_gpu_and_of_its_host():
     link = auto_codec.probe(comm, auto_codec.Workload([20_000] * 3, torch.zeros(1).cuda()), codecs, None, 0)
     assert link.processor["none"] == 0 < link.processor["int8"] <= link.seconds["int8"]
     assert comm.allgather_object(link) == [link] * comm.size
+
+
+class WithoutCumulativeSums(TorchDispatchMode):
+    """Before 2.6, torch has no deterministic one of floats on a GPU."""
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        assert "cumsum" not in function.name()
+        return function(*args, **(kwargs or {}))
+
+
+@case
+def auto_measures_with_what_the_oldest_torch_has():
+    timer, like = StepTimer(), torch.zeros(1).cuda()
+    with patch.object(torch, "Event", None), WithoutCumulativeSums():
+        link = auto_codec.probe(
+            comm, auto_codec.Workload([20_000], like), {"none": None, "int8": pycoll.Int8()}, None, 0
+        )
+        timer.note_bucket(like, 1)()
+        timer.end_step()
+    assert link.processor["int8"] > 0 and len(timer.steps()) == 1

@@ -60,7 +60,9 @@ def calls_of_buckets(net, codec):
     share = 2 * (len(set(NODES)) - 1) / SIZE  # Each rank's share of what an all-reduce has to send between hosts.
     sent = {
         "all_reduce": lambda x: {other: share * x.nbytes},
-        "all_to_all_single": lambda _, x, __, sent, ___: {rank: n * x.itemsize for rank, n in enumerate(sent) if n},
+        "all_to_all_single": lambda _, x, __, sent, group: {
+            dist.get_global_rank(group, rank): n * x.itemsize for rank, n in enumerate(sent) if n
+        },
         "batch_isend_irecv": lambda ops: {op.group_peer: op.tensor.nbytes for op in ops if op.op is dist.isend},
     }
 

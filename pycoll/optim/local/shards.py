@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from ...base.device_arrays import raise_version
+from ...base.torch_versions import CLIPPING, check_torch
 from ...comm import Communicator, init
 from ...errors import InvalidArgument
 
@@ -100,6 +101,7 @@ def move_state_to_own_mesh(optimizer: torch.optim.Optimizer) -> None:
 
 def clip_sharded_(parameters: Sequence[Any], most: float, norm_type: float, error_if_nonfinite: bool) -> torch.Tensor:
     """Clips by the norm over the whole site. Unlike torch's function, it takes plain tensors beside DTensors."""
+    check_torch(CLIPPING)
     by_mesh: dict[object, list[Any]] = {}
     for parameter in parameters:
         by_mesh.setdefault(getattr(parameter, "device_mesh", None), []).append(parameter)

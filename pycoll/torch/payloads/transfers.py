@@ -1,15 +1,18 @@
 """Asynchronous exchanges by a process group of any backend.
 
-NCCL runs them on the stream of its other calls, and a wait makes only the current stream wait.
+NCCL runs them on the stream of the group's other calls, and a wait makes only the current stream wait. Two groups'
+calls may run at once, which is safe as long as all ranks start them in one order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
+
+from ...runtime.torch_internals.subgroups import subgroup
 
 _MOST_CONNECTED = 64  # In a group of at most so many ranks, NCCL may connect all pairs.
 _TAG = 29_000  # Backends that have tags keep these messages apart from the script's.
@@ -36,13 +39,36 @@ def exchange(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts,
     Each message of a batch costs the host about as much as a whole collective. But an all-to-all makes NCCL connect all
     pairs, also those whose parts are empty, which a large group cannot afford.
     """
-    if group.size() <= _MOST_CONNECTED:
-        return all_to_all(out, received, x, sent, group)
+    return (all_to_all if group.size() <= _MOST_CONNECTED else _batch)(out, received, x, sent, group)
+
+
+class Neighbours:
+    """The ranks of a group that are on this rank's host. Construction is collective over the group.
+
+    They cannot use the group's all-to-all: NCCL sends its empty parts too, and so waits for every other host. They get
+    a subgroup, unless the job has ranks outside the group, which would not make one. Then they send messages.
+    """
+
+    def __init__(self, group: Any, ranks: Sequence[int]) -> None:
+        self._group, self._ranks = group, ranks
+        self._subgroup = subgroup(group, ranks) if group.size() == dist.get_world_size() else None
+
+    def exchange(self, out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts) -> None:
+        """An all-to-all, which the current stream waits for. The counts are by the ranks of the whole group."""
+        if self._subgroup is None:
+            finish(_batch(out, received, x, sent, self._group))
+            return
+        received, sent = ({self._ranks.index(rank): n for rank, n in each.items()} for each in (received, sent))
+        finish(all_to_all(out, received, x, sent, self._subgroup))
+
+
+def _batch(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
+    """An all-to-all as a batch of messages, without the empty parts."""
     incoming, outgoing = _parts(out, received), _parts(x, sent)
     if group.rank() in outgoing:
         incoming.pop(group.rank()).copy_(outgoing.pop(group.rank()))
     messages = [
-        dist.P2POp(call, tensor, group=group, tag=_TAG, group_peer=peer)
+        dist.P2POp(call, tensor, dist.get_global_rank(group, peer), group, _TAG)
         for call, tensors in ((dist.irecv, incoming), (dist.isend, outgoing))
         for peer, tensor in tensors.items()
         if tensor.numel()

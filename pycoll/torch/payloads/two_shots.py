@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from functools import cached_property
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ import torch
 from ... import _core
 from .buffers import Buffers
 from .chunks import Chunks
-from .transfers import Steps, all_gather, all_to_all, exchange, finish
+from .transfers import Neighbours, Steps, all_gather, all_to_all, exchange
 
 _NO_RANK = (1 << 32) - 1  # stream of random numbers for sums, which are no rank's
 
@@ -29,8 +30,8 @@ class Encoding(NamedTuple):
 class TwoShots:
     """Each rank owns a chunk of an array, adds up what the others send it, and sends the sum to all.
 
-    Hosts of several ranks add their gradients first, so each byte crosses a link once in each shot. All of it uses the
-    one group, since further groups would take memory, and would shift the names of the script's own.
+    Hosts of several ranks add their gradients first, so each byte crosses a link once in each shot. Only the two shots
+    wait for other hosts.
     """
 
     def __init__(self, group: Any, hosts: Sequence[Hashable], count: int) -> None:
@@ -42,6 +43,10 @@ class TwoShots:
         self._agents = sorted(chunks.agent(self._rank, host) for host in chunks.hosts)
         #: The elements that this rank encodes.
         self.span = chunks.span(self._owners[self._rank])
+
+    @cached_property
+    def _neighbours(self) -> Neighbours:
+        return Neighbours(self._group, self._chunks.neighbours[self._rank])
 
     def average(
         self, encoding: Encoding, x: torch.Tensor, residual: torch.Tensor | None, buffers: Buffers, scratch: Buffers
@@ -88,7 +93,7 @@ class TwoShots:
             yield from exchange(wires[len(result) : held], sent, copies, received, self._group)
             theirs = {agent: sum(map(sizes.__getitem__, self._owners[agent])) for agent in agents[1:]}
             copies = _repeated(wires[:held], len(theirs), scratch, "scratch")
-            finish(exchange(wires[held:], theirs, copies, dict.fromkeys(theirs, held), self._group))
+            self._neighbours.exchange(wires[held:], theirs, copies, dict.fromkeys(theirs, held))
         else:
             yield from all_gather(wires, result, self._group)
         payloads.decode(core, x, self._parts(_offsets(room), 0), wires)
@@ -102,7 +107,7 @@ class TwoShots:
         """`out` becomes the sum of the elements `span` over this host's ranks. Collective."""
         count, neighbours = len(out), len(self._counts)
         terms = scratch.take("scratch", count * neighbours, x.dtype)
-        finish(exchange(terms, dict.fromkeys(self._counts, count), x, self._counts, self._group))
+        self._neighbours.exchange(terms, dict.fromkeys(self._counts, count), x, self._counts)
         payloads.sum_arrays(out, terms.split([count] * neighbours), divisor)
 
 

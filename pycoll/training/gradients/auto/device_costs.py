@@ -23,7 +23,7 @@ def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
     import torch
 
     count = min(count, _MOST_ELEMENTS)
-    x = like.new_ones(count, dtype=torch.float32).cumsum_(0).sin_()
+    x = torch.arange(count, dtype=torch.float32, device=like.device).sin_()
     residual, payloads, parts = torch.zeros_like(x), _core.Payloads(x), [(0, count, 0)]
     wire = x.new_empty(payloads.bytes(codec.core, count), dtype=torch.uint8)
 
@@ -52,7 +52,7 @@ def _least_seconds(call: Callable[[], object], like: Any) -> float:
     for _ in range(_REPEATS):
         if like.is_cuda:
             stream = torch.cuda.current_stream(like.device)
-            begin, end = (torch.Event(like.device, enable_timing=True) for _ in range(2))
+            begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
             begin.record(stream)
             call()
             end.record(stream)

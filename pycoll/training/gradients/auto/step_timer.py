@@ -82,7 +82,7 @@ class StepTimer:
             return time.perf_counter()
         import torch
 
-        event = torch.Event(self._device, enable_timing=True)
+        event = torch.cuda.Event(enable_timing=True)
         event.record(torch.cuda.current_stream(self._device))
         return event
 
