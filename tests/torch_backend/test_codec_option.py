@@ -22,6 +22,7 @@ from torch import nn  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook  # noqa: E402
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
+from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter  # noqa: E402
 from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
@@ -251,9 +252,48 @@ def other_collectives(rank):
         dist.all_reduce(torch.randn(10_000))
 
 
+def never_synchronized(rank):
+    ddp, fsdp = DistributedDataParallel(nn.Linear(WIDTH, 4)), sharded(nn.Linear(WIDTH, 4), 2)
+    fsdp.set_requires_gradient_sync(False)
+    with ddp.no_sync():
+        train(ddp, 4), train(fsdp, 4)
+
+
+def one_of_several(rank):
+    """The first two optimizers leave nothing out: one has a vector beside its model, the other steps copies."""
+    model, scale = DistributedDataParallel(nn.Linear(WIDTH, 8)), nn.Parameter(torch.ones(8))
+    model.module.register_forward_hook(lambda _, x, y: y * scale)
+    train(model, 4, torch.optim.SGD([*model.parameters(), scale], 0.0))
+    copies = [each.detach().double() for each in model.parameters()]
+    for each in copies:
+        each.grad = torch.ones_like(each)
+    model = DistributedDataParallel(nn.Linear(WIDTH, 8))
+    train(model, 4, mock.Mock(step=torch.optim.SGD(copies, 0.0).step))
+    for outputs in 4, 16:
+        train(nn.Sequential(model, nn.Linear(8, WIDTH), nn.Linear(WIDTH, outputs)), 4)
+
+
+def only_vectors(rank):
+    for wrap in DistributedDataParallel, lambda net: sharded(net, 2, 1):
+        net = nn.Linear(WIDTH, 4)
+        net.weight.requires_grad_(False)
+        train(wrap(net), 4)
+
+
+def replaced_later(rank):
+    train(model := sharded(nn.Linear(WIDTH, 4), 2), 1)
+    model.set_custom_reduce_scatter(DefaultReduceScatter())
+    train(model, 3)
+    model.to(torch.float64)  # It swaps tensors, which a weak reference to a parameter would prevent.
+
+
 @pytest.mark.parametrize(
     ("script", "lines"),
     [
+        (never_synchronized, ["compressed nothing"]),
+        (one_of_several, ["compresses its gradients", f"gradients of {9 * WIDTH + 4 * (WIDTH + 1):,} weights"]),
+        (only_vectors, [f"{kind} leaves its gradients uncompressed" for kind in ("Parallel", "FSDP2")]),
+        (replaced_later, ["compresses its gradients", "gathers its weights", "has replaced its collectives"]),
         (by_hand, ["compressed nothing, since no model has trained under DistributedDataParallel"]),
         (zero_redundancy, ["compresses its gradients", "ShardedOptimizer"]),
         (other_collectives, ["compresses its gradients", "travel uncompressed"]),
@@ -321,6 +361,8 @@ def test_a_part_of_the_ranks_compresses_unless_others_train_copies(wrapper, has_
         else:
             model = fully_shard(net, mesh=mesh["replicate", "shard"])
         with contextlib.redirect_stderr(io.StringIO()) as text:
+            if wrapper == "hsdp":  # A pipeline infers its shapes by such a pass, which gives the weights no gradient.
+                torch.autograd.grad(model(x := torch.ones(WIDTH, requires_grad=True)).sum(), x)
             for _ in range(20 if has_copies else 2):
                 model.zero_grad()
                 backward(model, batches[rank])

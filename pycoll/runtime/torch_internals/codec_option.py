@@ -6,6 +6,7 @@ import atexit
 import os
 import sys
 import weakref
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -15,10 +16,13 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from .dynamo import not_compiled
 
-_STEPS = 3  # After so many steps of optimizers, training has begun.
+#: What is said of a model in which a named codec finds nothing to compress.
+NO_MATRIX = "leaves its gradients uncompressed while it trains no matrix of 16- or 32-bit floats of at least 4 KiB"
+_STEPS = 3  # After so many steps of an optimizer, its training has begun.
+_FEW_ELEMENTS = 1024  # The option would not compress fewer, such as a learned temperature beside the model.
 _said: set[str] = set()
-#: The optimizers of the script's first steps, by which "auto" knows what a codec costs.
-stepped_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
+#: The steps of each optimizer that has made one. By these optimizers "auto" knows what a codec costs.
+stepped_optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
 class Option(NamedTuple):
@@ -26,26 +30,31 @@ class Option(NamedTuple):
 
     codec: str
 
-    def say(self, sentence: str) -> None:
-        """Once in a process."""
-        self._say(sentence, sentence)
+    def say(self, sentence: str, topic: str = "") -> None:
+        """Writes the line, unless this process has written it, or another on that topic."""
+        if (topic or sentence) not in _said:
+            _said.add(topic or sentence)
+            sys.stderr.write(f"pycoll: PYCOLL_CODEC is {self.codec}: {sentence}\n")
+
+    def say_of_model(self, kind: str, groups: Sequence[Any], sentence: str) -> None:
+        """On the first rank of the model's process groups. The job's first rank speaks for models of a single rank."""
+        if not any(group.rank() for group in [each for each in groups if each.size() > 1] or [dist.group.WORLD]):
+            self.say(f"{kind} {sentence}")
 
     def say_of_dense_bytes(self, rank: int, sentence: str) -> None:
         """On rank 0, unless another line has said why most bytes travel uncompressed."""
         if rank == 0:
-            self._say("dense bytes", sentence)
-
-    def _say(self, topic: str, sentence: str) -> None:
-        if topic not in _said:
-            _said.add(topic)
-            sys.stderr.write(f"pycoll: PYCOLL_CODEC is {self.codec}: {sentence}\n")
+            self.say(sentence, "dense bytes")
 
 
 class UseWatch:
-    """Says if the script trains in a way that the option does not reach: after its first steps, or else at its exit."""
+    """Says if rank 0 trains parameters that the option does not reach: after an optimizer's first steps, or at exit."""
 
     def __init__(self, option: Option) -> None:
-        self._option, self._steps, self._is_settled = option, 0, False
+        self._option, self._has_model = option, False
+        # Each model's parameters by id(), since a weak reference would make Module.to() fail. They map to the number
+        # of their trained elements, or to 0 once an optimizer has stepped them.
+        self._models: weakref.WeakKeyDictionary[Any, dict[int, int]] = weakref.WeakKeyDictionary()
         self._first: int | None = None  # It is the id of this process, if that has been rank 0 of a process group.
         update = c10d._update_default_pg
 
@@ -55,24 +64,21 @@ class UseWatch:
                 self._first = os.getpid()
 
         c10d._update_default_pg = note_group  # type: ignore[assignment]
-        self._hook = register_optimizer_step_post_hook(self._after_step)
-        atexit.register(lambda: self._report() if self._first == os.getpid() else None)
+        register_optimizer_step_post_hook(self._after_step)
+        atexit.register(lambda: self._report(0) if self._first == os.getpid() else None)
 
-    def note_model(self) -> None:
-        """Called in each pass of a model that the option reaches, and that gets lines of its own."""
-        self._is_settled = True
-        if self._steps >= _STEPS:
-            self._hook.remove()
+    def note_model(self, model: Any, parameters: Iterable[torch.Tensor]) -> None:
+        """Takes a model that gets lines of its own, with the parameters whose gradients it averages."""
+        if model not in self._models:
+            self._has_model = True
+            self._models[model] = {id(each): each.numel() * each.requires_grad for each in parameters}
 
     @not_compiled
     def _after_step(self, optimizer: Any, *_: Any) -> None:
         if torch.compiler.is_dynamo_compiling():
             return
-        stepped_optimizers.add(optimizer)
-        if self._steps >= _STEPS:
-            return
-        self._steps += 1
-        if dist.get_rank() != 0 if dist.is_initialized() else os.environ.get("RANK") != "0":
+        stepped_optimizers[optimizer] = steps = stepped_optimizers.get(optimizer, 0) + 1
+        if steps > _STEPS or (dist.get_rank() != 0 if dist.is_initialized() else os.environ.get("RANK") != "0"):
             return
         if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
             self._option.say_of_dense_bytes(
@@ -80,15 +86,30 @@ class UseWatch:
                 "ZeroRedundancyOptimizer broadcasts all weights uncompressed in every step; to compress them, replace "
                 'it and DDP with pycoll.ShardedOptimizer(codec="auto", weight_codec="int8")',
             )
-        if self._steps == _STEPS:
-            self._report()
+        others = self._count_others(optimizer)
+        if steps == _STEPS:
+            self._report(others)
 
-    def _report(self) -> None:
-        if self._is_settled:
+    def _count_others(self, optimizer: Any) -> int:
+        """Marks its parameters as stepped, and returns how many elements have gradients from no noted model."""
+        own = {id(each): each for group in optimizer.param_groups for each in group["params"]}
+        models = list(self._models.values())
+        for counts in models:
+            counts.update(dict.fromkeys(counts.keys() & own.keys(), 0))
+        others = [own[key] for key in set(own).difference(*models) if own[key].grad is not None]
+        # If no optimizer has a model's parameters, this one may step their copies, as in mixed precision by hand.
+        return sum(each.numel() for each in others) - sum(sum(counts.values()) for counts in models)
+
+    def _report(self, others: int) -> None:
+        if not self._has_model:
+            result = "has compressed nothing, since no model has trained"
+        elif others >= _FEW_ELEMENTS:
+            result = f"leaves the gradients of {others:,} weights uncompressed, since they have not trained"
+        else:
             return
-        self._is_settled = True
         self._option.say(
-            "the option has compressed nothing, since no model has trained under DistributedDataParallel or FSDP2, "
+            f"the option {result} under DistributedDataParallel or FSDP2 with gradient synchronization, "
             "and pycoll cannot find the gradients of DeepSpeed, FSDP1 or averaging by hand; "
-            f'use DistributedDataParallel or FSDP2, or pycoll.DistributedOptimizer(codec="{self._option.codec}")'
+            f'use DistributedDataParallel or FSDP2, or pycoll.DistributedOptimizer(codec="{self._option.codec}")',
+            "out of reach",
         )

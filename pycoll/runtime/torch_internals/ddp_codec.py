@@ -25,11 +25,14 @@ _KEEP_BUCKETS = ("bucket_cap_mb_list", "mixed_precision", "delay_all_reduce_name
 class _Route:
     """DDP takes one hook for good. This one passes buckets on, so that a script can still register its own later."""
 
-    def __init__(self, hook: Any) -> None:
+    def __init__(self, hook: Any, model: Any, watch: UseWatch) -> None:
         self.hook = hook  # It takes a bucket, and returns a future.
+        self.model, self.watch = weakref.ref(model), watch
 
 
 def _pass_on(route: _Route, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    if (model := route.model()) is not None:  # Only a bucket shows that DDP averages: a script may stay in no_sync().
+        route.watch.note_model(model, model._module_parameters)
     return route.hook(bucket)
 
 
@@ -48,12 +51,12 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     resized: weakref.WeakKeyDictionary[Any, tuple[dict[str, Any], torch.nn.Module]] = weakref.WeakKeyDictionary()
 
     def stays(model: Any, obstacle: str) -> None:
-        if dist.get_rank(model.process_group) == 0:
-            option.say(f"DistributedDataParallel stays as it is, since {obstacle}")
+        watch.note_model(model, model._module_parameters)
+        option.say_of_model("DistributedDataParallel", [model.process_group], f"stays as it is, since {obstacle}")
 
     def route_of(model: Any) -> _Route | None:
         if not (obstacle := _obstacle(model) or load().known_obstacle(model.process_group)):
-            route = _Route(load().DefaultHook(model.process_group, option, carriers))
+            route = _Route(load().DefaultHook(model.process_group, option, carriers), model, watch)
             with suppress(RuntimeError):  # Frameworks also register hooks in the reducer directly.
                 register_in_reducer(model.reducer, route, _pass_on)
                 return route
@@ -61,7 +64,6 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         return None
 
     def add_route(model: Any) -> None:
-        watch.note_model()
         if model not in routes:
             routes[model] = route_of(model)
         elif (route := routes[model]) and route.hook.plain.group is not model.process_group:

@@ -23,45 +23,56 @@ _MODULE = "torch.distributed.fsdp._fully_shard._fsdp_state"
 def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
     """To be called once. load: returns the module pycoll.torch.fsdp.default_fsdp.
 
-    A model is set up in a backward pass in which all its ranks meet, since one replica may run other passes by itself.
+    A model is set up in a pass in which all its ranks meet, since one replica may run other passes by itself. A
+    pipeline's schedule runs every backward pass without synchronization, and then calls post_backward() to reduce.
     """
-    insert, done = _composable_state._insert_module_state, weakref.WeakSet[Any]()
+    insert = _composable_state._insert_module_state
     connections: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
+    # The roots whose last pass has not met all ranks, by the id() of the context that they share with their groups.
+    deferred: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
-    def set_up(states: list[Any]) -> bool:
-        """Returns whether nothing is left to do for this root and the modules below it."""
-        groups, root = [group for state in states for group in param_groups_of(state)], states[0]
+    def begin_pass(root: Any) -> None:
+        groups = [group for state in root._state_ctx.all_states for group in param_groups_of(state)]
         if not any(map(_meets_all_ranks, groups)):
-            return not groups
+            deferred[id(root._comm_ctx)] = root
+            return
+        deferred.pop(id(root._comm_ctx), None)
         if not hasattr(root, "_pycoll_setup"):
+            watch.note_model(root, (each.sharded_param for group in groups for each in group.fsdp_params))
             model = root._modules[0] if len(root._modules) == 1 else torch.nn.ModuleList(root._modules)
             root._pycoll_setup = load().Setup(model, option, connections)
-        return bool(root._pycoll_setup.begin_pass())
+        root._pycoll_setup.begin_pass()
 
     @once
-    def patch(kind: Any) -> None:
-        if (plain := getattr(kind, "_pre_backward", None)) is None:
+    def patch(module: Any) -> None:
+        try:
+            plain_pre, plain_post = module.FSDPState._pre_backward, module.FSDPParamGroup.post_backward
+        except AttributeError:
             return warn_unsupported("detect FSDP2's backward pass", "PYCOLL_CODEC does not compress its gradients")
 
-        @functools.wraps(plain)
+        @functools.wraps(plain_pre)
         def pre_backward(self: Any, *given: Any) -> Any:
-            watch.note_model()
-            context = self._state_ctx
-            # The first module of a pass queues that callback.
-            if context not in done and not context.post_backward_final_callback_queued and set_up(context.all_states):
-                done.add(context)
-            return plain(self, *given)
+            if not self._state_ctx.post_backward_final_callback_queued:  # The first module of a pass queues it.
+                begin_pass(self._state_ctx.all_states[0])
+            return plain_pre(self, *given)
 
-        kind._pre_backward = not_traced(pre_backward)
+        @functools.wraps(plain_post)
+        def post_backward(self: Any, *given: Any) -> Any:
+            if _meets_all_ranks(self) and (root := deferred.get(id(self.comm_ctx))):
+                begin_pass(root)
+            return plain_post(self, *given)
+
+        module.FSDPState._pre_backward = not_traced(pre_backward)
+        module.FSDPParamGroup.post_backward = not_traced(post_backward)
         return None
 
     def insert_and_patch(module: Any, state: Any) -> None:
         if _MODULE in sys.modules:
-            patch(sys.modules[_MODULE].FSDPState)
+            patch(sys.modules[_MODULE])
         insert(module, state)
 
     if _MODULE in sys.modules:
-        patch(sys.modules[_MODULE].FSDPState)
+        patch(sys.modules[_MODULE])
     else:
         _composable_state._insert_module_state = insert_and_patch
 

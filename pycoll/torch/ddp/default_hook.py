@@ -18,7 +18,7 @@ from ...codec import parse
 from ...comm import Communicator
 from ...errors import InvalidArgument
 from ...runtime.environment.link_speed import LinkSpeed
-from ...runtime.torch_internals.codec_option import Option, stepped_optimizers
+from ...runtime.torch_internals.codec_option import NO_MATRIX, Option, stepped_optimizers
 from ...training.gradients.auto.link_probe import latency_of
 from ...training.gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, least_bytes
 from ...training.state.equal_tensors import EqualTensors, Send
@@ -38,6 +38,7 @@ _NEAR_SECONDS = 0.008  # An empty all-reduce on such a link takes less.
 # A link is fast if it averages the sample within the first time. After the second, no further try is needed.
 _SAMPLE_ELEMENTS, _FAST_SECONDS, _SURELY_SLOW_SECONDS = 1 << 16, 7e-4, 0.01
 _COUNTED_PASSES = (5, 9)  # The bytes between these compressed passes are compared with those that the script sends.
+_KIND = "DistributedDataParallel"
 _ONE_HOST = "all ranks are on one host"
 
 _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDictionary()
@@ -49,7 +50,7 @@ class _ImposedState(HookState):
     _is_imposed = True
 
     def __init__(self, option: Option, plain: PlainMean, device: torch.device, carrier: Carrier | None) -> None:
-        self._plain, self._device, self._shared = plain, device, carrier
+        self._option, self._plain, self._device, self._shared = option, plain, device, carrier
         super().__init__(option.codec, process_group=plain.group, timeout=timeout_of(plain.group))
 
     def _connect(self, group: Any) -> Carrier:
@@ -60,6 +61,13 @@ class _ImposedState(HookState):
         averaging.start_dense = self._plain.start
         return averaging
 
+    def _check_model(self, parameters: list[torch.Tensor]) -> None:
+        """The option's line takes the place of warnings about arguments that the script has not given."""
+        self._attach(parameters)
+        if not self._reducer.auto:
+            result = "compresses its gradients" if any(map(self._reducer.takes, parameters)) else NO_MATRIX
+            self._option.say_of_model(_KIND, [self._group], result)
+
 
 class DefaultHook:
     """It starts with the first bucket, since that is collective, and a single rank may run a forward pass.
@@ -69,14 +77,14 @@ class DefaultHook:
 
     def __init__(self, group: Any, option: Option, carriers: MutableMapping[Any, Carrier] | None = None) -> None:
         self._group, self._option, self._made_at = group, option, time.perf_counter()
-        self._say = functools.partial(_say, group, option)
+        self._say = functools.partial(option.say_of_model, _KIND, [group])
         self._carriers = {} if carriers is None else carriers
         self.plain = PlainMean(group)
         self._state: HookState | None = None
         self._search = copies.CopySearch([group], self._say) if copies.may_have_copies(group.size()) else None
         self._searched: set[torch.Tensor] = set()  # A pass is over when one of these parameters comes again.
         self._stays_plain = False
-        self._passes, self._sent, self._is_new = 0, np.zeros(2), True
+        self._passes, self._sent = 0, np.zeros(2)
 
     def __call__(self, bucket: Any) -> Any:
         if self._state is None and not self._stays_plain:
@@ -85,11 +93,7 @@ class DefaultHook:
             return self._start_plain(bucket)
         if self._passes < _COUNTED_PASSES[-1] and bucket.index() == 0:
             self._count_bytes(self._state)
-        future = self.plain.rescaled(self._state._start, bucket)
-        if self._is_new and not self._state._reducer.auto:  # The first bucket has shown that it can.
-            self._say("compresses its gradients")
-        self._is_new = False
-        return future
+        return self.plain.rescaled(self._state._start, bucket)
 
     def _set_up(self, bucket: Any) -> None:
         """Makes the state, or finds an obstacle, unless the search for copies needs this pass. Collective."""
@@ -143,11 +147,6 @@ class DefaultHook:
                 f"{others / (others + gradients):.0%} of a step's bytes are not DDP's gradients, and travel "
                 f"uncompressed; pass {argument}=False if they are buffers, or call collectives less often",
             )
-
-
-def _say(group: Any, option: Option, result: str) -> None:
-    if group.rank() == 0:
-        option.say(f"DistributedDataParallel {result}")
 
 
 def known_obstacle(group: Any) -> str:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterable, MutableMapping
+from collections.abc import Callable, Iterable, MutableMapping
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
+from ...codec.parse import named
 from ...errors import DeviceError
-from ...runtime.torch_internals.codec_option import Option, stepped_optimizers
+from ...runtime.torch_internals.codec_option import NO_MATRIX, Option, stepped_optimizers
 from ...runtime.torch_internals.ddp import remove_hooks
 from ...training.gradients.argument import without_residual
 from ...training.gradients.compression import Compression
@@ -25,6 +26,7 @@ from .state import FSDPState, groups_of, process_groups_of
 
 Shared = MutableMapping[Any, Connections]  # These are the connections of the script's models, by their meshes.
 _Default: Any = getattr(_fsdp_collectives, "DefaultReduceScatter", object)  # It is new in torch 2.9.
+_REPLACED = "stays as it is, since the script has replaced its collectives"
 
 
 class _Replaceable(_Default):
@@ -65,37 +67,45 @@ class Setup:
         self._groups = [group for _, group in groups_of(model)]
         self._search: copies.CopySearch | None = None
         self._handles: list[Any] = []
+        self._say = _speaker(option, _meshes_of(self._groups))
+        self._scattering: list[Any] | None = None  # Once it is set up, these groups have got pycoll's reduce-scatter.
 
-    def begin_pass(self) -> bool:
-        """Returns whether it is done. Collective over the model's meshes."""
+    def begin_pass(self) -> None:
+        """Collective over the model's meshes, until the model is set up."""
+        if self._scattering is None:
+            self._set_up()
+        elif not all(map(_is_compressed, self._scattering)):
+            self._say(_REPLACED)
+
+    def _set_up(self) -> None:
         meshes, device = _meshes_of(self._groups), self._groups[0].device
         ranks = max(math.prod(group.size() for group in _dimensions([mesh])) for mesh in meshes)
         if self._search is None and copies.may_have_copies(ranks):
-            self._search = copies.CopySearch(_dimensions(meshes), functools.partial(_say, self._option, meshes))
+            self._search = copies.CopySearch(_dimensions(meshes), self._say)
             for group in _dimensions(meshes):
                 spans_hosts(group, device)  # It names a rank that lacks the option.
         remove_hooks(self._handles)
         if (search := self._search) and is_capturing(device):
-            return False
+            return
         if not (search and search.begin_pass(device)):
             compress(self._model, self._option, self._shared)
-            return True
+            self._scattering = list(filter(_is_compressed, self._groups))
+            return
         self._handles = [
             each.sharded_param.register_post_accumulate_grad_hook(lambda p: search.publish(p, p.grad))
             for group in (self._groups if search.is_comparing else ())
             for each in group.fsdp_params
             if each.sharded_param.requires_grad
         ]
-        return False
 
 
 def compress(model: torch.nn.Module, option: Option, shared: Shared | None = None) -> None:
     """Collective over the model's meshes."""
     groups, shared = [group for _, group in groups_of(model)], {} if shared is None else shared
     meshes, device = _meshes_of(groups), groups[0].device
-    say, dimensions = functools.partial(_say, option, meshes), _dimensions(meshes)
+    say, dimensions = _speaker(option, meshes), _dimensions(meshes)
     if any(hasattr(each, "_pycoll_state") or _has_own_reduce_scatter(each) for each in groups):
-        return say("stays as it is, since the script has replaced its collectives")
+        return say(_REPLACED)
     spans = [[group is not None and spans_hosts(group, device) for group in mesh] for mesh in meshes]
     connections = shared.get(key := (*meshes, device.type))
     # Ranks collect a dead model, and with it its connections, at different times.
@@ -115,10 +125,11 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
         auto.optimizers = stepped_optimizers
         auto.add_model()
     if option.codec != "auto":
-        say(
-            "compresses its gradients between hosts"
-            + (f", those of shards with {compression.codec!r}" if compression else "")
-        )
+        parameters = [each.sharded_param for group in groups for each in group.fsdp_params]
+        takes = Compression(named(option.codec)).takes
+        of_shards = f", those of shards with {compression.codec!r}" if compression else ""
+        has_matrix = any(parameter.requires_grad and takes(parameter) for parameter in parameters)
+        say(f"compresses its gradients between hosts{of_shards}" if has_matrix else NO_MATRIX)
     if shards:
         say(
             "gathers its weights between hosts uncompressed, and they are most of the bytes; shard only within hosts "
@@ -127,10 +138,8 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
     return None
 
 
-def _say(option: Option, meshes: list[tuple[Any, ...]], sentence: str) -> None:
-    """The model's first rank speaks, which need not be the job's."""
-    if not any(group.rank() for group in _dimensions(meshes) or [dist.group.WORLD]):
-        option.say(f"FSDP2 {sentence}")
+def _speaker(option: Option, meshes: list[tuple[Any, ...]]) -> Callable[[str], None]:
+    return functools.partial(option.say_of_model, "FSDP2", _dimensions(meshes))
 
 
 def _meshes_of(groups: list[Any]) -> list[tuple[Any, ...]]:
@@ -141,6 +150,10 @@ def _meshes_of(groups: list[Any]) -> list[tuple[Any, ...]]:
 def _dimensions(meshes: list[tuple[Any, ...]]) -> list[Any]:
     """What passes over these process groups in turn reaches all ranks of the model."""
     return [group for mesh in meshes for group in mesh if group is not None and group.size() > 1]
+
+
+def _is_compressed(group: Any) -> bool:
+    return isinstance(group._reduce_scatter_comm, _Replaceable)
 
 
 def _has_own_reduce_scatter(group: Any) -> bool:

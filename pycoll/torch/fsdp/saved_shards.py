@@ -1,4 +1,4 @@
-"""Loads the residuals of HSDP's all-reduce, which have the shapes of shards, on the same mesh or on another."""
+"""Finds the saved residuals that are of this rank's model and shards, on the same mesh or on another."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ...training.state.checkpoint import entries_of, warn_of_loss
+from ...training.state.checkpoint import check_rank, entries_of, warn_of_loss
 from ...training.state.parameter_names import match_names
 
 
@@ -15,6 +15,30 @@ def shard_of(parameter: Any) -> list[int]:
     """Of an FSDPParam: the sharded dimension, the index of this rank's shard, and the number of shards."""
     mesh = parameter.mesh_info
     return [parameter.fsdp_placement.dim, getattr(mesh, "shard_mesh_rank", 0), getattr(mesh, "shard_mesh_size", 1)]
+
+
+def of_own_model(states: list[dict[str, Any]], members: set[int], rank: int, ranks: int) -> list[dict[str, Any]]:
+    """The states that ranks of this model have saved. Another stage of a pipeline may have the same names.
+
+    members: the model's ranks. A rank inherits from those that equal it modulo `ranks`, so after a change of that
+    number they are of its model only if the models' ranks alternate.
+    """
+    if len(members) in (0, ranks):
+        return states
+    models = ranks // len(members)
+    alternates = members == set(range(rank % models, ranks, models))
+
+    def is_own(state: dict[str, Any]) -> bool:
+        check_rank(entries_of(state, rank).versioned())
+        is_comparable = state["ranks"] == ranks or (alternates and state["ranks"] % models == 0)
+        return is_comparable and state["rank"] % ranks in members
+
+    if own := list(filter(is_own, states)):
+        return own
+    if any(state.get("residuals") or state.get("shard_residuals") for state in states):
+        cause = "the ranks that saved them may have trained another part of the model, such as another stage"
+        warn_of_loss("compress_fsdp", rank, f"drops the saved residuals, since {cause}")
+    return [states[0] | {"residuals": {}, "shard_residuals": {}}]
 
 
 def with_own_shards(

@@ -40,7 +40,7 @@ from .collectives import AllGather, Passes, ReduceScatter
 from .connections import Connections
 from .replicas import AllReduce, replicas_of, set_all_reduce
 from .residuals import Residuals
-from .saved_shards import shard_of, with_own_shards
+from .saved_shards import of_own_model, shard_of, with_own_shards
 
 _WHO, _SAME = "compress_fsdp", "same"
 
@@ -158,7 +158,9 @@ class FSDPState(ModelFeedback):
         whole = {name for group in self._groups for name in group.residuals.names_with_feedback()}
         sharded = {name for group in self._groups for name in group.shard_residuals.names_with_feedback()}
         kept = {name: torch.empty(named[name]._orig_size, device="meta") for name in whole}
-        saved = read_residuals(rank, ranks, kept, [lift_fsdp(state) for state in states_of(states)], named, _WHO)
+        members = {each for group in self._groups for each in group.fsdp.mesh_info.mesh.mesh.flatten().tolist()}
+        own = of_own_model([lift_fsdp(state) for state in states_of(states)], members, rank, ranks)
+        saved = read_residuals(rank, ranks, kept, own, named, _WHO)
         if not any(state["residuals"] for state in saved):  # Otherwise missing ranks have been reported.
             check_residuals(_WHO, rank, ranks, [each | {"residuals": each.get("shard_residuals")} for each in saved])
         first = entries_of(saved[0], rank)

@@ -42,7 +42,7 @@ class CopySearch:
         self._store = dist.PrefixStore("pycoll.copies", c10d._get_default_store())
         self._candidates: dict[torch.Tensor, list[str]] = {}  # These may have copies, and have published these keys.
         self._passes = self._matches = self._next_comparison = 0
-        self._has_overflowed = False
+        self._has_gradients = self._has_overflowed = False  # These are of the pass that is being compared.
         #: Whether the gradients of this pass are to be published.
         self.is_comparing = False
 
@@ -59,6 +59,7 @@ class CopySearch:
 
     def publish(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         """Takes a parameter's averaged gradient."""
+        self._has_gradients = True
         if not (self._is_first and self.is_comparing) or (self._matches and parameter not in self._candidates):
             return
         if not (flat := _local(gradient).flatten()).isfinite().all():
@@ -76,10 +77,12 @@ class CopySearch:
         publishers = self._store.multi_get(keys) if keys else []
         shared = {key for key, ranks in zip(keys, publishers, strict=True) if len(set(ranks.split())) > 1}
         self._candidates = {parameter: [] for parameter, own in self._candidates.items() if shared.issuperset(own)}
-        facts, self._has_overflowed = [bool(self._candidates), self._has_overflowed], False
-        has_copies, has_overflowed = on_any_rank(facts, self._groups, device)
+        facts = [bool(self._candidates), self._has_gradients, self._has_overflowed]
+        self._has_gradients = self._has_overflowed = False
+        has_copies, has_gradients, has_overflowed = on_any_rank(facts, self._groups, device)
         if not has_copies:
-            return has_overflowed and not self._matches  # The first passes under a GradScaler show nothing.
+            # The first passes under a GradScaler show nothing, nor does that in which a pipeline infers its shapes.
+            return (has_overflowed or not has_gradients) and not self._matches
         self._matches, self._next_comparison = self._matches + 1, int(self._passes * _INTERVAL_GROWTH)
         if self._matches == 2:  # Most independent models differ after their first step.
             self._say(_HAS_COPIES)
