@@ -19,7 +19,7 @@ from pycoll import _core
 from pycoll.codec import factored_bucket, low_rank, most_bytes
 from pycoll.codec.feedback import Feedback
 from pycoll.torch.ddp.compression_hook import HookState
-from pycoll.torch.payloads import group_mean
+from pycoll.torch.payloads import slices
 
 #: The kernels that each method of _core.LowRank launches for 32 matrices. tests/workers/device_low_rank.py checks it.
 LOW_RANK_KERNELS = {"add_gradients": 3, "scale_short": 1, "orthonormalize": 5, "round_long": 1, "make_guesses": 2}
@@ -172,7 +172,7 @@ def two_machines(gpus: int) -> Iterator[None]:
             (dist, "all_gather_object", gather_hosts),
             (Feedback, "__init__", make_feedback),
             (HookState, "_travels_by", lambda self, group: True),
-            (group_mean, "_core", SimpleNamespace(Payloads=_Payloads)),
+            (slices, "_core", SimpleNamespace(Payloads=_Payloads)),
             (factored_bucket, "_core", SimpleNamespace(LowRank=_LowRank)),
             (low_rank, "check_storage", lambda *_: None),
             (low_rank, "plain_arithmetic", lambda like: torch.autocast("cpu", enabled=False)),

@@ -21,7 +21,6 @@ import pycoll.torch
 from pycoll.optim.buckets import plan
 from pycoll.optim.buckets.compressed import CompressedBucket
 from pycoll.training.gradients.compression import Compression
-from pycoll.training.gradients.overlap import BucketOverlap
 from pycoll.training.gradients.reducer import Reducer
 
 from .gpu_counts import Communicator, Operations, counts, two_machines
@@ -89,15 +88,15 @@ def hook_step(codec: str, parameters: list[torch.Tensor]) -> Callable[[], object
 
 def wrapper_step(codec: str, parameters: list[torch.Tensor]) -> Callable[[], object]:
     how, comm = Compression(codec), Communicator()
-    reducer, overlap = Reducer(how), BucketOverlap(how, continues=False)
+    reducer = Reducer(how, comm)  # type: ignore[arg-type]
     named = [(str(i), parameter) for i, parameter in enumerate(parameters) if how.takes(parameter)]
-    buckets = [CompressedBucket(comm, members, reducer, overlap) for members in plan(named, BUCKET_BYTES)]  # type: ignore[arg-type]
-    overlap.open(comm, parameters[0])  # type: ignore[arg-type]
+    buckets = [CompressedBucket(comm, members, reducer) for members in plan(named, BUCKET_BYTES)]  # type: ignore[arg-type]
+    reducer.overlap.open(comm, parameters[0])  # type: ignore[arg-type]
 
     def step() -> None:
         for bucket in buckets:
             bucket.waiting = 0
-            bucket.launch()
+            bucket.launch(reducer)
         for bucket in buckets:
             bucket.finish()
 

@@ -1,4 +1,4 @@
-// The steps of a compressed all-reduce whose payloads another library carries. See pycoll/torch/payloads/group_mean.py.
+// The steps of a compressed all-reduce whose payloads another library carries. See pycoll/torch/payloads/two_shots.py.
 #include <pybind11/stl.h>
 
 #include "bind/bind.h"

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ..errors import InvalidArgument
+from .channel import Channel
 
 
 @cache
@@ -28,7 +29,7 @@ def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, i
     return codec
 
 
-def encoders_of(comm: Any, *, intra_node: bool = False) -> int:
+def encoders_of(comm: Channel, *, intra_node: bool = False) -> int:
     """How many terms of a compressed sum are encoded. Between hosts, each host's ranks add theirs first."""
     hosts = len(set(comm._node_of)) if comm.size > 2 and not intra_node else 1
     return hosts if hosts > 1 else int(comm.size)

@@ -8,6 +8,7 @@ from typing import Any
 from ..errors import InvalidArgument
 from ..runtime.environment.link_speed import LinkSpeed
 from ..runtime.environment.patience import Patience, limits_of, patience_of
+from .channel import Channel
 from .communicator import Communicator
 from .factored import options_for
 
@@ -15,12 +16,12 @@ from .factored import options_for
 abort, call = Communicator._abort, Communicator._call
 
 
-def start_factored_mean(comm: Communicator, matrices: list[Any], *, codec: Any, feedback: Any, **given: Any) -> Any:
+def start_factored_mean(comm: Channel, matrices: list[Any], *, codec: Any, feedback: Any, **given: Any) -> Any:
     """Starts to average in place with a codec that needs matrices, and returns without waiting.
 
     The result's wait() starts another allreduce, so all ranks must call it at the same place among their collectives.
     """
-    if not isinstance(comm, Communicator):  # A ContinuingCommunicator has a thread for it.
+    if not isinstance(comm, Communicator):  # A ContinuingCommunicator has a thread for it, and a GPU a stream.
         return comm.allreduce(matrices, op="avg", wait=False, codec=codec, feedback=feedback, **given)
     try:
         return codec.allreduce(comm, matrices, matrices, feedback, False, **options_for(comm, codec, op="avg", **given))
@@ -29,7 +30,7 @@ def start_factored_mean(comm: Communicator, matrices: list[Any], *, codec: Any, 
         raise
 
 
-def await_devices(comm: Communicator) -> None:
+def await_devices(comm: Channel) -> None:
     """Waits until the collectives that are enqueued on CUDA devices are done. Raises unless their results are right."""
     comm._await_devices()
 
@@ -59,7 +60,7 @@ def site_of(comm: Communicator) -> list[int]:
     return comm._roster.site_of()
 
 
-def link_speed(comm: Communicator) -> LinkSpeed | None:
+def link_speed(comm: Channel) -> LinkSpeed | None:
     """What its choice of algorithms goes by; None if no link divides the job."""
     comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
     return comm._roster.speed if isinstance(comm, Communicator) else None

@@ -14,10 +14,11 @@ from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..training.gradients.argument import drop_auto_in_shared_memory, optimizer_codec
 from ..training.gradients.auto.auto_codec import AutoCodec
+from ..training.gradients.auto.contents import Contents
 from ..training.gradients.auto.link_probe import Workload
+from ..training.gradients.bucket import Bucket
 from ..training.gradients.compression import Compression
 from ..training.gradients.fragments import senders_of
-from ..training.gradients.mean import CompressedMean
 from ..training.gradients.reducer import Reducer
 from ..training.gradients.store import FeedbackStore
 from .error_reset import ErrorReset
@@ -62,7 +63,7 @@ class GradientMean:
 
     def connect(self, comm: Communicator) -> None:
         self._comm, self.reset = comm, ErrorReset(comm)
-        self.reducer = Reducer(drop_auto_in_shared_memory(self.how, comm), is_numpy=True, can_roll_back=False)
+        self.reducer = Reducer(drop_auto_in_shared_memory(self.how, comm), comm, is_numpy=True, can_roll_back=False)
 
     @property
     def how(self) -> Compression | None:
@@ -88,9 +89,10 @@ class GradientMean:
     def average(self, gradients: Arrays, means: Arrays, scale: float, *, is_update: bool) -> None:
         """Writes `means`. Until an update, they are zeros, and the gradients accumulate here and not in Keras."""
         self.is_common = False
-        if (change := self.reducer.follow_scale(scale)) != 1:
+        if (change := scale / (self.store.scale or 1.0)) != 1:
             for array in self.accumulated.values():
                 array *= change
+        self.reducer.begin_pass(scale)
         gradients = {
             key: x + self.accumulated.pop(key) if key in self.accumulated else x for key, x in gradients.items()
         }
@@ -100,16 +102,17 @@ class GradientMean:
                 mean[...] = 0
             return
         lossy = [key for key, x in gradients.items() if self.reducer.takes(x)]
-        count = sum(means[key].size for key in lossy)
-        note_end = self.reducer.time_bucket(None, count)
+        contents = Contents(np.empty(0, np.float32), sum(means[key].size for key in lossy))
+        note_end = self.reducer.note_bucket(contents, 0) if self.auto else lambda: None
         if self.reset.shared:
             for key, mean in means.items():
                 mean[...] = gradients[key]
         else:
             self._allreduce(gradients, means, lossy)
         note_end()
+        self.reducer.end_pass()
         if self.auto:
-            self._adapt(self.auto, count)
+            self.reducer.adapt(self._describe)
 
     def _allreduce(self, gradients: Arrays, means: Arrays, lossy: list[int]) -> None:
         codec = self.how.codec.at(self.store.step) if self.how else None
@@ -125,7 +128,7 @@ class GradientMean:
             if not (self.how and keys[0] in lossy):
                 both = [[each[key].ravel() for key in keys] for each in (gradients, means)]
                 given, out = (each if len(keys) > 1 else each[0] for each in both)
-                works.append(self._comm.allreduce(given, "avg", out=out, wait=False))
+                works.append(self.reducer.start(Bucket(given, out=out)))
                 continue
             layout = NumpyLayout({key: means[key].shape for key in keys})
             is_in_place = len(keys) == 1 and means[keys[0]].dtype == np.float32
@@ -135,8 +138,7 @@ class GradientMean:
                 matrices[key][...] = gradients[key]
             packed |= {} if is_in_place else matrices
             view = next((each for each in self.store.views if each.layout.keys == layout.keys), None)
-            mean = CompressedMean(self.reducer, view or self.store.view(layout))
-            works.append(mean.start(self._comm, flat, list(matrices.values()), self.store.step))
+            works.append(self.reducer.start(Bucket(flat, view or self.store.view(layout), list(matrices.values()))))
         self.reducer.count_step()
         try:
             while works:
@@ -147,11 +149,9 @@ class GradientMean:
         for key, matrix in packed.items():
             means[key][...] = matrix
 
-    def _adapt(self, auto: AutoCodec, count: int) -> None:
-        self.reducer.end_round()
-        like, comm = np.empty(0, np.float32), self._comm
-        work = Workload([count], like, senders_of(comm), auto.allows_error_reset, is_compiled=True)
-        self.reducer.use(self.reducer.next_choice(lambda: (comm, work)))
+    def _describe(self, work: Workload) -> Workload:
+        allows_error_reset = bool(self.auto and self.auto.allows_error_reset)
+        return work._replace(senders=senders_of(self._comm), allows_error_reset=allows_error_reset, is_compiled=True)
 
     def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
         """The mean of an embedding's sparse gradients, with each row once. length: the number of all its rows."""

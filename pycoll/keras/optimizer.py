@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -248,8 +249,8 @@ class Wrapper:
         values = dict(zip(map(id, optimizer.variables), state, strict=True))
         iteration = ops.convert_to_tensor(values[id(inner.variables[0])])  # `iterations` counts only updates.
         scale = ops.convert_to_tensor(values[id(optimizer.dynamic_scale)] if inner is not optimizer else 1.0)
-        if not self.has_stepped:
-            mean.reducer.note_optimizer(inner)
+        if not self.has_stepped and mean.auto:
+            mean.auto.optimizers = weakref.WeakSet([inner])
         if not self.has_stepped and not mean.auto:
             warn_if_sparse(WHO, self._comm.rank, mean.how, weights)
         self.has_stepped, self._handled = True, sys.exc_info()[1]

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from ..runtime.torch_internals.dynamo import compiles_callees, not_traced
+from ..training.gradients.loss_scaling import all_finite
 from .buckets import Named
 from .buckets.builder import BucketBuilder
 from .buckets.queue import BucketQueue
@@ -28,6 +29,7 @@ class GradientAveraging(Strategy):
         self, group: Group, parameters: ParameterSet, buckets: BucketQueue[Any], builder: BucketBuilder
     ) -> None:
         self._group, self._parameters, self._buckets, self._builder = group, parameters, buckets, builder
+        self._reducer = buckets.reducer
         self._random = SharedRandom(parameters.optimizer) if SharedRandom.is_needed(parameters.optimizer) else None
 
     def add(self, trained: list[Named]) -> None:
@@ -42,8 +44,6 @@ class GradientAveraging(Strategy):
         is_final = not (self._builder.is_stale or (codec and codec.clips("before")))
         if self._buckets.receive(parameter, is_final=is_final) and is_final:
             while self._buckets.is_next_full:
-                if codec and not self._buckets.launched:
-                    codec.before_first_launch()
                 self._buckets.launch_next()  # It starts an all-reduce in the background.
 
     # The all-reduce.
@@ -64,18 +64,25 @@ class GradientAveraging(Strategy):
 
     def _finish_round(self) -> None:
         self._builder.before_launching()
-        codec = self._builder.active
-        with torch.no_grad():
-            if codec and not self._buckets.launched:
-                codec.before_first_launch()
+        self._wait_for_means()
+        self._buckets.end_round()
+        self._group.end_round()
+        self._builder.end_round()
+
+    @torch.no_grad()
+    def _wait_for_means(self) -> None:
+        reducer, codec, has_overflowed = self._reducer, self._builder.active, True
+        reducer.begin_pass()
+        try:
             with codec.around_average() if codec else nullcontext():
                 self._group.run_round(self._allreduce, self._buckets.rewind)
                 for bucket in self._buckets:
                     bucket.finish()
-            _match_strides(self._parameters.optimizer)
-        self._buckets.end_round()
-        self._group.end_round()
-        self._builder.end_round()
+            # These are means, so all ranks find the same.
+            has_overflowed = reducer.checks_overflow and not all_finite(self._parameters.gradients())
+        finally:
+            reducer.end_pass(has_overflowed=has_overflowed)
+        _match_strides(self._parameters.optimizer)
 
     def _allreduce(self) -> None:
         codec, order = self._builder.active, self._builder.order
@@ -119,8 +126,7 @@ class GradientAveraging(Strategy):
     def _after_update(self) -> None:
         if (random := self._random) and random.before:
             self._group.repeat(lambda: random.end_step(self._group.comm, self._parameters.trained))
-        if codec := self._builder.active:
-            codec.reducer.end_step()
+        self._reducer.end_step()
         self._buckets.is_averaged = False
 
     def end_step(self) -> None:
@@ -136,8 +142,8 @@ class GradientAveraging(Strategy):
         """Finishes the all-reduces of a backward pass whose gradients will not be used. Collective after one."""
         if self._buckets.is_started:
             self._finish_round()
-        if (codec := self._builder.active) and self._buckets.is_averaged:
-            codec.reducer.discard_step()
+        if self._buckets.is_averaged:
+            self._reducer.discard_step()
         self._buckets.is_averaged = False
 
     def synchronize(self) -> None:
@@ -152,7 +158,7 @@ class GradientAveraging(Strategy):
         return clip()
 
     def residuals(self) -> list[torch.Tensor]:
-        return self._builder.codec.store.tensors() if self._builder.codec else []
+        return self._reducer.store.tensors()
 
 
 def _match_strides(optimizer: torch.optim.Optimizer) -> None:

@@ -16,10 +16,10 @@ from ..comm.internal import await_devices
 from ..runtime.environment.settings import on_divergence
 from ..runtime.messages.agreement import agreement
 from ..runtime.monitor.journal import journal
+from ..training.gradients.reducer import Reducer
 from .broadcast import broadcast_model, note_first_broadcast, training_stats
 from .buckets import Named
 from .buckets.queue import BucketQueue
-from .buckets.timing import BucketTiming
 from .group import Group
 from .parameters import check_optimizer
 from .parameters.hooks import GradientHooks, patch_torch
@@ -55,18 +55,18 @@ class DataParallelOptimizer(OptimizerWrapper):
             **self._parameters.facts(self._parameters.named(is_strict=True)),
         }
 
-    def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None) -> None:
+    def __init__(self, comm: Communicator, reducer: Reducer, on_members: Callable[[list[int]], object] | None) -> None:
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
         recovery = StepRecovery(on_members) if self.goes_on else None
         self._group = Group(self, comm.dup(), self._parameters.named(), recovery, self._regroup)
-        self._buckets: BucketQueue[Any] = BucketQueue(keeps=self.goes_on)
+        self._reducer = reducer
+        reducer.connect(self._comm)
+        if reducer.auto:
+            reducer.auto.optimizers = weakref.WeakSet([self.optimizer])
+        self._buckets: BucketQueue[Any] = BucketQueue(reducer, keeps=self.goes_on)
         self._hooks = GradientHooks(self, type(self)._on_gradient)
         self._finalizer = weakref.finalize(self, _release, self._hooks, self._comm)
         self._finalizer.atexit = False  # communicators know by themselves what an exit asks of them
-
-    def _time_by(self, timing: BucketTiming) -> None:
-        self._buckets.after_launch, self._group.after_round = timing.after_launch, timing.after_round
-        timing.reducer.note_optimizer(self.optimizer)
 
     def _start(self) -> None:
         """Ends a subclass's construction: all ranks take rank 0's parameters and state. Collective."""

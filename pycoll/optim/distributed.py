@@ -22,6 +22,7 @@ from ..training.gradients.argument import compression_of, drop_auto_in_shared_me
 from ..training.gradients.auto.auto_codec import is_auto
 from ..training.gradients.bucket_size import DEFAULT_BYTES
 from ..training.gradients.compression import Compression
+from ..training.gradients.reducer import Reducer
 from ..training.gradients.warnings import warn_if_idle, warn_if_sparse
 from ..training.state.checkpoint import entries_of, gather_states, states_of
 from ..training.state.torch_checkpoint import pack_optional, unpack_optional
@@ -135,12 +136,12 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
                 raise InvalidArgument(f"{who}: error_reset cannot be used, since {cause}")
             if how and how.momentum:
                 check_no_momentum(optimizer)
-        super().__init__(comm, on_members)
+        super().__init__(comm, Reducer(how), on_members)
         group, parameters = self._group, self._parameters
         self._codec = None
         if how:
-            self._codec = CodecBuckets(how, parameters, group.comm, bucket_bytes, continues=self.goes_on)
-        auto = self._codec.reducer.auto if self._codec else None
+            self._codec = CodecBuckets(self._reducer, parameters, group.comm, bucket_bytes, continues=self.goes_on)
+        auto = self._reducer.auto
         self._switch: StrategySwitch | None = None
         self._builder: BucketBuilder | None = None
         self._strategy: Strategy
@@ -149,9 +150,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         else:
             self._builder = BucketBuilder(group, parameters, self._buckets, self._bucket_bytes, self._codec)
             self._strategy = GradientAveraging(group, parameters, self._buckets, self._builder)
-            if auto and self._codec:
-                self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._codec)
-                self._time_by(self._switch.timing)
+            if auto:
+                self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._buckets)
         self._start()
         if how and not auto:
             warn_if_idle(who, how, self._buckets.parameters())
@@ -174,8 +174,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         if self._group.recovery:
             self._group.recovery.note_gradient()
-        if self._codec:
-            self._codec.reducer.note_gradient()
+        self._reducer.note_gradient()
         self._strategy.on_gradient(parameter)
 
     @compiles_callees
@@ -355,6 +354,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         confirm(comm)  # Where the result stands, no other confirmation follows.
 
     def _move_buckets(self) -> None:
+        self._reducer.connect(self._comm)
         for bucket in self._buckets:
             bucket.move(self._comm)
         if self._codec:

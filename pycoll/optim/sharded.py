@@ -132,7 +132,7 @@ class ShardedOptimizer(DividedOptimizer):
         self._shards.cut_state()
         trained = self._buckets.parameters()
         warn_if_sparse(type(self).__name__, comm.rank, gradients, trained)
-        for how in filter(None, (None if self._timing else gradients, weights)):
+        for how in filter(None, (None if self._reducer.auto else gradients, weights)):
             warn_if_idle(type(self).__name__, how, trained)
 
     # What any optimizer has.
@@ -168,7 +168,7 @@ class ShardedOptimizer(DividedOptimizer):
         if self._buckets.is_started:
             self._finish_round()
         if self._buckets.is_averaged:
-            self._codecs.reducer.discard_step()
+            self._reducer.discard_step()
         self.optimizer.zero_grad(set_to_none=set_to_none)
         self._note_zero_grad(self._parameters.known, set_to_none=set_to_none)
         self._buckets.is_averaged = False
@@ -190,7 +190,7 @@ class ShardedOptimizer(DividedOptimizer):
     def _carried_state(self) -> dict[str, Any]:
         if not self._codecs:
             return {}
-        return {"pycoll": save_carried(self._comm, self._codecs.reducer, self._compressed(), self._shards.numbers())}
+        return {"pycoll": save_carried(self._comm, self._reducer, self._compressed(), self._shards.numbers())}
 
     def _shard_state(self) -> dict[str, Any]:
         return {
@@ -231,7 +231,7 @@ class ShardedOptimizer(DividedOptimizer):
         carried = read_carried(self._comm, self._codecs.store, self._compressed(), states)
         self._shards.load(states, self._comm.rank)
         self._mode = None
-        carried.give(self._codecs.reducer, self._compressed(), self._shards.numbers())
+        carried.give(self._reducer, self._compressed(), self._shards.numbers())
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 
-from ..comm import Communicator
 from ..runtime.torch_internals.dynamo import not_traced
 from ..training.gradients.auto.auto_codec import AutoCodec, read_choice
 from ..training.gradients.auto.candidates import Choice
@@ -16,8 +16,7 @@ from ..training.state.state_dicts import Entries
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
-from .buckets.codec_buckets import CodecBuckets
-from .buckets.timing import BucketTiming
+from .buckets.queue import BucketQueue
 from .error_reset_strategy import ErrorResetStrategy
 from .group import Group
 from .local.error_reset import obstacle
@@ -37,12 +36,12 @@ class StrategySwitch:
         group: Group,
         parameters: ParameterSet,
         averaging: GradientAveraging,
-        codec: CodecBuckets,
+        buckets: BucketQueue[Any],
     ) -> None:
         self.auto, self.averaging = auto, averaging
-        self._group, self._parameters, self._codec = group, parameters, codec
+        self._group, self._parameters, self._buckets = group, parameters, buckets
         self._resetting: ErrorResetStrategy | None = None
-        self.timing = BucketTiming(codec.reducer)
+        group.after_round = buckets.reducer.end_pass  # Error reset marks no pass by itself.
 
     def add(self, trained: list[Named]) -> None:
         """Gives new parameters to both strategies. Collective."""
@@ -52,22 +51,22 @@ class StrategySwitch:
 
     @not_traced
     def before_step(self) -> None:
-        """Error reset has no buckets. It waits for its exchange from here to the end of the round."""
-        if self._resetting and self._parameters.trained:
-            self._codec.reducer.time_bucket(self._parameters.trained[0][1], 0)
+        """Error reset waits for its exchange from here to the end of the round, as if all buckets started now."""
+        if self._resetting and (timing := self._buckets.timing):
+            for number, bucket in enumerate(self._buckets):
+                timing.note(bucket, number)
 
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
         """Follows the wrapped optimizer's step. Now and then it is collective."""
-        auto, group = self.auto, self._group
+        auto, group, before = self.auto, self._group, self.auto.choice
 
-        def describe() -> tuple[Communicator, Workload]:
-            work = self.timing.workload(self._codec.compressed)
+        def describe(work: Workload) -> Workload:
             if auto.allows_error_reset and not obstacle(optimizer, self._parameters.trained):
                 work = work._replace(senders=senders_of(group.comm), allows_error_reset=True)
-            return group.comm, work
+            return work
 
-        choice = self._codec.reducer.next_choice(describe, group.repeat)
-        if choice == auto.choice:
+        self._buckets.reducer.adapt(describe, group.repeat)
+        if (choice := auto.choice) == before:
             return self._resetting or self.averaging
         if (resetting := self._resetting) and not choice.error_reset:
 
@@ -94,7 +93,7 @@ class StrategySwitch:
         return self.resume(Choice(*self._group.comm.broadcast_object(tuple(self.auto.choice), root)))
 
     def _switch(self, choice: Choice) -> Strategy:
-        self._codec.reducer.use(choice)
+        self._buckets.reducer.use(choice)
         if self._resetting and not choice.error_reset:
             self._resetting.close()
             self._resetting = None

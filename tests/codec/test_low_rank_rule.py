@@ -5,7 +5,7 @@ import pytest
 
 import pycoll
 from pycoll import loopback
-from pycoll.training.gradients.reducer import Reducer
+from pycoll.training.gradients.feedback_rule import encoding_for
 
 
 def numbers(seed, *shape):
@@ -20,10 +20,10 @@ def means_of(ranks, gradient, steps):
     """Rank 0's mean of each step, and its last residual. gradient(rank, step) is a matrix."""
 
     def run(comm):
-        reducer = Reducer(pycoll.Compression("lowrank:0.5"), is_numpy=True)
+        compression = pycoll.Compression("lowrank:0.5")
         feedback = pycoll.Feedback(gradient(0, 0))
         given = (gradient(comm.rank, step) for step in range(steps))
-        means = [comm.allreduce(x, "avg", **reducer.options(feedback, step)) for step, x in enumerate(given)]
+        means = [comm.allreduce(x, "avg", **encoding_for(compression, feedback, step)) for step, x in enumerate(given)]
         return np.stack(means), feedback.residual.reshape(means[0].shape)
 
     results = loopback.run(ranks, run)
@@ -91,9 +91,9 @@ def test_a_few_large_rows_or_columns_do_not_starve_the_others(shape, axis, ratio
 @pytest.mark.parametrize(("ranks", "is_kept"), [(2, True), (3, False)])
 def test_only_two_ranks_keep_the_quantization_error(ranks, is_kept):
     def run(comm):
-        given, reducer = numbers(comm.rank, 192, 192), Reducer(pycoll.Compression("lowrank:0.5"), is_numpy=True)
+        given, compression = numbers(comm.rank, 192, 192), pycoll.Compression("lowrank:0.5")
         feedback = pycoll.Feedback(given)
-        mean = comm.allreduce(given.copy(), "avg", **reducer.options(feedback, 0))
+        mean = comm.allreduce(given.copy(), "avg", **encoding_for(compression, feedback, 0))
         return distance(
             mean.ravel() + comm.allreduce(feedback.residual.copy(), "avg"), comm.allreduce(given, "avg").ravel()
         )

@@ -15,7 +15,8 @@ from pycoll import Compression
 from pycoll.codec import Int8, TopK
 from pycoll.codec.powersgd import PowerSGD
 from pycoll.torch.group import make_group
-from pycoll.torch.payloads.group_mean import GroupMean
+from pycoll.torch.payloads.group_channel import GroupChannel
+from pycoll.training.gradients.bucket import Bucket
 from pycoll.training.gradients.feedback_rule import rule_for
 from pycoll.training.gradients.layout import FlatLayout
 from pycoll.training.gradients.reducer import Reducer
@@ -93,8 +94,10 @@ def ddp_compressed_by_another_backend():
 
 
 def group_mean(codec, like):
-    how = Compression(codec)
-    return GroupMean(reducer := Reducer(how), reducer.store.view(FlatLayout.without_gaps([like])))
+    """Returns a function that averages gradients in a step, and their residual."""
+    reducer = Reducer(Compression(codec), GroupChannel(dist.group.WORLD, like.device))
+    view = reducer.store.view(FlatLayout.without_gaps([like]))
+    return lambda gradients, step: reducer.start(Bucket(gradients, view, step=step), wait=True), view.residual
 
 
 @case
@@ -105,20 +108,20 @@ def means_by_any_group():
     for codec in (Int8(), Int8(rounding="stochastic")):
         feedback = pycoll.Feedback(count)
         feedback._set_rule(*rule_for(codec))
-        ours = group_mean(codec, x)
+        average, residual = group_mean(codec, x)
         for step in range(3):
             wanted, got = x.clone(), x.clone()
             dist.group.WORLD.communicator.allreduce(wanted, "avg", codec=codec, feedback=feedback, step=step)
-            ours.average([got[:300].view(10, 30), got[300:]], step)
+            average([got[:300].view(10, 30), got[300:]], step)
             assert torch.equal(got, wanted), (codec, step)
-            assert torch.equal(ours.view.residual.cpu(), torch.from_numpy(feedback.residual))
-    sparse, total = group_mean(TopK(0.1), x), torch.zeros_like(x)
+            assert torch.equal(residual.cpu(), torch.from_numpy(feedback.residual))
+    (average, residual), total = group_mean(TopK(0.1), x), torch.zeros_like(x)
     for step in range(5):
         mean = x.clone()
-        sparse.average([mean], step)
+        average([mean], step)
         assert 0 < mean.count_nonzero() <= 0.15 * count * SIZE
         total += mean
-    left = sparse.view.residual.clone()
+    left = residual.clone()
     dist.all_reduce(left, dist.ReduceOp.AVG)
     dist.all_reduce(x, dist.ReduceOp.AVG)
     torch.testing.assert_close(total + left, 5 * x, rtol=1e-5, atol=1e-5)

@@ -14,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import pycoll
 from pycoll.training.gradients.auto import auto_codec
 from pycoll.training.gradients.auto.step_timer import StepTimer
-from pycoll.training.gradients.reducer import Reducer
+from pycoll.training.gradients.feedback_rule import encoding_for
 
 CASES = Cases()
 case = CASES.add
@@ -44,11 +44,11 @@ def means_and_residuals_are_near_those_of_the_cpu():
     for dtype, kept in (torch.float32, "fp32"), (torch.float16, "bf16"):
         results = []
         for device in "cpu", "cuda":
-            reducer = Reducer(pycoll.Compression("lowrank:0.5"))
+            compression = pycoll.Compression("lowrank:0.5")
             feedback = pycoll.Feedback([x.to(device) for x in gradients(0, dtype)], dtype=kept)
             for step in range(3):
                 means = comm.allreduce(
-                    [x.to(device) for x in gradients(step, dtype)], "avg", **reducer.options(feedback, step)
+                    [x.to(device) for x in gradients(step, dtype)], "avg", **encoding_for(compression, feedback, step)
                 )
             results.append([x.cpu().float() for x in (*means, feedback.residual)])
         # A last bit of a sum can change how an element is rounded to three bits.

@@ -14,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from workers.nccl_model import Tensors, default_hook, other_backend, train
 
-from pycoll.torch.payloads import group_mean
+from pycoll.torch.payloads import group_channel, slices
 
 CASES = Cases()
 case = CASES.add
@@ -151,7 +151,7 @@ def memory_grows_by_the_share_of_one_residual():
         return (runtime.memory_bytes(peak=True)[0] - before) / sum(each.numel() for each in net.parameters())
 
     def dense(bucket):
-        return group_mean.start_as_ddp(bucket.buffer(), other_backend()).get_future().then(lambda f: f.value()[0])
+        return group_channel.start_as_ddp(bucket.buffer(), other_backend()).get_future().then(lambda f: f.value()[0])
 
     kept = []
     for codec, dtype in ("int8", torch.float32), ("elias:2", torch.bfloat16):
@@ -180,6 +180,6 @@ def messages_reuse_their_buffers():
         return future
 
     most = 200_000  # The model's gradients have 317,000 bytes.
-    with patch.object(dist, "all_to_all_single", hold), patch.object(group_mean, "_BUFFER_BYTES", most):
+    with patch.object(dist, "all_to_all_single", hold), patch.object(slices, "_BUFFER_BYTES", most):
         train(Tensors(1), counted, 5)
     assert 0 < totals[-1] <= 1.4 * most, totals  # Slices are rounded up to whole blocks, which counts at this size.

@@ -18,7 +18,7 @@ import pycoll.torch
 from pycoll.runtime.torch_internals.codec_option import Option
 from pycoll.torch.ddp.default_hook import broadcast_state
 from pycoll.torch.fsdp import default_fsdp
-from pycoll.torch.payloads import group_mean, kernel_check, transfers
+from pycoll.torch.payloads import kernel_check, slices, transfers
 from pycoll.training.gradients.store import FeedbackStore
 
 CASES = Cases()
@@ -41,7 +41,7 @@ def slices_and_every_kind_of_codec_lose_nothing():
     ):
         net, how = Tensors(1, dtype).cuda(), pycoll.Compression(codec, residual=residual)
         state = pycoll.torch.state(how, named_parameters=net.named_parameters(), process_group=other_backend())
-        with patch.object(group_mean, "_SLICE_ELEMENTS", 30_000):
+        with patch.object(slices, "_SLICE_ELEMENTS", 30_000):
             totals = train(net, functools.partial(pycoll.torch.compress_hook, state), 3)
         left = state.state_dict()["residuals"]
         for (name, _), total, wanted in zip(net.named_parameters(), totals, exact(net, 3), strict=True):
@@ -68,7 +68,7 @@ def a_checkpoint_s_residuals_arrive_whichever_gpu_has_saved_them():
         name: torch.full(p.shape, 0.1 * (RANK + 1)) for name, p in net.named_parameters() if p.dim() == 2
     }
     state.load_state_dict(saved)
-    with patch.object(group_mean, "_SLICE_ELEMENTS", 30_000):
+    with patch.object(slices, "_SLICE_ELEMENTS", 30_000):
         totals = train(net, functools.partial(pycoll.torch.compress_hook, state), 2, bucket_cap_mb=0.1)
     left = state.state_dict()["residuals"]
     for (name, _), total, wanted in zip(net.named_parameters(), totals, exact(net, 2), strict=True):
@@ -178,12 +178,12 @@ def ranks_agree_and_nothing_is_lost():
 
 @case
 def the_backward_pass_does_not_wait_for_a_bucket():
-    hook, streams, average = default_hook("int8"), set(), group_mean.GroupMean.average
-    group_mean.GroupMean.average = lambda *given: (streams.add(torch.cuda.current_stream()), average(*given))
+    hook, streams, average = default_hook("int8"), set(), slices.Slices.average
+    slices.Slices.average = lambda *given: (streams.add(torch.cuda.current_stream()), average(*given))
     try:
         train(Tensors(1), hook, 1)
     finally:
-        group_mean.GroupMean.average = average
+        slices.Slices.average = average
     assert len(streams) == 1 and torch.cuda.current_stream() not in streams
 
 

@@ -13,6 +13,7 @@ import torch
 from ...comm import Communicator
 from ...errors import Error
 from ...runtime.membership.backup import Kept
+from ...training.gradients.reducer import Reducer
 from ..checks.model_wrappers import advice_for_trainer
 
 
@@ -156,8 +157,8 @@ class BucketBase:
         )
 
     @abstractmethod
-    def launch(self) -> None:
-        """Starts to average."""
+    def launch(self, reducer: Reducer) -> None:
+        """Hands the gradients to the reducer, which starts to average them."""
 
     def when_done(self, call: Callable[[], None]) -> None:
         """The thread that ends the collective of launch() calls it."""

@@ -9,11 +9,8 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ...training.gradients.compression import Compression, clip_
-from ...training.gradients.loss_scaling import all_finite
-from ...training.gradients.overlap import BucketOverlap
+from ...training.gradients.compression import clip_
 from ...training.gradients.reducer import Reducer
-from ...training.gradients.rotated_mean import RotatedMean
 from ...training.gradients.saved import common_feedback, load_feedback, read_feedback, save_feedback
 from ...training.gradients.store import FeedbackStore
 from ...training.state.checkpoint import warn_of_residuals
@@ -21,19 +18,20 @@ from ..broadcast import broadcast_tensors
 from ..parameters.parameter_set import ParameterSet
 from . import Named, is_frozen, plan
 from .compressed import CompressedBucket, UsedParameters
-from .dense import Bucket, dense_bucket
+from .dense import DenseBucket, dense_bucket
 from .sizes import BucketSizes
 
 
 class CodecBuckets:
-    """The wrapper's side of a Reducer. Construction is collective. continues: rounds may have to be repeated."""
+    """For a reducer with a codec. Construction is collective. continues: rounds may have to be repeated."""
 
     def __init__(
-        self, how: Compression, parameters: ParameterSet, comm: Communicator, bucket_bytes: int, *, continues: bool
+        self, reducer: Reducer, parameters: ParameterSet, comm: Communicator, bucket_bytes: int, *, continues: bool
     ) -> None:
+        how = reducer.compression
+        assert how
         self.how, self._parameters, self._continues = how, parameters, continues
-        self.reducer = Reducer(how)
-        self.store = self.reducer.store
+        self.reducer, self.store = reducer, reducer.store
         is_cpu = all(parameter.is_cpu for _, parameter in parameters.named())
         self.sizes = BucketSizes(comm, bucket_bytes, how.codec, is_cpu=is_cpu, continues=continues)
         self.least = self.sizes.least  # This one stays while a round is under way.
@@ -44,7 +42,6 @@ class CodecBuckets:
         self.compressed: list[CompressedBucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
-        self._overlap = BucketOverlap(how, continues=continues)
         self._were_idle: bool | None = None  # The residuals were placed for this state of "auto".
 
     def take_size(self) -> None:
@@ -60,16 +57,14 @@ class CodecBuckets:
             planned += [planned.pop(i) for i in dense[-1:]]
         return planned
 
-    def build(self, comm: Communicator, named: list[Named]) -> list[Bucket | CompressedBucket]:
+    def build(self, comm: Communicator, named: list[Named]) -> list[DenseBucket | CompressedBucket]:
         """Returns new buckets for all parameters, which keep what the old ones carry from step to step. Collective."""
         planned = self.plan(named)
         dense = self._make_dense(comm, planned)  # A loss may interrupt it, so nothing has changed yet.
         step, seen = max((view.step for view in self.store.views), default=0), self._seen()
         for view in list(self.store.views):
             self.store.retire(view)
-        buckets = [
-            dense.get(i) or CompressedBucket(comm, its, self.reducer, self._overlap) for i, its in enumerate(planned)
-        ]
+        buckets = [dense.get(i) or CompressedBucket(comm, its, self.reducer) for i, its in enumerate(planned)]
         self.compressed = [bucket for bucket in buckets if isinstance(bucket, CompressedBucket)]
         self._were_idle = None
         for view in self.store.views:
@@ -79,14 +74,15 @@ class CodecBuckets:
                 comm, entries, [each for each in dense.values() if each.watched], self._is_absent
             )
             self._used.note(set(seen))
+            self.reducer.save_own_state = self._used.save
             # Recovery from a failure follows one communicator only.
             if not self._used.all_watched and comm.size > 1 and not self._continues:
                 self._used.duplicate = self._duplicate = self._duplicate or comm.dup()
-        if len(self.compressed) > 1:
-            self._overlap.open(comm, self.compressed[0].entries[0].view)
+        if len(self.compressed) > 1 and not self._continues:
+            self.reducer.overlap.open(comm, self.compressed[0].entries[0].view)
         return buckets
 
-    def _make_dense(self, comm: Communicator, planned: list[list[Named]]) -> dict[int, Bucket]:
+    def _make_dense(self, comm: Communicator, planned: list[list[Named]]) -> dict[int, DenseBucket]:
         """By their places in the plan. One of them reports which compressed parameters are absent."""
         takes, momentum, store = self.how.takes, self.how.momentum, self.store
         unwatched = [parameter for members in planned for _, parameter in members if takes(parameter)]
@@ -123,24 +119,14 @@ class CodecBuckets:
         if self._used:
             self._used.note_gradients()
 
-    def before_first_launch(self) -> None:
-        """Begins the reducer's pass."""
-        self.reducer.begin_pass(self._used.save if self._used else None)
-
     @contextmanager
     def around_average(self) -> Iterator[None]:
-        """Surrounds the wait for all buckets. It clips, and ends the reducer's pass."""
-        reducer, has_overflowed = self.reducer, True
-        try:
-            self._clip("before")
-            yield
-            if self._used:
-                self._used.finish()
-            self._clip("after")
-            # These are means, so all ranks find the same.
-            has_overflowed = reducer.checks_overflow and not all_finite(self._parameters.gradients())
-        finally:
-            reducer.end_pass(has_overflowed=has_overflowed)
+        """Surrounds the wait for all buckets. It clips, and hands out the means of gradients that this rank lacked."""
+        self._clip("before")
+        yield
+        if self._used:
+            self._used.finish()
+        self._clip("after")
 
     def launch(self) -> None:
         """Follows the last bucket's launch: asks which compressed parameters have a gradient on some rank."""
@@ -158,7 +144,6 @@ class CodecBuckets:
 
     def move(self, comm: Communicator) -> None:
         """Follows the buckets to other ranks."""
-        self._overlap.unfinished.clear()  # Their round is repeated.
         if self._used:
             self._used.move(comm)
 
@@ -194,9 +179,7 @@ class CodecBuckets:
             if view.step == 0 < int(step) and view.residual is not None:  # Only the root has loaded a checkpoint.
                 warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
             view.step = int(step)
-        for bucket in self.compressed:
-            if isinstance(bucket.mean, RotatedMean):
-                bucket.mean.broadcast(comm, root)
+        self.reducer.broadcast_rotations(comm, root)
 
     def add_stats(self, stats: dict[str, Any]) -> dict[str, Any]:
         """Returns the communicator's statistics with the codec's."""
@@ -204,13 +187,13 @@ class CodecBuckets:
             for name in ("wire_bytes", "saved_bytes"):
                 stats[name] += self._duplicate.stats()[name]
         stats["buckets"] = [bucket.stats() for bucket in self.compressed]
-        return self._overlap.add_stats(stats)
+        return self.reducer.overlap.add_stats(stats)
 
     def close(self) -> None:
         """Frees the buckets and the residuals."""
-        self.compressed, self._used = [], None
+        self.compressed, self._used, self.reducer.save_own_state = [], None, None
         self.store.clear()
-        self._overlap.close()
+        self.reducer.overlap.close()
         if self._duplicate:
             self._duplicate.close()
 

@@ -11,32 +11,31 @@ import torch
 from ...base.logger import log
 from ...comm import Communicator
 from ...runtime.monitor.codec_span import CodecSpan
+from ...training.gradients.bucket import Bucket
 from ...training.gradients.layout import FlatLayout
-from ...training.gradients.mean_factory import mean_for
-from ...training.gradients.overlap import BucketOverlap
+from ...training.gradients.low_rank_mean import arranged
 from ...training.gradients.reducer import Reducer
 from . import Named, drop_non_finite_
 from .base import BucketBase, Entry
-from .dense import Bucket
+from .dense import DenseBucket
 
 
 class CompressedBucket(BucketBase):
     """Parameters of one dtype without gaps, their mean by an encoded allreduce, and the residual of each."""
 
-    def __init__(self, comm: Communicator, named: Sequence[Named], reducer: Reducer, overlap: BucketOverlap) -> None:
+    def __init__(self, comm: Communicator, named: Sequence[Named], reducer: Reducer) -> None:
         super().__init__()
         assert reducer.compression
         self._comm, self._how, self._reducer, store = comm, reducer.compression, reducer, reducer.store
         names = {parameter: name for name, parameter in named}
-        named, first = [(names[parameter], parameter) for parameter in reducer.arranged(names)], named[0][1]
+        named, first = [(names[parameter], parameter) for parameter in arranged(self._how, names)], named[0][1]
         self._memory = torch.empty(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
         layout = FlatLayout.without_gaps([parameter for _, parameter in named])
         self.entries = [Entry(name, parameter, layout.read(self._memory, parameter)) for name, parameter in named]
         parts = self._memory.split([parameter.numel() for _, parameter in named])
         self._matrices = [part.view(p.shape) for part, (_, p) in zip(parts, named, strict=True)]
-        number = len(store.views)  # Each compressed bucket has one.
+        self._number = len(store.views)  # Each compressed bucket has one.
         self._state = store.view(layout, on_host=reducer.is_idle)
-        self.mean = mean_for(reducer, self._state, overlap, number)
         self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
         self.waiting = len(named)
         self._dense = False  # some sparse payload of the last operation travelled dense
@@ -47,18 +46,18 @@ class CompressedBucket(BucketBase):
         if residual is not None and not self._memory.is_cpu and residual.is_cpu != is_idle:
             self._state.move(None if is_idle else self._memory.device)
 
-    def launch(self) -> None:
+    def launch(self, reducer: Reducer) -> None:
         """Starts averaging. Gradients that have not come are taken as they are now: zeros where there is none."""
         if self.waiting:
             for entry in self.entries:
                 if not entry.ready:
                     entry.fill()
-        self._reducer.prepare(self._memory)
         if self._state.velocity is not None:
             with CodecSpan("encode", self._how.codec):
                 self._correct_momentum(self._state.velocity)
-        self._work = self.mean.start(self._comm, self._memory, self._matrices, self._state.step)
-        self._reducer.count_step(self._state)
+        view = self._state
+        self._work = reducer.start(Bucket(self._memory, view, self._matrices, step=view.step, number=self._number))
+        reducer.count_step(view)
 
     def _correct_momentum(self, velocity: torch.Tensor) -> None:
         velocity.mul_(self._how.momentum).add_(self._memory)
@@ -113,7 +112,7 @@ class CompressedBucket(BucketBase):
             "parameters": [entry.name for entry in self.entries],
             "elements": count,
             "density": report["kept"] / count if count else 0.0,
-            "residual_norm": self._reducer.residual_norm(self._state, torch.float64),
+            "residual_norm": self._reducer.store.residual_norm(self._state, torch.float64),
             **report,
         }
 
@@ -130,7 +129,7 @@ class UsedParameters:
         self,
         comm: Communicator,
         entries: Sequence[Entry],
-        carriers: Sequence[Bucket],
+        carriers: Sequence[DenseBucket],
         is_absent: Callable[[torch.Tensor], bool],
     ) -> None:
         self._carriers, self._is_absent = carriers, is_absent

@@ -9,14 +9,16 @@ import torch
 
 from ...comm import Communicator
 from ...comm.internal import node_of
+from ...training.gradients.bucket import Bucket
 from ...training.gradients.layout import view_of
+from ...training.gradients.reducer import Reducer
 from . import Named, drop_non_finite_, is_frozen
 from .base import BucketBase, Entry
 
 ALIGNMENT = 64  # bytes: a gradient starts on its own cache line
 
 
-class Bucket(BucketBase):
+class DenseBucket(BucketBase):
     """Parameters of one dtype, and one symmetric buffer for their gradients, on their device.
 
     Behind the gradients lies one element a parameter: 1 where this rank has a gradient, 0 where not. It is averaged
@@ -77,7 +79,7 @@ class Bucket(BucketBase):
                 entry.parameter.grad = entry.view
         self.note()
 
-    def launch(self) -> None:
+    def launch(self, reducer: Reducer) -> None:
         """Starts averaging. Gradients that have not come are taken as they are now: zeros where there is none."""
         self._present.fill_(1)
         if self.waiting:
@@ -87,7 +89,7 @@ class Bucket(BucketBase):
         for i, parameter in enumerate(self.watched, len(self.entries)):
             if self._is_absent(parameter):
                 self._present[i] = 0
-        self._work = self._comm.allreduce(self._memory, op="avg", wait=False)
+        self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
         """Waits for the average and hands it to parameters that had no gradient here but had one elsewhere."""
@@ -109,7 +111,7 @@ class Bucket(BucketBase):
         return [parameter for parameter, present in zip(self.watched, flags, strict=True) if not present]
 
 
-class InPlaceBucket(Bucket):
+class InPlaceBucket(DenseBucket):
     """One large parameter on the CPU, whose gradient is averaged in the memory that autograd gave it.
 
     A buffer would lie idle while the backward pass builds that gradient, which for a language model's embedding is when
@@ -140,11 +142,11 @@ class InPlaceBucket(Bucket):
         if (old := entry.parameter.grad) is not None:
             old.data = entry.parameter.grad = old.clone()
 
-    def launch(self) -> None:
+    def launch(self, reducer: Reducer) -> None:
         """Starts averaging the gradient as it is now: zeros where there is none."""
         self._present.fill_(self._take())
         self._asking = self._comm.allreduce(self._present, op="max", wait=False)
-        self._work = self._comm.allreduce(self._memory, op="avg", wait=False)
+        self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
         """Waits for the average, and hands it to a parameter that had a gradient elsewhere only."""
@@ -178,8 +180,8 @@ def dense_bucket(
     is_absent: Callable[[torch.Tensor], bool] = is_frozen,
     *,
     continues: bool,
-) -> Bucket:
+) -> DenseBucket:
     """The kind that suits these parameters. continues: rounds may have to be repeated."""
     if InPlaceBucket.suits(named) and not continues and not momentum:
         return InPlaceBucket(comm, *named[0])
-    return Bucket(comm, named, momentum, velocities, watched, is_absent)
+    return DenseBucket(comm, named, momentum, velocities, watched, is_absent)

@@ -8,8 +8,10 @@ from typing import Generic, TypeVar
 import torch
 
 from ...errors import Error
+from ...training.gradients.reducer import Reducer
 from ..checks.model_wrappers import advice_for_trainer
 from .base import BucketBase, Entry
+from .timing import BucketTiming
 
 AnyBucket = TypeVar("AnyBucket", bound=BucketBase)
 
@@ -17,11 +19,12 @@ AnyBucket = TypeVar("AnyBucket", bound=BucketBase)
 class BucketQueue(Generic[AnyBucket]):
     """The buckets, and how far the present round of averaging has come.
 
-    keeps: buckets remember what they change, so that a round can be repeated.
+    reducer: runs their collectives. keeps: buckets remember what they change, so that a round can be repeated.
     """
 
-    def __init__(self, *, keeps: bool) -> None:
-        self._keeps = keeps
+    def __init__(self, reducer: Reducer, *, keeps: bool) -> None:
+        self.reducer, self._keeps = reducer, keeps
+        self.timing = BucketTiming(reducer) if reducer.auto else None
         self._buckets: list[AnyBucket] = []
         self._places: dict[int, tuple[AnyBucket, Entry]] = {}  # by the parameter's id
         self._turns: list[AnyBucket] = []  # These are the buckets in the order of their launches.
@@ -30,7 +33,6 @@ class BucketQueue(Generic[AnyBucket]):
         self.is_syncing = True  # It is False inside no_sync().
         self.is_started = False  # A backward pass outside no_sync() has begun a round that is not finished.
         self.is_averaged = False  # Gradients are averages already, and no gradient came since.
-        self.after_launch: Callable[[AnyBucket], None] | None = None
 
     def __iter__(self) -> Iterator[AnyBucket]:
         return iter(self._buckets)
@@ -101,14 +103,15 @@ class BucketQueue(Generic[AnyBucket]):
     def launch_next(self) -> None:
         """Starts that bucket's collective."""
         bucket = self._turns[self.launched]
+        self.reducer.begin_pass()
         bucket.arrivals.join()
         if self._keeps:
             bucket.keep()
-        bucket.launch()
+        bucket.launch(self.reducer)
         bucket.note()
         self.launched += 1
-        if self.after_launch:
-            self.after_launch(bucket)
+        if self.timing:
+            self.timing.after_launch(bucket, self.launched - 1)
 
     def launch_rest(self) -> None:
         """Starts all that are left, full or not."""

@@ -1,43 +1,35 @@
-"""Shows an optimizer's buckets and rounds to codec="auto"."""
+"""Shows an optimizer's buckets to codec="auto"."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable
 
-from ...training.gradients.auto.link_probe import Workload
+from ...training.gradients.auto.contents import Contents, contents_of
 from ...training.gradients.reducer import Reducer
 from .base import BucketBase
 
 
 class BucketTiming:
+    """Describes each bucket once, and tells the reducer of it in every round."""
+
     def __init__(self, reducer: Reducer) -> None:
-        self.reducer = reducer
-        self._contents: weakref.WeakKeyDictionary[BucketBase, tuple[int, bool]] = weakref.WeakKeyDictionary()
+        self._reducer = reducer
+        self._contents: weakref.WeakKeyDictionary[BucketBase, Contents] = weakref.WeakKeyDictionary()
         self._has_split = False
 
-    def after_launch(self, bucket: BucketBase) -> None:
-        like, (elements, is_mixed) = bucket.entries[0].parameter, self._content(bucket)
-        # Under a codec, all small parameters share one further bucket.
-        note_end = self.reducer.time_bucket(like, elements, splits=is_mixed and not self._has_split)
-        self._has_split |= is_mixed
-        if not like.is_cuda:  # The host does not see when a GPU's collective ends.
+    def after_launch(self, bucket: BucketBase, number: int) -> None:
+        """Times the bucket's collective. number: its place in the round."""
+        note_end = self.note(bucket, number)
+        if not bucket.entries[0].parameter.is_cuda:  # The host does not see when a GPU's collective ends.
             bucket.when_done(note_end)
 
-    def after_round(self) -> None:
-        self._has_split = False
-        self.reducer.end_round()
-
-    def workload(self, buckets: Iterable[BucketBase]) -> Workload:
-        sizes = {bucket: self._content(bucket)[0] for bucket in buckets}
-        like = max(sizes, key=sizes.__getitem__).entries[0].parameter.detach() if sizes else None
-        factorable = self.reducer.factorable_of(entry.parameter for bucket in sizes for entry in bucket.entries)
-        return Workload(list(sizes.values()), like, **factorable)
-
-    def _content(self, bucket: BucketBase) -> tuple[int, bool]:
-        """The elements that a codec would take, and whether there are others among them."""
+    def note(self, bucket: BucketBase, number: int) -> Callable[[], None]:
+        """As Reducer.note_bucket()."""
+        assert self._reducer.compression
         if bucket not in self._contents:
-            parameters = [entry.parameter for entry in bucket.entries]
-            elements = self.reducer.elements_of(parameters)
-            self._contents[bucket] = elements, 0 < elements < sum(parameter.numel() for parameter in parameters)
-        return self._contents[bucket]
+            self._contents[bucket] = contents_of(self._reducer.compression, [each.parameter for each in bucket.entries])
+        contents, has_split = self._contents[bucket], self._has_split and number > 0
+        self._has_split = has_split or contents.splits
+        # Under a codec, all small parameters share one further bucket.
+        return self._reducer.note_bucket(contents._replace(splits=False) if has_split else contents, number)

@@ -14,7 +14,6 @@ from ...runtime.messages.fingerprint import fingerprint
 from ...training.gradients.compression import Compression
 from ...training.gradients.layout import FlatLayout
 from ...training.gradients.masked_weights import CommonFlags, MaskedWeights
-from ...training.gradients.mean import start_encoded
 from ...training.gradients.store import FeedbackStore
 from ...training.state.checkpoint import check_torch_state
 from ...training.state.state_dicts import Entries
@@ -93,7 +92,7 @@ class Fragment:
                 self.residual.mul_(self._update_rule.decay)
             self._masked.start(self._comm, self._codec, self._unchanged_zeros)
             options = {"codec": self._codec.at(self._rounds), "feedback": self._feedback, "step": self._rounds}
-            self._work = start_encoded(self._comm, self._mean, [self._mean], options)
+            self._work = self._comm.allreduce(self._mean, op="avg", wait=False, **options)
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
         self._rounds += 1

@@ -11,7 +11,9 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
+from ...training.gradients.bucket import Bucket
 from ...training.gradients.layout import view_of
+from ...training.gradients.reducer import Reducer
 from ..buckets import Named
 from ..buckets.base import BucketBase, Entry, recast_error
 
@@ -191,7 +193,7 @@ class ShardedBucket(BucketBase):
             elif entry.ready and (grad is None or grad._version != entry.version):
                 raise self.changed()
 
-    def launch(self) -> None:
+    def launch(self, reducer: Reducer) -> None:
         """Starts to scatter means over the ranks. Gradients that have not come are taken as they are now."""
         memory = self._buffers.take()[: self._memory.numel()]
         for entry, begin, home in zip(self.entries, self._begins, self._homes, strict=True):
@@ -199,11 +201,11 @@ class ShardedBucket(BucketBase):
                 entry.place(memory.as_strided(home.shape, home.stride(), memory.storage_offset() + begin))
             entry.present = entry.fill()
             entry.parameter.grad = None
-        self._work = self._scatter(memory)
+        self._work = self._scatter(reducer, Bucket(memory, out=self._means, is_scattered=True, counts=self._counts))
         self._buffers.use(self._work)
 
-    def _scatter(self, memory: torch.Tensor) -> Any:
-        return self._comm.reduce_scatter(memory, self._means, "avg", counts=self._counts, wait=False)
+    def _scatter(self, reducer: Reducer, bucket: Bucket) -> Any:
+        return reducer.start(bucket)
 
     def finish(self) -> None:
         """Waits for the means of this rank's pieces, of parameters that are present."""

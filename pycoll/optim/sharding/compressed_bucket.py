@@ -11,6 +11,7 @@ import torch
 from ...comm import Communicator
 from ...comm.internal import await_devices
 from ...training.gradients.argument import block_of
+from ...training.gradients.bucket import Bucket
 from ...training.gradients.compression import Compression
 from ...training.gradients.layout import FlatLayout
 from ...training.gradients.reducer import Reducer
@@ -110,18 +111,18 @@ class CompressedShardedBucket(ShardedBucket):
         return {
             "parameters": [entry.name for entry in self.entries],
             "elements": sum(entry.parameter.numel() for entry in self.entries),
-            "residual_norm": self._codecs.reducer.residual_norm(self._state, torch.float32),
+            "residual_norm": self._codecs.store.residual_norm(self._state, torch.float32),
             **{key: report[key] for key in ("wire_bytes", "encode_seconds", "wire_seconds", "decode_seconds")},
         }
 
     # Gradients.
 
-    def _scatter(self, memory: torch.Tensor) -> Any:
-        if not self._for_gradients or not self._state:
-            return super()._scatter(memory)
+    def _scatter(self, reducer: Reducer, bucket: Bucket) -> Any:
+        if not self._state:
+            return super()._scatter(reducer, bucket)
         # What lies between parameters has a say in their scales, and is in no checkpoint.
-        memory.index_fill_(0, self._gaps, 0)
-        reducer, residual = self._codecs.reducer, self._state.residual
+        bucket.gradients.index_fill_(0, self._gaps, 0)
+        bucket.view, residual = self._state, self._state.residual
         if residual is not None:
             residual.index_fill_(0, self._gaps, 0)
         if residual is not None and reducer.holds_gradients:
@@ -130,9 +131,7 @@ class CompressedShardedBucket(ShardedBucket):
             self._aside = [(view, view.clone()) for view in absent]
             for view, _ in self._aside:
                 view.zero_()
-        reducer.prepare(memory)
-        options = reducer.options(self._state.feedback, reducer.store.step)
-        return self._comm.reduce_scatter(memory, self._means, "avg", counts=self._counts, wait=False, **options)
+        return reducer.start(bucket)
 
     def finish(self) -> None:
         super().finish()

@@ -19,7 +19,6 @@ from ...runtime.membership.confirmation import confirm
 from ...runtime.membership.replicas import keepers
 from ...runtime.torch_internals.zero_grad import watch_zero_grad
 from ...training.gradients.auto.auto_codec import read_choice
-from ...training.gradients.auto.link_probe import Workload
 from ...training.gradients.loss_scaling import all_finite
 from ...training.gradients.reducer import read_entry
 from ...training.state.checkpoint import entries_of
@@ -27,7 +26,6 @@ from ..broadcast import on_host
 from ..buckets import Named, plan
 from ..buckets.order import BucketOrder
 from ..buckets.queue import BucketQueue
-from ..buckets.timing import BucketTiming
 from ..data_parallel import DataParallelOptimizer
 from ..modes import intercept_modes
 from ..parameters import check_none_added
@@ -76,11 +74,8 @@ class DividedOptimizer(DataParallelOptimizer):
         self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
         self._versions = 0  # of the parameters, as the last step has left them
         self._edits_differ = False  # since then, the script has written to parameters on some ranks only
-        super().__init__(comm, on_members)
+        super().__init__(comm, self._codecs.reducer, on_members)
         self._order = BucketOrder(self._parameters)
-        self._timing = BucketTiming(self._codecs.reducer) if self._codecs.reducer.auto else None
-        if self._timing:
-            self._time_by(self._timing)
         self._start()
         intercept_modes(self.optimizer, self._switch_mode)
         watch_zero_grad(_note_zero_grad)
@@ -147,10 +142,9 @@ class DividedOptimizer(DataParallelOptimizer):
             raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
         if self._group.recovery:
             self._group.recovery.note_gradient()
-        self._codecs.reducer.note_gradient()
+        self._reducer.note_gradient()
         if self._buckets.receive(parameter):
             while self._buckets.is_next_full:
-                self._codecs.reducer.begin_pass()
                 self._buckets.launch_next()  # It starts a reduce-scatter in the background.
 
     def _average(self) -> None:
@@ -174,12 +168,12 @@ class DividedOptimizer(DataParallelOptimizer):
 
     @torch.no_grad()
     def _finish_buckets(self) -> None:
-        self._codecs.reducer.begin_pass()
+        self._reducer.begin_pass()
         self._overflowed = True  # unless the round comes to its end
         try:
             self._group.run_round(self._scatter, self._rewind)
         finally:
-            self._codecs.reducer.end_pass(has_overflowed=self._overflowed)
+            self._reducer.end_pass(has_overflowed=self._overflowed)
 
     def _rewind(self) -> None:
         self._buckets.rewind()
@@ -217,7 +211,7 @@ class DividedOptimizer(DataParallelOptimizer):
 
     def _overflows(self) -> bool:
         """True if a GradScaler will skip this step for what is in this rank's means, and residuals must forget it."""
-        if not self._codecs.reducer.checks_overflow:
+        if not self._reducer.checks_overflow:
             return False
         for bucket in self._buckets:
             bucket.wait()
@@ -245,16 +239,12 @@ class DividedOptimizer(DataParallelOptimizer):
         self._group.end_step(self._parameters.trained)
         self._versions = self._sum_of_versions()
         self._forget()
-        reducer = self._codecs.reducer
+        reducer = self._reducer
         reducer.count_step()
         reducer.end_step()
         if reducer.auto:
-            reducer.use(reducer.next_choice(self._describe, self._group.repeat))
+            reducer.adapt(lambda work: work._replace(scatters=True), self._group.repeat)
         return result
-
-    def _describe(self) -> tuple[Communicator, Workload]:
-        assert self._timing
-        return self._comm, self._timing.workload(self._buckets)._replace(scatters=True)
 
     @torch.no_grad()
     def _switch_mode(self, mode: str, switch: Callable[[], Any]) -> Any:
@@ -324,7 +314,7 @@ class DividedOptimizer(DataParallelOptimizer):
             self._members = []  # nobody needs what a newcomer has
         self._bring_home()
         super().move(comm)
-        if auto := self._codecs.reducer.auto:
+        if auto := self._reducer.auto:
             auto.restart()
         self._mode = None  # Newcomers do not know it, and all ranks must gather alike.
         self._order.state = self._comm.broadcast_object(self._order.state, 0)
@@ -337,14 +327,14 @@ class DividedOptimizer(DataParallelOptimizer):
         groups = self._shards.groups()
         if not self._codecs:
             return groups
-        reducer = self._codecs.reducer
+        reducer = self._reducer
         own = {"step": reducer.store.step, "feedback": reducer.state_dict(), **reducer.auto_entry()}
         return {"groups": groups, **own}
 
     def load_common_state(self, state: Any) -> None:
         """Loads another rank's common_state()."""
         if isinstance(state, dict):
-            reducer, entries = self._codecs.reducer, entries_of(state, self._comm.rank)
+            reducer, entries = self._reducer, entries_of(state, self._comm.rank)
             reducer.load_state_dict(read_entry(entries))
             if reducer.auto:
                 reducer.auto.resume_averaging(read_choice(entries))
@@ -366,6 +356,7 @@ class DividedOptimizer(DataParallelOptimizer):
                 self._take_division(recovery.run(self._divide_in_step, lambda _: self._bring_home(), self._group.use))
 
     def _take_division(self, division: Division) -> None:
+        self._reducer.connect(division.comm)
         self._buckets.replace(division.buckets)
         self._follow_order()
         self._shards = division.shards

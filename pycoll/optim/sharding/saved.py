@@ -30,7 +30,7 @@ def save_carried(
     comm: Communicator, reducer: Reducer, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
 ) -> dict[str, Any]:
     """Copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters' ids."""
-    residuals = by_name(reducer.save_residuals(), _names(buckets))
+    residuals = by_name(reducer.store.save_unscaled(), _names(buckets))
     lags = {
         numbers[id(piece.entry.parameter)]: (piece.begin, lag.to("cpu", copy=True))
         for bucket in buckets

@@ -46,7 +46,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     register_in_reducer, signature = dist._register_comm_hook, inspect.signature(construct)
     broadcast, make_join_hook = dist._broadcast_coalesced, kind.join_hook
     routes: weakref.WeakKeyDictionary[Any, _Route | None] = weakref.WeakKeyDictionary()
-    carriers: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
+    connections: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
     # The models whose bucket size is pycoll's, with their own options and the parameters that they average.
     resized: weakref.WeakKeyDictionary[Any, tuple[dict[str, Any], torch.nn.Module]] = weakref.WeakKeyDictionary()
 
@@ -56,7 +56,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
 
     def route_of(model: Any) -> _Route | None:
         if not (obstacle := _obstacle(model) or load().known_obstacle(model.process_group)):
-            route = _Route(load().DefaultHook(model.process_group, option, carriers), model, watch)
+            route = _Route(load().DefaultHook(model.process_group, option, connections), model, watch)
             with suppress(RuntimeError):  # Frameworks also register hooks in the reducer directly.
                 register_in_reducer(model.reducer, route, _pass_on)
                 return route
@@ -67,7 +67,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         if model not in routes:
             routes[model] = route_of(model)
         elif (route := routes[model]) and route.hook.plain.group is not model.process_group:
-            route.hook = load().DefaultHook(model.process_group, option, carriers)
+            route.hook = load().DefaultHook(model.process_group, option, connections)
 
     @functools.wraps(construct)
     def construct_with_buckets(self: Any, *given: Any, **named: Any) -> None:

@@ -6,18 +6,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 
-from ...training.gradients.auto.link_probe import Workload
+from ...comm import Communicator
+from ...training.gradients.auto.contents import contents_of, workload_of
+from ...training.gradients.bucket import Bucket
+from ...training.gradients.layout import RowMajorLayout
 from ...training.gradients.loss_scaling import all_finite
+from ...training.gradients.low_rank_mean import arranged
 from ...training.gradients.reducer import Reducer
+from ...training.gradients.store import View
 from ..work import Work
-from .bucket_work import bucket_future
-from .carriers import Carrier, Gradients
+from .bucket_work import BucketWork, bucket_future
+from .connection import Connection
 from .saved_buckets import BucketPlaces, SavedBuckets
+
+Gradients = dict[torch.Tensor, torch.Tensor]  # They are flat, and known by their parameters.
 
 
 def gradients_in(buffer: torch.Tensor, parameters: list[torch.Tensor]) -> tuple[torch.Tensor, ...]:
@@ -27,13 +34,16 @@ def gradients_in(buffer: torch.Tensor, parameters: list[torch.Tensor]) -> tuple[
 
 
 class HookAveraging:
-    """The step of the reducer's store counts backward passes. begin: the first step began no earlier."""
+    """Turns DDP's buckets into the reducer's, whose step counts backward passes. begin: the first began no earlier."""
 
-    def __init__(self, reducer: Reducer, carrier: Carrier, layout: SavedBuckets, begin: float) -> None:
-        self._reducer, self._carrier, self._layout, self._begin = reducer, carrier, layout, begin
-        self.start_dense: Callable[[torch.Tensor], Any] = carrier.start_dense  # It serves while "auto" has no codec.
+    def __init__(self, reducer: Reducer, connection: Connection, layout: SavedBuckets, begin: float) -> None:
+        self._reducer, self._connection, self._layout, self._begin = reducer, connection, layout, begin
+        reducer.overlap = connection.overlap
+        reducer.connect(connection.channel)
+        #: Takes DDP's buckets while "auto" has no codec, in place of the channel.
+        self.start_plain: Callable[[torch.Tensor], Any] | None = None
         self._places = BucketPlaces()
-        self._means: dict[int, tuple[list[int], Any]] = {}  # by the number of DDP's bucket, with its parameters' ids
+        self._views: dict[int, tuple[list[int], View]] = {}  # by the number of DDP's bucket, with its parameters' ids
         self._index, self._is_last = math.inf, False  # of the last bucket that came
         # These are of the present pass.
         self._is_first_pass = True
@@ -50,7 +60,9 @@ class HookAveraging:
         if index <= self._index and reducer.compression:
             self._begin_pass(bucket, is_last)
         self._index, self._is_last, self._buckets[index] = index, is_last, bucket.parameters()
-        note_end = self._note_bucket(index, buffer)
+        note_end = None
+        if reducer.auto and reducer.compression:
+            note_end = reducer.note_bucket(contents_of(reducer.compression, self._buckets[index]), index)
         work = self._average(index, is_last, buffer)
         if reducer.checks_overflow:
             self._unchecked.append((work, buffer))
@@ -65,38 +77,32 @@ class HookAveraging:
     # A pass.
 
     def _begin_pass(self, bucket: Any, has_one_bucket: bool) -> None:
-        reducer = self._reducer
+        reducer, comm = self._reducer, self._connection.communicator
         reducer.end_pass()  # The last one may have raised before its end.
-        if auto := reducer.auto:
-            link = partial(self._carrier.link, bucket.buffer().device)
-            reducer.adapt(link)
+        if (auto := reducer.auto) and reducer.compression:
+            measured = self._connection.channel_on(bucket.buffer().device)
+            reducer.adapt(channel=measured)
             if has_one_bucket and self._is_first_pass:  # In DDP's first pass, nothing would hide a dense all-reduce.
-                reducer.use(auto.first_choice(link(), self._workload(bucket.parameters()), self._begin))
-        self._layout.begin_pass(self._carrier.all_have, has_one_bucket)
-        if self._buckets:  # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
-            self._carrier.overlap_buckets(bucket.buffer())
+                work = workload_of([contents_of(reducer.compression, bucket.parameters())])
+                reducer.use(auto.first_choice(measured, work, self._begin))
+        self._layout.begin_pass(self._all_have, has_one_bucket)
+        # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
+        if self._buckets and isinstance(comm, Communicator):
+            reducer.overlap.open(comm, bucket.buffer())
         self._buckets, self._unchecked = {}, []
         reducer.note_gradient()
         reducer.begin_pass()
 
-    def _workload(self, parameters: list[torch.Tensor]) -> Workload:
-        # Only a run at two bits asks for this count, so a fast link's buckets are spared it.
-        factorable = {} if self._reducer.is_idle else self._reducer.factorable_of(parameters)
-        return Workload([self._reducer.elements_of(parameters)], parameters[0].detach(), **factorable)
-
-    def _note_bucket(self, index: int, buffer: torch.Tensor) -> Callable[[], None] | None:
-        if not self._reducer.auto:
-            return None
-        self._reducer.note_sent(part := self._workload(self._buckets[index]))
-        return self._reducer.time_bucket(buffer, part.sizes[0], splits=0 < part.sizes[0] < buffer.numel())
+    def _all_have(self, number: int) -> bool:
+        """Whether it is the same on all ranks. Collective."""
+        most, least = np.abs(self._reducer.channel.allreduce(np.array([number, -number]), op="max")).tolist()
+        return bool(most == least)
 
     def _end_pass(self) -> None:
         """An overflow in one bucket may take back what all have left in the residuals. Only then does it wait."""
-        self._carrier.end_pass()
+        self._reducer.overlap.finish()
         self._reducer.count_step()
-        if self._is_first_pass:  # The buckets that DDP rebuilds may need far less than its first one.
-            self._is_first_pass = False
-            self._carrier.free_buffers()
+        self._is_first_pass = False
         unchecked, self._unchecked, has_overflowed = self._unchecked, [], True
         try:
             for work, _ in unchecked:
@@ -110,31 +116,52 @@ class HookAveraging:
 
     # The all-reduce.
 
-    def _average(self, index: int, is_last: bool, buffer: torch.Tensor) -> Work:
-        parameters, carrier = self._buckets[index], self._carrier
+    def _average(self, index: int, is_last: bool, buffer: torch.Tensor) -> Any:
+        parameters = self._buckets[index]
         parts = self._layout.cut(index, is_last, parameters)
         if self._reducer.is_idle:
-            return self.start_dense(buffer)
-        self._reducer.prepare(buffer)
+            return (self.start_plain or self._start_whole)(buffer)
         is_late = bool(self._unsent)
         self._unsent.update(zip(parameters, gradients_in(buffer, parameters), strict=True))
-        works = [work for number, members in parts.items() for work in self._start_part(number, members)]
-        work = carrier.work_for(works, buffer)
+        works = []
+        for number, members in parts.items():
+            gradients = {parameter: self._unsent.pop(parameter) for parameter in members}
+            view = self._view(number, members) if any(map(self._reducer.takes, members)) else None
+            works += self._start_part(number, gradients, view)
+        work = self._joined(works, buffer)
         if is_late:  # DDP takes the buckets before this one for finished, and reads them once this call returns.
             work.wait()
         return work
 
-    def _start_part(self, number: int, parameters: list[torch.Tensor]) -> list[Any]:
-        gradients = {parameter: self._unsent.pop(parameter) for parameter in parameters}
-        mean = self._mean(number, parameters) if any(map(self._reducer.takes, parameters)) else None
-        return self._carrier.start(mean, gradients, self._reducer.store.step, is_last=self._is_last)
+    def _start_whole(self, buffer: torch.Tensor) -> Any:
+        return BucketWork([self._reducer.start(Bucket(buffer))], buffer)
 
-    def _mean(self, number: int, parameters: list[torch.Tensor]) -> Any:
-        """What averages these parameters' gradients. It is replaced after a load, or when DDP rebuilds its buckets."""
+    def _start_part(self, number: int, gradients: Gradients, view: View | None) -> list[Any]:
+        """Starts one bucket for the exact gradients, and one for those of the view. Returns what is under way."""
+        lossy = {parameter: gradients[parameter] for parameter in (view.layout.keys if view else ())}
+        buckets = []
+        if exact := [gradient for parameter, gradient in gradients.items() if parameter not in lossy]:
+            buckets.append(Bucket(exact, is_hidden=not self._is_last))
+        if lossy:
+            matrices = [gradient.view(parameter.shape) for parameter, gradient in lossy.items()]
+            buckets.append(Bucket(list(lossy.values()), view, matrices, number=number))
+        return [self._reducer.start(bucket) for bucket in buckets]
+
+    def _joined(self, works: list[Any], buffer: torch.Tensor) -> Work:
+        return BucketWork(works, buffer)
+
+    def _view(self, number: int, parameters: list[torch.Tensor]) -> View:
+        """Has the residual of these parameters. It is replaced after a load, or when DDP rebuilds its buckets."""
         store, ids = self._reducer.store, list(map(id, parameters))
-        if number in self._means and self._means[number][0] == ids and self._means[number][1].view in store.views:
-            return self._means[number][1]
+        if number in self._views and self._views[number][0] == ids and self._views[number][1] in store.views:
+            return self._views[number][1]
         store.evict(parameters)
-        self._means = {i: known for i, known in self._means.items() if known[1].view in store.views}
-        self._means[number] = ids, self._carrier.make_mean(self._reducer, parameters, number)
-        return self._means[number][1]
+        self._views = {i: known for i, known in self._views.items() if known[1] in store.views}
+        self._views[number] = ids, self._make_view(parameters)
+        return self._views[number][1]
+
+    def _make_view(self, parameters: list[torch.Tensor]) -> View:
+        reducer = self._reducer
+        assert reducer.compression
+        lossy = arranged(reducer.compression, filter(reducer.takes, parameters))
+        return reducer.store.view(RowMajorLayout.without_gaps(lossy))

@@ -33,11 +33,19 @@ from ...training.gradients.rotation import check_sketches
 from ...training.gradients.saved import header, inherited, read_hook_states
 from ...training.gradients.warnings import warn_if_idle, warn_if_sparse
 from ...training.state.checkpoint import entries_of, full_state
-from ..payloads.group_mean import start_as_ddp
+from ..payloads.group_channel import start_as_ddp
 from ..payloads.kernel_check import why_no_kernels
 from .averaging import HookAveraging
 from .bucket_work import bucket_future
-from .carriers import Carrier, CommunicatorCarrier, GroupCarrier, has_gpu_backend, takes_cpu_tensors
+from .connection import (
+    Connection,
+    connect_by_communicator,
+    connect_by_group,
+    has_gpu_backend,
+    takes_cpu_tensors,
+    why_not_by_group,
+)
+from .group_averaging import GroupAveraging
 from .saved_buckets import SavedBuckets
 
 
@@ -60,13 +68,13 @@ class HookState(ModelFeedback):
         self._on_failure, self._on_members = on_failure, on_members
         self._named, self._made_at = list(named_parameters), time.perf_counter()
         self._early: Compression | None = None  # A state that is made before the process group has its "auto" already.
-        self._made: Carrier | None = None
+        self._made: Connection | None = None
         if process_group is not None or dist.is_initialized():
-            compression = self._carrier.compression
+            compression = self._connection.compression
         else:
             check_name("state", "on_failure", on_failure, ("raise", "continue"))
             compression = self._early = hook_compression_or_none(codec)
-        self._reducer = Reducer(compression)
+        self._reducer = Reducer(compression, is_hook=True)
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if compression else [])
         self._averaging: HookAveraging | None = None
         self._lacks_kernels = self._was_captured = False
@@ -78,16 +86,16 @@ class HookState(ModelFeedback):
     @property
     def communicator(self) -> Communicator | None:
         """Over the group's ranks; None where the group carries the payloads."""
-        return self._carrier.communicator
+        return self._connection.communicator
 
     @property
-    def _carrier(self) -> Carrier:
+    def _connection(self) -> Connection:
         """Collective, once: in state(), or at the first use of a state that was made before the process group."""
         if self._made is None:
             self._made = self._connect(self._group or dist.group.WORLD)
         return self._made
 
-    def _connect(self, group: Any) -> Carrier:
+    def _connect(self, group: Any) -> Connection:
         codec, on_failure = self._codec, self._on_failure
         check_name("state", "on_failure", on_failure, ("raise", "continue"), rank=dist.get_rank(group))
 
@@ -95,13 +103,19 @@ class HookState(ModelFeedback):
             return self._early or hook_compression_or_none(codec)
 
         if not self._travels_by(group):
-            return CommunicatorCarrier(
+            return connect_by_communicator(
                 group, parse, self._timeout, on_failure, self._on_members, replaces_gloo=self._is_imposed
             )
-        carrier = GroupCarrier(group, parse, on_failure, [p for _, p in self._named])
+        device = self._named[0][1].device if self._named else torch.device("cpu")
+        connection = connect_by_group(group, parse, on_failure, device)
         if self._device or self._named or not takes_cpu_tensors(group):
-            carrier.check_settings()
-        return carrier
+            self._check_for_group(connection)
+        return connection
+
+    def _check_for_group(self, connection: Connection) -> None:
+        """To be called once it is certain that the process group carries the payloads."""
+        if refusal := why_not_by_group(connection.compression, self._on_failure):
+            raise InvalidArgument(refusal)
 
     def _travels_by(self, group: Any) -> bool:
         """Whether the group carries the payloads. Before the first bucket it is a guess."""
@@ -111,19 +125,20 @@ class HookState(ModelFeedback):
     def _begin(self, device: torch.device) -> HookAveraging:
         """At the first bucket, whose device decides how gradients travel. Collective."""
         self._device, group, reducer = device, self._group or dist.group.WORLD, self._reducer
-        if self._made and self._travels_by(group) != isinstance(self._made, GroupCarrier):
+        if self._made and self._travels_by(group) != (self._made.communicator is None):
             self._early, self._made = reducer.compression, None
-        carrier = self._carrier
-        if isinstance(carrier, GroupCarrier):
-            carrier.check_settings()
-        if reducer.compression and (why := why_no_kernels(device, [carrier.link(device)])):
+        connection = self._connection
+        is_by_group = connection.communicator is None
+        if is_by_group:
+            self._check_for_group(connection)
+        if reducer.compression and (why := why_no_kernels(device, [connection.channel_on(device)])):
             if not reducer.auto or self._on_failure == "continue":
                 raise DeviceError(
-                    f"compress_hook: rank {carrier.rank} got codec={reducer.compression.codec!r}, but {why}"
+                    f"compress_hook: rank {connection.rank} got codec={reducer.compression.codec!r}, but {why}"
                 )
-            reducer.auto.announce(carrier.rank, AVERAGING[0], why)
+            reducer.auto.announce(connection.rank, AVERAGING[0], why)
             self._lacks_kernels = True
-        return HookAveraging(reducer, carrier, self._layout, self._made_at)
+        return (GroupAveraging if is_by_group else HookAveraging)(reducer, connection, self._layout, self._made_at)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
         """A graph would replay one step's choices and random numbers, so its gradients stay dense."""
@@ -156,23 +171,23 @@ class HookState(ModelFeedback):
             self._attach(parameters)
         if not self._reducer.auto:
             warn_if_idle("compress_hook", compression, parameters)
-        warn_if_sparse("compress_hook", self._carrier.rank, compression, parameters)
+        warn_if_sparse("compress_hook", self._connection.rank, compression, parameters)
 
     def stats(self) -> dict[str, Any]:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
         views = [view for view in self._reducer.store.views if view.residual is not None]
-        buckets = [{"residual_norm": self._reducer.residual_norm(view, torch.float64)} for view in views]
+        buckets = [{"residual_norm": self._reducer.store.residual_norm(view, torch.float64)} for view in views]
         return {**(self._made.stats() if self._made else {}), "buckets": buckets}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals and PowerSGD's factors by parameter name, and the names in each bucket.
         Residuals differ between ranks, so each rank saves its own."""
         self._want_names()
-        carrier, reducer = self._carrier, self._reducer
-        residuals, factors = reducer.save_residuals(), reducer.store.save_factors()
+        connection, reducer = self._connection, self._reducer
+        residuals, factors = reducer.store.save_unscaled(), reducer.store.save_factors()
         names = {parameter: name for name, parameter in self._named}
         state = {
-            **header(carrier.rank, carrier.size, reducer.store.step),
+            **header(connection.rank, connection.size, reducer.store.step),
             "residuals": {name: residuals[p] for name, p in self._named if p in residuals},
             "factors": {names[p]: q for p, q in factors.items() if p in names},
             "buckets": [[names[p] for p in members if p in names] for members in self._layout.to_save()],
@@ -185,13 +200,13 @@ class HookState(ModelFeedback):
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the combined state_dicts of all ranks on rank `root` of the group; None on the others. Collective."""
         state = self.state_dict()
-        return full_state(state, self._carrier.gather(state, root))
+        return full_state(state, self._connection.channel.gather_object(state, root))
 
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
         """Loads this rank's state, or the states of all former ranks. The mean of the residuals over ranks stays as it
         was."""
         self._want_names()
-        rank, ranks, reducer = self._carrier.rank, self._carrier.size, self._reducer
+        rank, ranks, reducer = self._connection.rank, self._connection.size, self._reducer
         store, by_name = reducer.store, dict(self._named)
         kept = {name: p for name, p in self._named if "residuals" in store.dtypes and reducer.takes(p)}
         saved = read_hook_states(rank, ranks, kept, states, list(by_name))

@@ -8,14 +8,13 @@ import time
 import weakref
 from collections.abc import MutableMapping, Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
 
 from ...base.torch_versions import release_of
 from ...codec import parse
-from ...comm import Communicator
 from ...errors import InvalidArgument
 from ...runtime.environment.link_speed import LinkSpeed
 from ...runtime.torch_internals.codec_option import NO_MATRIX, Option, stepped_optimizers
@@ -24,11 +23,12 @@ from ...training.gradients.bucket_size import DEFAULT_BYTES, MIB, bucket_bytes, 
 from ...training.state.equal_tensors import EqualTensors, Send
 from ..group import ProcessGroup
 from ..payloads import copies
-from ..payloads.link import GroupLink, is_capturing, is_known_on_one_host, on_any_rank, spans_hosts, timeout_of
+from ..payloads.group_channel import GroupChannel
+from ..payloads.link import is_capturing, is_known_on_one_host, on_any_rank, spans_hosts, timeout_of
 from .averaging import HookAveraging, gradients_in
 from .bucket_work import bucket_future
-from .carriers import Carrier
 from .compression_hook import HookState
+from .connection import Connection
 from .plain_mean import PlainMean
 
 _SMALL_MODEL_BYTES = 4 * MIB  # On a near link, "auto" leaves such a model the bits that it has without the option.
@@ -45,20 +45,20 @@ _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDi
 
 
 class _ImposedState(HookState):
-    """carrier: another model's, with its connections and its "auto"."""
+    """connection: another model's, with its channel and its "auto"."""
 
     _is_imposed = True
 
-    def __init__(self, option: Option, plain: PlainMean, device: torch.device, carrier: Carrier | None) -> None:
-        self._option, self._plain, self._device, self._shared = option, plain, device, carrier
+    def __init__(self, option: Option, plain: PlainMean, device: torch.device, connection: Connection | None) -> None:
+        self._option, self._plain, self._device, self._shared = option, plain, device, connection
         super().__init__(option.codec, process_group=plain.group, timeout=timeout_of(plain.group))
 
-    def _connect(self, group: Any) -> Carrier:
+    def _connect(self, group: Any) -> Connection:
         return self._shared or super()._connect(group)
 
     def _begin(self, device: torch.device) -> HookAveraging:
         averaging = super()._begin(device)
-        averaging.start_dense = self._plain.start
+        averaging.start_plain = self._plain.start
         return averaging
 
     def _check_model(self, parameters: list[torch.Tensor]) -> None:
@@ -72,13 +72,13 @@ class _ImposedState(HookState):
 class DefaultHook:
     """It starts with the first bucket, since that is collective, and a single rank may run a forward pass.
 
-    carriers: those of the script's other models, by process group and kind of device.
+    connections: those of the script's other models, by process group and kind of device.
     """
 
-    def __init__(self, group: Any, option: Option, carriers: MutableMapping[Any, Carrier] | None = None) -> None:
+    def __init__(self, group: Any, option: Option, connections: MutableMapping[Any, Connection] | None = None) -> None:
         self._group, self._option, self._made_at = group, option, time.perf_counter()
         self._say = functools.partial(option.say_of_model, _KIND, [group])
-        self._carriers = {} if carriers is None else carriers
+        self._connections = {} if connections is None else connections
         self.plain = PlainMean(group)
         self._state: HookState | None = None
         self._search = copies.CopySearch([group], self._say) if copies.may_have_copies(group.size()) else None
@@ -122,11 +122,13 @@ class DefaultHook:
         return future
 
     def _make_state(self, device: torch.device) -> HookState:
-        carrier = self._carriers.get(key := (self._group, device.type))
-        if on_any_rank([carrier is None], [self._group], device)[0]:  # Ranks collect a dead model at different times.
-            carrier = None
-        state = _ImposedState(self._option, self.plain, device, carrier)
-        self._carriers[key], state._made_at = state._carrier, self._made_at
+        connection = self._connections.get(key := (self._group, device.type))
+        if on_any_rank([connection is None], [self._group], device)[
+            0
+        ]:  # Ranks collect a dead model at different times.
+            connection = None
+        state = _ImposedState(self._option, self.plain, device, connection)
+        self._connections[key], state._made_at = state._connection, self._made_at
         if auto := state._reducer.auto:
             auto.who, auto.optimizers = "DistributedDataParallel under PYCOLL_CODEC", stepped_optimizers
             auto.add_model()
@@ -137,7 +139,7 @@ class DefaultHook:
         self._passes = 0 if state._reducer.is_idle else self._passes + 1
         if self._passes not in _COUNTED_PASSES or not isinstance(self._group, ProcessGroup) or not state.communicator:
             return
-        before, counters = self._sent, (state._carrier, self._group.communicator)
+        before, counters = self._sent, (state._connection, self._group.communicator)
         self._sent = np.array([each.stats()["wire_bytes"] for each in counters])
         gradients, others = self._sent - before
         if self._passes == _COUNTED_PASSES[-1] and others > gradients > 0:
@@ -171,16 +173,16 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
     if option.codec != "auto":
         return _bytes_for(option.codec, model_bytes) / MIB
     # Until a codec is chosen, the script's own backend carries the buckets, so its latency and its rate count.
-    link = GroupLink(group, (), cpu)
-    latency = latency_of(cast("Communicator", link))
+    channel = GroupChannel(group, cpu)
+    latency = latency_of(channel)
     if latency < _NEAR_SECONDS and model_bytes <= _SMALL_MODEL_BYTES:
         return None
-    sample = torch.from_numpy(np.random.default_rng(link.rank).standard_normal(_SAMPLE_ELEMENTS, np.float32))
+    sample = torch.from_numpy(np.random.default_rng(channel.rank).standard_normal(_SAMPLE_ELEMENTS, np.float32))
     seconds = math.inf
     for turn in range(8):  # Noise only ever adds time, and so does TCP's slow start on a distant link.
         begin = time.perf_counter()
-        link.allreduce(sample, "avg")
-        seconds = min(seconds, link.allreduce(np.array([time.perf_counter() - begin]), "avg")[0] - latency)
+        channel.allreduce(sample, "avg")
+        seconds = min(seconds, channel.allreduce(np.array([time.perf_counter() - begin]), "avg")[0] - latency)
         if seconds <= _FAST_SECONDS or (seconds >= _SURELY_SLOW_SECONDS and (turn or latency < _NEAR_SECONDS)):
             break
     if seconds <= _FAST_SECONDS and latency < _NEAR_SECONDS:
@@ -206,4 +208,4 @@ def broadcast_state(group: Any, tensors: Sequence[torch.Tensor], send: Send) -> 
     if device.type not in ("cpu", "cuda") or is_capturing(device) or not spans_hosts(group, device):
         send(list(tensors))
     else:
-        _equal_tensors.setdefault(group, EqualTensors()).broadcast(GroupLink(group, (), device), tensors, send)
+        _equal_tensors.setdefault(group, EqualTensors()).broadcast(GroupChannel(group, device), tensors, send)

@@ -10,6 +10,7 @@ import torch
 
 from ...comm import Communicator
 from ...training.gradients.auto.auto_codec import is_networked
+from ...training.gradients.auto.contents import Contents
 from ...training.gradients.auto.link_probe import Workload
 from ...training.gradients.compression import Compression
 from ...training.gradients.reducer import Reducer
@@ -26,9 +27,8 @@ class AutoReductions:
         self, compression: Compression, comm: Communicator, across: Communicator | None, *, scatters: bool
     ) -> None:
         self.compression = compression
-        self._comm, self._scatters = comm, scatters
-        crosses = bool(across and across.allreduce(np.array([int(is_networked(comm))]), "max")[0])
-        self._work = Workload((), None, blocks=True, scatters=scatters, across=across, is_networked=crosses)
+        self._comm, self._across, self._scatters = comm, across, scatters
+        self._is_networked = bool(across and across.allreduce(np.array([int(is_networked(comm))]), "max")[0])
 
     @contextmanager
     def timing(
@@ -39,10 +39,15 @@ class AutoReductions:
         is_partial: no all-reduce follows. Replicas may run different numbers of such passes, so none decides anything.
         """
         elements = packing.lossy_width * (self._comm.size if self._scatters else 1) if packing else 0
-        if not (is_partial and self._work.across):
-            reducer.adapt(lambda: self._comm)
-            dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.
-            reducer.note_sent(self._work._replace(sizes=[elements], like=like.new_empty(0, dtype=dtype)))
-        note_end = reducer.time_bucket(like, elements, splits=bool(self._scatters and packing and packing.exact))
+        dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.
+        splits = bool(self._scatters and packing and packing.exact)
+        if decides := not (is_partial and self._across):
+            reducer.adapt(self._describe)
+        note_end = reducer.note_bucket(
+            Contents(like.new_empty(0, dtype=dtype), elements, splits), 0 if decides else None
+        )
         yield
         note_end()
+
+    def _describe(self, work: Workload) -> Workload:
+        return work._replace(blocks=True, scatters=self._scatters, across=self._across, is_networked=self._is_networked)

@@ -167,7 +167,7 @@ class ReduceScatter:
         comm, rank = link.comm, link.comm.rank
         lossy, exact = _rows(packing, link, link.gradients, input_tensor)
         packing.pack(input_tensor.view(comm.size, -1), lossy, exact)
-        comm.reduce_scatter(lossy, lossy[rank], **operator, **self._residuals.options_for(packing, lossy, step))
+        self._residuals.reduce(packing, lossy, operator, step, out=lossy[rank])
         if packing.exact:
             comm.reduce_scatter(exact, exact[rank], **operator)
         packing.unpack(output_tensor, lossy[rank], exact[rank])

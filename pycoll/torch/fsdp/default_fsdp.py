@@ -18,8 +18,9 @@ from ...runtime.torch_internals.ddp import remove_hooks
 from ...training.gradients.argument import without_residual
 from ...training.gradients.compression import Compression
 from ..payloads import copies
+from ..payloads.group_channel import GroupChannel
 from ..payloads.kernel_check import why_no_kernels
-from ..payloads.link import GroupLink, is_capturing, on_any_rank, spans_hosts, timeout_of
+from ..payloads.link import is_capturing, on_any_rank, spans_hosts, timeout_of
 from .collectives import AllGather, ReduceScatter
 from .connections import Connections
 from .state import FSDPState, groups_of, process_groups_of
@@ -114,7 +115,7 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
     if not (shards or replicas):
         return say("stays as it is, since its ranks are on one host")
     who = "FSDP2 under PYCOLL_CODEC"
-    if why := why_no_kernels(device, [GroupLink(group, (), device) for group in dimensions]):
+    if why := why_no_kernels(device, [GroupChannel(group, device) for group in dimensions]):
         if option.codec != "auto":
             raise DeviceError(f"{who}: rank {dist.get_rank()} got {option.codec}, but {why}")
         return say(f"stays as it is, since {why}")

@@ -34,7 +34,7 @@ def set_all_reduce(group: Any, all_reduce: AllReduce | None) -> None:
 class AllReduce:
     """A proxy of the replicas' process group. group: torch's FSDPParamGroup.
 
-    comms: for encoded and for exact gradients, which travel at once so that the link's latency is paid once.
+    exact_comm: carries the exact gradients beside the encoded ones, so that the link's latency is paid once.
     """
 
     auto: AutoReductions | None = None
@@ -45,17 +45,12 @@ class AllReduce:
         group: Any,
         compression: Compression,
         passes: Passes,
-        comms: tuple[Communicator, Communicator],
+        exact_comm: Communicator,
         residuals: Residuals,
     ) -> None:
         self.process_group = replicas_of(group)
-        self._group, self._compression, self._passes, self._comms, self._residuals = (
-            group,
-            compression,
-            passes,
-            comms,
-            residuals,
-        )
+        self._group, self._compression, self._passes = group, compression, passes
+        self._exact_comm, self._residuals = exact_comm, residuals
         self._packing: Packing | None = None
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
@@ -74,14 +69,13 @@ class AllReduce:
                 self._reduce(shards, operator_of("compress_fsdp", options.reduceOp, shards.dtype), packing)
 
     def _reduce(self, shards: torch.Tensor, operator: dict[str, Any], packing: Packing | None) -> None:
-        (lossy_comm, exact_comm), step = self._comms, self._passes.count - 1
         if packing is None:
-            exact_comm.allreduce(shards, **operator)
+            self._exact_comm.allreduce(shards, **operator)
             return
         lossy, exact = shards.new_empty(packing.lossy_width, dtype=torch.float32), shards.new_empty(packing.exact_width)
         packing.pack(shards, lossy, exact)
-        work = exact_comm.allreduce(exact, wait=False, **operator) if packing.exact else None
-        lossy_comm.allreduce(lossy, **operator, **self._residuals.options_for(packing, lossy, step))
+        work = self._exact_comm.allreduce(exact, wait=False, **operator) if packing.exact else None
+        self._residuals.reduce(packing, lossy, operator, self._passes.count - 1)
         if work is not None:
             work.wait()
         packing.unpack(shards, lossy, exact)

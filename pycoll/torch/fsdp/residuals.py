@@ -8,21 +8,23 @@ from typing import Any
 
 import torch
 
-from ...codec.feedback import Feedback
 from ...codec.zero_pages import assign, torch_zeros
+from ...comm import Communicator
+from ...training.gradients.bucket import Bucket
 from ...training.gradients.compression import Compression
 from ...training.gradients.reducer import Reducer
+from ...training.gradients.store import View
 from .buffers import Packing, Span
 
 
 class Residuals:
     """Arranges a store's residuals as each reduction needs them. Under a GradScaler they stay scaled.
 
-    names: of torch's FSDPParams. They are the store's keys.
+    names: of torch's FSDPParams. They are the store's keys. comm: is None where this collective does not exist.
     """
 
-    def __init__(self, compression: Compression | None, names: Mapping[Any, str]) -> None:
-        self.reducer = Reducer(compression, can_roll_back=False)
+    def __init__(self, compression: Compression | None, names: Mapping[Any, str], comm: Communicator | None) -> None:
+        self.reducer = Reducer(compression, comm, is_hook=True, can_roll_back=False)
         self.store, self._compression, self._names = self.reducer.store, compression, names
 
     @property
@@ -44,33 +46,42 @@ class Residuals:
             if compression and compression.feedback and compression.takes(p.sharded_param)
         ]
 
-    def options_for(self, packing: Packing, rows: torch.Tensor, step: int) -> dict[str, Any]:
-        """Of the collective on the encoded rows of a reduce-scatter, or the flat shards of an all-reduce.
+    def reduce(
+        self,
+        packing: Packing,
+        rows: torch.Tensor,
+        operator: Mapping[str, Any],
+        step: int,
+        out: torch.Tensor | None = None,
+    ) -> None:
+        """Scatters the reduced rows, of which `out` gets this rank's, or all-reduces flat shards in place.
 
-        The parameter group's only reduction is a whole pass, and is called in the backward pass.
+        The parameter group's only reduction is a whole pass, and is called in the backward pass. Collective.
         """
         reducer = self.reducer
         reducer.note_gradient()
         reducer.begin_pass()
-        reducer.prepare(rows)
-        reducer.end_pass()
-        return reducer.options(self._feedback_for(packing, rows), step)
+        try:
+            view, is_scattered = self._view_for(packing, rows), out is not None
+            reducer.start(
+                Bucket(rows, view, out=out, is_scattered=is_scattered, operator=operator, step=step), wait=True
+            )
+        finally:
+            reducer.end_pass()
 
-    def _feedback_for(self, packing: Packing, rows: torch.Tensor) -> Feedback | None:
+    def _view_for(self, packing: Packing, rows: torch.Tensor) -> View:
         store = self.store
-        if "residuals" not in store.dtypes:
-            return None
         spans = {self._names[span.parameter]: span for span in packing.lossy}
         if store.views and list(store.views[0].layout.keys) != list(spans):
             store.retire(store.views[0])
         is_flat = rows.dim() == 1
         layout = _OwnShardLayout if is_flat else _ShardLayout
         view = store.views[0] if store.views else store.view(layout(spans, rows))
-        residual = view.arrays["residuals"]
-        packing.clear_gaps(residual)
-        for span in () if is_flat else packing.lossy:
-            _clear_padding(residual[:, span.packed], span.parameter._orig_size.numel())
-        return Feedback(residual=residual)
+        if view.residual is not None:
+            packing.clear_gaps(view.residual)
+            for span in () if is_flat else packing.lossy:
+                _clear_padding(view.residual[:, span.packed], span.parameter._orig_size.numel())
+        return view
 
     def load(self, saved: Mapping[str, torch.Tensor], scale: float, feedback: Mapping[str, Any]) -> None:
         """Loads this group's residuals from those of the whole model, which are multiplied by `scale`."""

@@ -92,7 +92,9 @@ class FSDPState(ModelFeedback):
             names = {parameter: _name_of(parameter, modules) for parameter in group.fsdp_params}
             scatters, scattering = connections.for_mesh("auto", compression, link, replicas)
             sums, summing = connections.for_mesh("replica_auto", between, replicas, link)
-            ours = _Group(group, names, Passes(), Residuals(scattering, names), Residuals(summing, names))
+            residuals = Residuals(scattering, names, link.comm if link else None)
+            shard_residuals = Residuals(summing, names, replicas.comm if replicas else None)
+            ours = _Group(group, names, Passes(), residuals, shard_residuals)
             scatter = None
             if link and (compression or not self._is_imposed):
                 scatter = ReduceScatter(group, scattering, ours.passes, link, ours.residuals)
@@ -102,8 +104,7 @@ class FSDPState(ModelFeedback):
             if replicas and summing:
                 # Replicas may run different numbers of reduce-scatters, but checkpoints have one count for both.
                 passes = Passes() if self._is_imposed else ours.passes
-                comms = replicas.comm, connections.duplicate(replicas)
-                ours.all_reduce = AllReduce(group, summing, passes, comms, ours.shard_residuals)
+                ours.all_reduce = AllReduce(group, summing, passes, connections.duplicate(replicas), shard_residuals)
                 ours.all_reduce.auto, ours.all_reduce.counts_passes = sums, scatter is None or self._is_imposed
             self._groups.append(ours)
             group._pycoll_state, group._pycoll_copied = self, copied  # The caller need not keep the state.

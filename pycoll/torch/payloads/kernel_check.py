@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
 from ...base.device_arrays import BUILD_KERNELS
+from ...comm.channel import Channel
 from ..staging import can_reach
 
 
-def why_no_kernels(device: torch.device, links: Iterable[Any]) -> str:
-    """The cause and the remedy, or "" if all ranks have kernels. Collective over each link in turn, for a GPU."""
+def why_no_kernels(device: torch.device, channels: Iterable[Channel]) -> str:
+    """The cause and the remedy, or "" if all ranks have kernels. Collective over each channel in turn, for a GPU."""
     if device.type != "cuda":
         return ""
     lacking = np.array([-1 if can_reach(torch.empty(0, device=device)) else dist.get_rank()])
-    for link in links:
-        lacking = link.allreduce(lacking, "max")
+    for channel in channels:
+        lacking = channel.allreduce(lacking, "max")
     if lacking[0] < 0:
         return ""
     return f"rank {lacking[0]} has no CUDA kernels for its GPU; `{BUILD_KERNELS}` in pycoll's checkout builds them"

@@ -1,9 +1,8 @@
-"""Measures a process group of any backend, such as NCCL, by that group's own collectives."""
+"""What the ranks of a process group find out together, by that group's own collectives."""
 
 from __future__ import annotations
 
 import hashlib
-import time
 import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -15,50 +14,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from ...codec import Codec
 from ...errors import Timeout
 from ...runtime.bootstrap import group as bootstrap
-from ...training.gradients.compression import Compression
-from ...training.gradients.layout import FlatLayout
-from ...training.gradients.reducer import Reducer
 from ..group import without_variable
-from .group_mean import GroupMean
+from .group_channel import GroupChannel
 
-_OPS = {"avg": dist.ReduceOp.SUM, "max": dist.ReduceOp.MAX}
 _spans_hosts: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
-
-
-class GroupLink:
-    """Has as much of a Communicator as AutoCodec.measure() uses. hosts: of each rank, for codecs."""
-
-    def __init__(self, group: Any, hosts: Sequence[str], device: torch.device) -> None:
-        self._group, self._node_of, self._device = group, hosts, device
-        self.rank, self.size = group.rank(), group.size()
-        self.transport = "shm" if len(set(hosts)) == 1 else "torch"
-        self._means: dict[Any, GroupMean] = {}  # by their feedback
-
-    def allreduce(self, x: Any, op: str, *, codec: Codec | None = None, feedback: Any = None) -> Any:
-        """Takes the mean or the largest of NumPy's numbers, or averages a tensor in place as the hook would."""
-        if isinstance(x, np.ndarray):
-            numbers = torch.from_numpy(x).to(self._device)
-            dist.all_reduce(numbers, _OPS[op], self._group)
-            return numbers.cpu().numpy() / self.size if op == "avg" else numbers.cpu().numpy()
-        if codec is None:
-            dist.all_reduce(x.mul_(1 / self.size), group=self._group)
-            return x
-        if feedback not in self._means:  # A first call takes longer.
-            reducer = Reducer(Compression(codec))
-            view = reducer.store.view(FlatLayout.without_gaps([x]))
-            self._means[feedback] = GroupMean(reducer, view, self._group, self._node_of)
-        begin = time.thread_time()
-        self._means[feedback].average([x], 0)
-        if feedback is not None:
-            feedback.note(feedback.report | {"encode_seconds": time.thread_time() - begin})
-        return x
-
-    def _await_devices(self) -> None:
-        if self._device.type == "cuda":
-            torch.cuda.current_stream(self._device).synchronize()
 
 
 def spans_hosts(group: Any, device: torch.device) -> bool:
@@ -66,7 +27,7 @@ def spans_hosts(group: Any, device: torch.device) -> bool:
     if group not in _spans_hosts and group.size() > 1:
         _await_option(group)
         host = int.from_bytes(hashlib.sha256(bootstrap.node_key().encode()).digest()[:7], "big")
-        _spans_hosts[group] = bool(GroupLink(group, (), device).allreduce(np.array([host, -host]), "max").sum())
+        _spans_hosts[group] = bool(GroupChannel(group, device).allreduce(np.array([host, -host]), "max").sum())
     return _spans_hosts.get(group, False)
 
 
@@ -84,7 +45,7 @@ def on_any_rank(facts: Sequence[bool], groups: Iterable[Any], device: torch.devi
     """Which facts hold on some rank of a mesh, whose dimensions have these groups. Collective."""
     found = np.array(facts, np.int64)
     for group in groups:
-        found = GroupLink(group, (), device).allreduce(found, "max")
+        found = GroupChannel(group, device).allreduce(found, "max")
     return list(map(bool, found))
 
 

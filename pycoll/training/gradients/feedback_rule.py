@@ -6,9 +6,12 @@ is much longer than the new gradient, which can only be the error of a far large
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ...codec import Codec, Elias
+from ...codec.factored_bucket import LATEST_RULE
+from ...codec.feedback import Feedback
+from .compression import Compression
 
 # From two bits on, ordinary gradients leave far shorter residuals than these.
 _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
@@ -44,3 +47,11 @@ def rule_for(codec: Codec) -> FeedbackRule:
         return FeedbackRule(_BOUND, _FEED)
     is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE) >= _SAMPLE
     return FeedbackRule(_FINE_BOUND if is_fine else _BOUND)
+
+
+def encoding_for(compression: Compression, feedback: Feedback, step: int) -> dict[str, Any]:
+    """The arguments that make a collective compress as training does. No other may be using `feedback`."""
+    codec = compression.codec.at(step)
+    feedback._set_rule(*rule_for(codec))
+    feedback._low_rank_rule = LATEST_RULE
+    return {"codec": codec, "feedback": feedback, "step": step, "intra_node": compression.intra_node}

@@ -3,48 +3,54 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 
 from ...codec.low_rank import LowRankRun
-from ...comm import Communicator
+from ...comm.channel import Channel
 from ...comm.internal import start_factored_mean
 from ...errors import Error
-from .layout import is_dense, stored_shape
-from .mean import CompressedMean
-from .overlap import BucketOverlap, on_stream
-from .reducer import Reducer
-from .store import View
+from .bucket import Bucket
+from .compression import Compression
+from .layout import Layout, is_dense, stored_shape
+from .overlap import BucketOverlap
+from .streams import on_stream, stream_of
 
 _SAMPLE = 64  # A mask shows in so many rows and columns.
 
 
-class LowRankMean(CompressedMean):
-    """overlap: None where the caller waits at once."""
+def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Orders a bucket's parameters. Those that are too narrow for low rank lie together, and so share a call."""
+    codec: Any = compression.codec
+    if not codec.has_encoded_factors:
+        return list(parameters)
+    return sorted(parameters, key=lambda parameter: not codec._rank_for(stored_shape(parameter)))
 
-    def __init__(self, reducer: Reducer, view: View, overlap: BucketOverlap | None) -> None:
-        super().__init__(reducer, view, overlap)
-        self._shapes = [stored_shape(parameter) for parameter in view.layout.keys]
+
+class LowRankMean:
+    """Averages the buckets of one layout."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._parameters = list(layout.keys)
+        self._shapes = [stored_shape(parameter) for parameter in self._parameters]
         self._is_first = True
 
-    def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> Any:
-        matrices = [matrix.view(shape) for matrix, shape in zip(matrices, self._shapes, strict=True)]
-        options = self._reducer.options(self.view.feedback, step)
+    def start(self, channel: Channel, overlap: BucketOverlap, bucket: Bucket, encoding: dict[str, Any]) -> LowRankWork:
+        """Sends the short factors. `overlap` sends the long ones once those have come."""
+        matrices = [matrix.view(shape) for matrix, shape in zip(bucket.matrices, self._shapes, strict=True)]
         if self._is_first:
             self._is_first = False
-            self._warn_of_masks(options["codec"], comm.rank, matrices)
-        if self._overlap is None:
-            return start_factored_mean(comm, matrices, **options)
-        self._overlap.send_ready()
-        work = LowRankWork(start_factored_mean(comm, matrices, **options), comm, self._overlap, matrices[0])
-        self._overlap.unfinished.append(work)
+            self._warn_of_masks(encoding["codec"], channel.rank, matrices)
+        overlap.send_ready()
+        work = LowRankWork(start_factored_mean(channel, matrices, **encoding), channel, overlap, matrices[0])
+        overlap.unfinished.append(work)
         return work
 
     def _warn_of_masks(self, codec: Any, rank: int, gradients: list[torch.Tensor]) -> None:
         """Factors keep whole rows and columns at zero, but not single elements."""
-        for parameter, gradient in zip(self.view.layout.keys, gradients, strict=True):
+        for parameter, gradient in zip(self._parameters, gradients, strict=True):
             if rank != 0 or not (codec._rank_for(gradient.shape) and is_dense(parameter)):
                 continue
             has_gradient = gradient[:_SAMPLE, :_SAMPLE] != 0
@@ -65,9 +71,9 @@ class LowRankWork:
     An error is kept for wait(), since a backward pass must not raise what the survivors of a failure recover from.
     """
 
-    def __init__(self, run: Any, comm: Communicator, overlap: BucketOverlap, like: torch.Tensor) -> None:
-        self._run, self._comm, self._overlap = run, comm, overlap
-        self._stream = torch.cuda.current_stream(like.device) if like.is_cuda else None
+    def __init__(self, run: Any, channel: Channel, overlap: BucketOverlap, like: torch.Tensor) -> None:
+        self._run, self._channel, self._overlap = run, channel, overlap
+        self._stream = stream_of(like)
         self._error: Error | None = None
         self._calls: list[Callable[[], None]] = []
         self.is_sent = not isinstance(run, LowRankRun)  # A ContinuingCommunicator runs all of it on its own thread.
@@ -75,12 +81,10 @@ class LowRankWork:
     def has_short(self) -> bool:
         return self.is_sent or self._run.has_short()
 
-    def send_long(self, duplicate: Communicator | None) -> None:
+    def send_long(self, duplicate: Channel | None) -> None:
         if not self.is_sent:
             self.is_sent = True
-            if duplicate:
-                duplicate.timeout = self._comm.timeout  # A script may have changed it.
-            self._try(lambda: self._run.send_long(duplicate or self._comm))
+            self._try(lambda: self._run.send_long(duplicate or self._channel))
 
     def finish(self) -> None:
         self._try(self._run.wait)
@@ -93,7 +97,7 @@ class LowRankWork:
         if not self.done():
             self._overlap.finish()
         if not self.done():
-            raise Error(f"wait: on rank {self._comm.rank} an exception has interrupted the mean of these gradients")
+            raise Error(f"wait: on rank {self._channel.rank} an exception has interrupted the mean of these gradients")
         if self._error:
             raise self._error
 

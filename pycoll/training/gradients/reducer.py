@@ -1,86 +1,144 @@
-"""The rules of a compressed training step, for every front end."""
+"""Drives the gradients of every front end from their buckets to the collective."""
 
 from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from ...codec.factored_bucket import LATEST_RULE
-from ...codec.feedback import Feedback
-from ...codec.parse import named
+from ...codec import Codec
 from ...comm import Communicator
+from ...comm.channel import Channel
+from ...comm.factored import EndedWork
 from ..state.state_dicts import Entries
 from .auto.auto_codec import AutoCodec
-from .auto.candidates import AVERAGING, LOW_RANK, Choice, is_muon
+from .auto.candidates import AVERAGING, Choice, is_muon
+from .auto.contents import Contents, workload_of
 from .auto.link_probe import Workload
+from .bucket import Bucket
 from .compression import Compression
-from .feedback_rule import FeedbackRule, holds_back, rule_for
-from .store import FeedbackStore, Tensors, View
+from .feedback_rule import encoding_for, holds_back
+from .overlap import BucketOverlap
+from .powersgd_mean import start_powersgd
+from .store import FeedbackStore, View
 
 if TYPE_CHECKING:
     import torch
 
+    from .low_rank_mean import LowRankMean
+    from .rotated_mean import RotatedMean
+
 VERSION = 3  # It is that of the entry "feedback" in a state dict.
+Mean = TypeVar("Mean", "LowRankMean", "RotatedMean")
 
 
 class Reducer:
-    """Owns the residuals, the loss scale, the step's counter and timer, and the choice of "auto".
+    """Reduces buckets over a channel. It owns the residuals, the loss scale, the count of steps and "auto".
 
-    A front end supplies buckets and their collective. For each backward pass whose gradients it sends, it calls
-    begin_pass(), then prepare() and options() for each bucket, and end_pass() when the means are there.
-    Reducers that are given the same "auto" make one choice for the whole step.
+    A front end makes the buckets, and marks each backward pass whose gradients it sends::
+
+        reducer.begin_pass()
+        works = [reducer.start(bucket) for bucket in buckets]
+        ...  # It waits for the works.
+        reducer.end_pass()
+
+    Under "auto" it also calls note_bucket() for each bucket, and adapt() between two steps. Reducers that are given the
+    same "auto" make one choice for the whole step.
 
     compression: None compresses nothing.
-    is_numpy: the arrays are NumPy's, and the front end calls follow_scale(), since there is no GradScaler to watch.
+    channel: may be left for connect().
+    is_hook: the front end ends a pass without waiting for its buckets, and does not see the optimizer's step.
+    is_numpy: the arrays are NumPy's, so there is no GradScaler to watch, and no rotation.
     can_roll_back: there is memory for a second residual. Without it, a step that overflows clears the first.
     """
 
-    def __init__(self, compression: Compression | None, *, is_numpy: bool = False, can_roll_back: bool = True) -> None:
+    channel: Channel
+
+    def __init__(
+        self,
+        compression: Compression | None,
+        channel: Channel | None = None,
+        *,
+        is_hook: bool = False,
+        is_numpy: bool = False,
+        can_roll_back: bool = True,
+    ) -> None:
         self.compression, self.store = compression, FeedbackStore(compression, is_numpy=is_numpy)
         self.auto = compression.codec if compression and isinstance(compression.codec, AutoCodec) else None
+        self.overlap = BucketOverlap(compression)
         #: Whether its state holds much of earlier gradients, and not only a bounded rounding error.
         self.holds_gradients = compression is not None and (bool(compression.momentum) or holds_back(compression.codec))
         #: A GradScaler has multiplied the gradients of the last pass by this. It is a tensor if the GPU follows it.
         self.scale: float | torch.Tensor | None = None
-        self._rolls_back = self.holds_gradients and can_roll_back
-        self._is_in_pass = self._is_rolled_back = self._was_compressing = False
+        #: Saves the front end's own state before a pass, and returns the function that restores it in a rollback.
+        self.save_own_state: Callable[[], Callable[[], None]] | None = None
+        self._is_hook, self._is_numpy, self._rolls_back = is_hook, is_numpy, self.holds_gradients and can_roll_back
+        self._is_in_pass = self._is_rolled_back = False
+        self._restore_own_state: Callable[[], None] | None = None
+        self._means: weakref.WeakKeyDictionary[View, Any] = weakref.WeakKeyDictionary()
+        self._choice = self.auto.choice if self.auto else None  # The residuals belong to it.
         self._token = object()  # The shared "auto" knows this reducer by it, and so keeps no residual alive.
-        self._undo: Callable[[], None] | None = None
         self._scaling = None
         if compression and not is_numpy:
             from .loss_scaling import LossScaling
 
             self._scaling = LossScaling()
+        if channel is not None:
+            self.connect(channel)
+
+    def connect(self, channel: Channel) -> None:
+        """Reduces over this channel from now on. A pass that a lost rank has interrupted must be started anew."""
+        self.channel = channel
+        self.overlap.unfinished.clear()
 
     def takes(self, parameter: Any) -> bool:
         """True if the parameter's gradient is compressed."""
         return self.compression is not None and self.compression.takes(parameter)
 
-    def arranged(self, parameters: Iterable[Any]) -> list[Any]:
-        """Their order in a view. Those that are too narrow for a low-rank codec lie together, and so share a call."""
-        codec: Any = self.compression.codec if self.compression else None
-        if not (codec and codec.has_encoded_factors):
-            return list(parameters)
-        from .layout import stored_shape
+    # A bucket.
 
-        return sorted(parameters, key=lambda parameter: not codec._rank_for(stored_shape(parameter)))
+    def start(self, bucket: Bucket, *, wait: bool = False) -> Any:
+        """Starts the bucket's collective, and returns its Work. Collective.
 
-    def elements_of(self, parameters: Iterable[Any]) -> int:
-        """How many of theirs are compressed."""
-        return sum(math.prod(parameter.shape) for parameter in parameters if self.takes(parameter))
+        wait: runs it on this thread instead, as a communicator does. That is not for a bucket with matrices.
+        """
+        compression, view = self.compression, bucket.view
+        step = self.store.step if bucket.step is None else bucket.step
+        if not (compression and view and (codec := compression.codec.at(step))):
+            return bucket.send(self.channel, wait=wait)
+        if self.scale is not None and self.holds_gradients:
+            _spread_overflow(bucket.gradients)
+        encoding = encoding_for(compression, view.feedback, step)
+        if codec.has_encoded_factors:
+            from .low_rank_mean import LowRankMean
 
-    def factorable_of(self, parameters: Iterable[Any]) -> dict[str, Any]:
-        """The fields of a Workload about the low-rank codec which "auto" may suggest."""
-        rank_for = named(LOW_RANK)._rank_for
-        sizes = [(math.prod(p.shape), rank) for p in parameters if self.takes(p) and (rank := rank_for(p.shape))]
-        return {"factorable": sum(n for n, _ in sizes), "products": sum(8 * rank * n for n, rank in sizes)}
+            return self._mean(LowRankMean, view).start(self.channel, self.overlap, bucket, encoding)
+        channel = self.overlap.channel_for(self.channel, bucket.number)
+        if codec.needs_matrices:
+            return self._start_powersgd(channel, bucket, encoding)
+        if self._rotates(codec) and bucket.matrices:
+            from .rotated_mean import RotatedMean
 
-    @property
-    def is_idle(self) -> bool:
-        """True while "auto" has chosen no codec."""
-        return self.auto is not None and self.auto.choice == AVERAGING[0]
+            return self._mean(RotatedMean, view).start(channel, bucket, encoding)
+        return bucket.send(channel, wait=wait, **encoding)
+
+    def _start_powersgd(self, channel: Channel, bucket: Bucket, encoding: dict[str, Any]) -> Any:
+        """All ranks must start its second all-reduce at the same place, which in a hook can only be here."""
+        work = start_powersgd(channel, bucket.matrices, encoding)
+        if not self._is_hook:
+            return work
+        work.wait()
+        return EndedWork(encoding["codec"], bucket.gradients, None)
+
+    def _rotates(self, codec: Codec) -> bool:
+        return codec.wants_rotation and not self._is_numpy
+
+    def _mean(self, kind: type[Mean], view: View) -> Mean:
+        if view not in self._means:
+            self._means[view] = kind(view.layout)
+        mean: Mean = self._means[view]
+        return mean
 
     # A pass.
 
@@ -89,11 +147,13 @@ class Reducer:
         if self._scaling:
             self._scaling.note_pass()
 
-    def begin_pass(self, save: Callable[[], Callable[[], None]] | None = None) -> None:
+    def begin_pass(self, scale: float | None = None) -> None:
         """Brings the state to the scale of the gradients. Further calls before end_pass() do nothing.
 
-        save: remembers the front end's own state, and returns the function that restores it in a rollback.
+        scale: the loss scale of a front end that has no GradScaler, and sends nothing of a step that overflows.
         """
+        if scale is not None:
+            self.store.rescale(scale)
         if self._is_in_pass or self._scaling is None:
             return
         self._is_in_pass, self._is_rolled_back, self.scale = True, False, None
@@ -108,7 +168,8 @@ class Reducer:
         if self._rolls_back:
             if is_first or has_stepped:
                 self.end_step()
-            self._undo = self._undo or (save() if save else None)
+            if self.save_own_state and not self._restore_own_state:
+                self._restore_own_state = self.save_own_state()
             self.scale = self._scaling.scale()
             self.store.begin(self.scale)
             return
@@ -116,39 +177,26 @@ class Reducer:
         self.scale = on_gpu if on_gpu is not None and self.store.is_on(on_gpu.device) else self._scaling.scale()
         self.store.follow(self.scale)
 
-    def prepare(self, gradients: torch.Tensor) -> None:
-        """Makes all elements NaN if a scaled one has overflowed, and the codec might not send that one."""
-        if self.scale is not None and self.holds_gradients:
-            gradients.masked_fill_(~gradients.isfinite().all(), math.nan)
-
-    def rule_at(self, step: int) -> FeedbackRule:
-        """For a front end that encodes by itself."""
-        codec = self.compression.codec.at(step) if self.compression else None
-        return rule_for(codec) if codec else FeedbackRule()
-
-    def options(self, feedback: Feedback | None, step: int) -> dict[str, Any]:
-        """The arguments that make a collective compress. No other may be using `feedback`."""
-        codec = self.compression.codec.at(step) if self.compression else None
-        if not (self.compression and codec):
-            return {}
-        if feedback is not None:
-            feedback._set_rule(*rule_for(codec))
-            feedback._low_rank_rule = LATEST_RULE
-        return {"codec": codec, "feedback": feedback, "step": step, "intra_node": self.compression.intra_node}
-
     @property
     def checks_overflow(self) -> bool:
         """Whether end_pass() needs to know if the means of this pass are finite."""
         return self._is_in_pass and self._rolls_back and self.scale is not None
 
     def end_pass(self, *, has_overflowed: bool = False) -> None:
-        """has_overflowed: the same on all ranks. The state then returns to where it was before the step."""
+        """Keeps what the pass has left in the residuals, or after an overflow returns to the state before the step.
+
+        has_overflowed: must be the same on all ranks.
+        """
         if self.checks_overflow:
             self._is_rolled_back = has_overflowed
             self.store.rollback() if has_overflowed else self.store.commit()
-            if has_overflowed and self._undo:
-                self._undo()
+            if has_overflowed and self._restore_own_state:
+                self._restore_own_state()
         self._is_in_pass = False
+        if self.auto and not self._is_hook:  # The wait for the buckets ends here.
+            self.auto.timer.end_step()
+
+    # A step.
 
     def count_step(self, view: View | None = None) -> None:
         """Advances the step of schedules and random numbers: the common one, or that of a bucket with its own."""
@@ -158,97 +206,77 @@ class Reducer:
         """The optimizer has stepped, so no overflow can undo the passes so far."""
         if self._rolls_back:
             self.store.forget()
-            self._undo = None
+            self._restore_own_state = None
 
     def discard_step(self) -> None:
         """The script has dropped the means of the last pass. Only a user's codec can ask to forget them."""
         if self.compression and self.compression.codec.forgets_skipped_steps and not self._is_rolled_back:
             self.store.zero_residuals()
 
-    def follow_scale(self, scale: float) -> float:
-        """For a front end that sends nothing of a step that overflows. Returns by how much the scale has changed."""
-        change = scale / (self.store.scale or 1.0)
-        self.store.rescale(scale)
-        return change
+    # "auto".
 
-    # "auto". A front end that sees the optimizer's step calls end_round() and next_choice(). A hook calls adapt().
+    @property
+    def is_idle(self) -> bool:
+        """True while "auto" has chosen no codec."""
+        return self.auto is not None and self.auto.choice == AVERAGING[0]
 
-    def note_optimizer(self, optimizer: Any) -> None:
-        """What a codec costs in further steps depends on the optimizer."""
-        if self.auto:
-            self.auto.optimizers = weakref.WeakSet([optimizer])
+    def note_bucket(self, contents: Contents, number: int | None) -> Callable[[], None]:
+        """Tells "auto" that a bucket's collective starts. Any thread calls the result at its end.
 
-    def time_bucket(self, like: Any, elements: int, *, splits: bool = False) -> Callable[[], None]:
-        """Called when a bucket's collective starts; any thread calls the result at its end. See BucketTime."""
-        return self.auto.timer.note_bucket(like, elements, splits=splits) if self.auto else lambda: None
-
-    def end_round(self) -> None:
-        """Ends the timing of a step, where no bucket is under way."""
-        if self.auto:
-            self.auto.timer.end_step()
-
-    def adapt(self, link: Callable[[], Communicator]) -> None:
-        """Called before a hook's pass. Now and then it is collective.
-
-        A hook does not see the optimizer. So a step ends when one of the models that share the choice comes again.
+        number: its place in the pass. None only times it, for a pass that not all ranks may have.
         """
-        auto = self.auto
-        assert auto
-        if self._token in auto.passes:
-            parts, auto.passes = [part for each in auto.passes.values() for part in each], {}
-            self.end_round()
-            auto.choice = self.next_choice(lambda: (link(), _combined(parts)))
-        if self.is_idle and self._was_compressing:  # Another model's pass may have made that choice.
-            self.store.zero_residuals()
-
-    def note_sent(self, part: Workload) -> None:
-        """Tells adapt() of a bucket of the pass."""
         assert self.auto
-        self.auto.passes.setdefault(self._token, []).append(part)
-        self._was_compressing = not self.is_idle
+        if number is not None:
+            self.auto.sent.setdefault(self._token, {})[number] = contents
+        return self.auto.timer.note_bucket(contents.like, contents.elements, splits=contents.splits)
 
-    def next_choice(
-        self, describe: Callable[[], tuple[Communicator, Workload]], repeat: Callable[[Any], Any] = lambda work: work()
-    ) -> Choice:
-        """Called once between two steps. Now and then it is collective. The front end passes the result to use().
+    def adapt(
+        self,
+        describe: Callable[[Workload], Workload] = lambda work: work,
+        repeat: Callable[[Any], Any] = lambda work: work(),
+        channel: Channel | None = None,
+    ) -> None:
+        """Lets "auto" choose the codec of the next pass. Now and then it is collective.
 
-        repeat: runs collective work, and again if ranks are lost in it.
+        A step is over when a reducer that has sent in it calls this. So it serves after an optimizer's step, and also
+        before each pass of hooks that share a choice.
+
+        describe: adds what only the front end knows. repeat: runs collective work, and again if ranks are lost in it.
+        channel: is measured in place of the reducer's own.
         """
         auto = self.auto
         assert auto
-        if not auto.count_step():
-            return auto.choice
+        choice = auto.choice  # Another model's reducer may have made it.
+        if self._token in auto.sent:
+            sent, auto.sent = auto.sent, {}
+            auto.timer.end_step()
 
-        def measure() -> tuple[Any, ...]:
-            comm, work = describe()
-            work = work._replace(has_muon=any(map(is_muon, auto.optimizers)))
-            return comm, work, auto.measure(comm, work)
+            def measure() -> tuple[Any, ...]:
+                work = describe(workload_of(each for buckets in sent.values() for each in buckets.values()))
+                work = work._replace(has_muon=any(map(is_muon, auto.optimizers)))
+                measured = self.channel if channel is None else channel
+                return measured, work, auto.measure(measured, work)
 
-        return auto.decide(*repeat(measure))
+            if auto.count_step():
+                choice = auto.decide(*repeat(measure))
+        self.use(choice)
 
     def use(self, choice: Choice) -> None:
+        """Makes it the choice of "auto"."""
         assert self.auto
-        if choice != self.auto.choice and choice not in AVERAGING[1:]:
+        if choice != self._choice and choice not in AVERAGING[1:]:
             self.store.zero_residuals()  # They are a rounding error of one gradient, and would come late.
-        self.auto.choice = choice
+        self.auto.choice = self._choice = choice
 
-    # Checkpoints and statistics.
+    # Checkpoints.
 
-    def residual_norm(self, view: View, dtype: torch.dtype) -> float:
-        """The Euclidean norm without the loss scale, computed in `dtype`."""
-        return view.residual_norm(dtype) / (self.store.scale or 1.0)
+    def broadcast_rotations(self, comm: Communicator, root: int) -> None:
+        """Takes those of rank `root`, if the codec has any. Collective."""
+        if self.compression and self._rotates(self.compression.codec):
+            from .rotated_mean import RotatedMean
 
-    def save_residuals(self) -> Tensors:
-        """Copies in host memory, without the loss scale."""
-        scale = self.store.scale
-        if scale is None or math.frexp(scale)[0] == 0.5:
-            saved = self.store.save("residuals")
-            return saved if scale is None else {key: residual.div_(scale) for key, residual in saved.items()}
-        # Only a power of two divides exactly. So this run rounds as one that resumes will.
-        self.store.rescale(None)
-        saved = self.store.save("residuals")
-        self.store.rescale(scale)
-        return saved
+            for view in self.store.views:
+                self._mean(RotatedMean, view).broadcast(comm, view, root)
 
     def state_dict(self, *, has_scale: bool = True) -> dict[str, Any]:
         """The entry "feedback": what a run needs besides its residuals to continue as it would have.
@@ -264,16 +292,20 @@ class Reducer:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes what read_entry() returned, or {} for a new run, after unscaled residuals have been loaded."""
-        self._undo = None
+        self._restore_own_state = None
         if not self._rolls_back:
             self.store.rescale(state.get("scale"))
 
 
-def _combined(parts: list[Workload]) -> Workload:
-    """The buckets of all parts, with the type and device of the largest."""
-    sizes, factorable = [size for part in parts for size in part.sizes], sum(part.factorable for part in parts)
-    largest, products = max(parts, key=lambda part: sum(part.sizes)), sum(part.products for part in parts)
-    return largest._replace(sizes=sizes, factorable=factorable, products=products)
+def _spread_overflow(gradients: torch.Tensor | list[torch.Tensor]) -> None:
+    """Makes all elements NaN if a scaled one has overflowed, since the codec might not send that one."""
+    first, *others = parts = gradients if isinstance(gradients, list) else [gradients]
+    is_finite = first.isfinite().all()
+    for part in others:
+        is_finite &= part.isfinite().all()
+    has_overflowed = ~is_finite
+    for part in parts:
+        part.masked_fill_(has_overflowed, math.nan)
 
 
 def read_entry(saved: Entries) -> dict[str, Any]:

@@ -3,80 +3,89 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import torch
 
 from ...comm import Communicator
+from ...comm.channel import Channel
 from ...errors import MismatchError
 from ...runtime.monitor.codec_span import CodecSpan
-from .layout import stored_shape
-from .mean import CompressedMean
-from .overlap import BucketOverlap, on_stream
-from .reducer import Reducer
+from .bucket import Bucket
+from .feedback_rule import rule_for
+from .layout import Layout, stored_shape
 from .rotation import DIRECTIONS, Rotation, first_sketch, is_sketch
 from .store import View
+from .streams import on_stream, stream_of
 
 _INTERVAL = 16  # Rotations change once in so many steps, and more often at the start.
 _FIRST_STEPS = (1, 2, 4, 8)
 
 
-class RotatedMean(CompressedMean):
-    """The sketches are the feedback's factors, which checkpoints and retries follow. Residuals are kept rotated."""
+class RotatedMean:
+    """Averages the buckets of one layout.
 
-    def __init__(self, reducer: Reducer, view: View, overlap: BucketOverlap, number: int) -> None:
-        super().__init__(reducer, view, overlap, number)
-        self._parameters = list(view.layout.keys)
+    The sketches are the factors of the bucket's view, which checkpoints and retries follow. Residuals are kept rotated.
+    """
+
+    def __init__(self, layout: Layout) -> None:
+        self._parameters = list(layout.keys)
         self._sizes = [parameter.numel() for parameter in self._parameters]
         self._shapes = {i: shape for i, p in enumerate(self._parameters) if (shape := matrix_shape(p))}
         self._rotations: dict[int, Rotation] = {}
 
-    def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> RotatedWork:
-        assert self._reducer.compression
-        codec, given, learns = self._reducer.compression.codec, matrices, _learns(step)
+    def start(self, channel: Channel, bucket: Bucket, encoding: dict[str, Any]) -> RotatedWork:
+        """Rotates the gradients, and starts their all-reduce."""
+        view, codec, step = bucket.view, encoding["codec"], encoding["step"]
+        assert view
+        matrices = given = bucket.matrices
+        learns = _learns(step)
         with CodecSpan("encode", codec):
             if given[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
                 flat = torch.cat([matrix.view(-1) for matrix in given]).float()
-                matrices = list(flat.split(self._sizes))
-            shaped = {i: matrices[i].view(shape) for i, shape in self._shapes.items() if learns or self._rotation(i)}
+                bucket, matrices = replace(bucket, gradients=flat), flat.split(self._sizes)
+            shaped = {
+                i: matrices[i].view(shape) for i, shape in self._shapes.items() if learns or self._rotation(view, i)
+            }
             # A rotation spreads errors to elements without a gradient. So a matrix gets none if every rank finds zero
             # weights without a gradient in it, as a mask makes them.
             zeros = {i: found for i in shaped if (found := self._zero_weights(i)) is not None}
             masked = np.array([bool((found & (shaped[i] == 0)).any()) for i, found in zeros.items()], np.uint8)
             checksum = 0
             for i, matrix in shaped.items():
-                if rotation := self._rotation(i):
+                if rotation := self._rotation(view, i):
                     rotation.apply_(matrix)
                     checksum = (31 * checksum + rotation.checksum) % 2**31
             # A new rotation has spread the residual, but a rank with neighbours on its host sends only a part of it.
-            if _learns(step - 1) and self.view.residual is not None:
-                bound, norm = self._reducer.rule_at(step).bound, torch.linalg.vector_norm
-                for matrix, residual in zip(matrices, self.view.residual.split(self._sizes), strict=True):
+            if _learns(step - 1) and view.residual is not None:
+                bound, norm = rule_for(codec).bound, torch.linalg.vector_norm
+                for matrix, residual in zip(matrices, view.residual.split(self._sizes), strict=True):
                     matrix.view(-1).add_(residual.masked_fill_(~(norm(residual) <= bound * norm(matrix)), 0))
-                self.view.residual.zero_()
-        stream = torch.cuda.current_stream(given[0].device) if given[0].is_cuda else None
+                view.residual.zero_()
+        stream = stream_of(given[0])
 
         def finish() -> None:
             masks = {i: found for (i, found), is_masked in zip(zeros.items(), masked, strict=True) if is_masked}
             with on_stream(stream), CodecSpan("decode", codec):
                 for i, mean in shaped.items():
-                    self._undo(i, mean, masks.get(i), learns=learns)
+                    self._undo(view, i, mean, masks.get(i), learns=learns)
                 if matrices is not given:
                     for narrow, wide in zip(given, matrices, strict=True):
                         narrow.view(-1).copy_(wide)
 
-        parts = [comm.allreduce(masked, "min", wait=False)] if zeros else []
+        parts = [channel.allreduce(masked, "min", wait=False)] if zeros else []
         # Ranks compare the steps of their calls, so none can add up gradients that were rotated differently.
-        return RotatedWork([*parts, super().start(comm, flat, matrices, step + (checksum << 32))], finish)
+        return RotatedWork([*parts, bucket.send(channel, **encoding | {"step": step + (checksum << 32)})], finish)
 
-    def broadcast(self, comm: Communicator, root: int) -> None:
+    def broadcast(self, comm: Communicator, view: View, root: int) -> None:
         """Takes the rotations of rank `root`. Collective."""
-        own = self.view.feedback.factors["q"]
+        own = view.feedback.factors["q"]
         sketches = comm.broadcast_object(list(own), root)
         for i in self._shapes:
             if not np.array_equal(sketches[i], own[i]):
-                self._change(i, sketches[i])
+                self._change(view, i, sketches[i])
 
     def _zero_weights(self, i: int) -> torch.Tensor | None:
         """Where they lie in the gradient's matrix, or None if there is none."""
@@ -86,40 +95,40 @@ class RotatedMean(CompressedMean):
         shape = self._shapes[i]
         return (weights == 0).as_strided(shape, (shape[1], 1))
 
-    def _rotation(self, i: int) -> Rotation | None:
-        sketch = self.view.feedback.factors["q"][i]
+    def _rotation(self, view: View, i: int) -> Rotation | None:
+        sketch = view.feedback.factors["q"][i]
         if i not in self._rotations or self._rotations[i].sketch is not sketch:
             if not is_sketch(sketch, *self._shapes[i]):
                 return None
             self._rotations[i] = Rotation(sketch, self._shapes[i][0], self._parameters[i].device)
         return self._rotations[i]
 
-    def _residual(self, i: int) -> torch.Tensor | None:
-        residual = self.view.residual
+    def _residual(self, view: View, i: int) -> torch.Tensor | None:
+        residual = view.residual
         return None if residual is None else residual.narrow(0, sum(self._sizes[:i]), self._sizes[i])
 
-    def _undo(self, i: int, mean: torch.Tensor, mask: torch.Tensor | None, *, learns: bool) -> None:
-        if rotation := self._rotation(i):
+    def _undo(self, view: View, i: int, mean: torch.Tensor, mask: torch.Tensor | None, *, learns: bool) -> None:
+        if rotation := self._rotation(view, i):
             rotation.undo_(mean)
         if mask is None:
             sketch = None if not learns else rotation.next_sketch(mean) if rotation else first_sketch(mean)
             if sketch is not None:
-                self._change(i, sketch)
+                self._change(view, i, sketch)
         elif rotation:
-            self._change(i, None)
+            self._change(view, i, None)
             mean.masked_fill_(mask, 0)
-            if (residual := self._residual(i)) is not None:
+            if (residual := self._residual(view, i)) is not None:
                 residual.masked_fill_(mask.view(-1), 0)
 
-    def _change(self, i: int, sketch: Any) -> None:
+    def _change(self, view: View, i: int, sketch: Any) -> None:
         """Takes another rotation, or none, and turns the residual with it."""
-        old = self._rotation(i)
-        self.view.feedback.factors["q"][i] = sketch
-        if (residual := self._residual(i)) is not None:
+        old = self._rotation(view, i)
+        view.feedback.factors["q"][i] = sketch
+        if (residual := self._residual(view, i)) is not None:
             matrix = residual.float().view(self._shapes[i])
             if old:
                 old.undo_(matrix)
-            if new := self._rotation(i):
+            if new := self._rotation(view, i):
                 new.apply_(matrix)
             residual.copy_(matrix.view(-1))
 

@@ -65,7 +65,7 @@ def save_feedback(comm: Position, reducer: Reducer, names: Names) -> dict[str, A
     """A DistributedOptimizer's residuals, velocities and factors on this rank, by parameter name."""
     store = reducer.store
     state = common_feedback(comm, store, names)
-    state["residuals"] = by_name(reducer.save_residuals(), names)
+    state["residuals"] = by_name(store.save_unscaled(), names)
     state["velocities"] = by_name(by_key(state["velocities"], names) | store.save("velocities"), names)
     if factors := store.save_factors():
         state["factors"] = by_name(factors, names)

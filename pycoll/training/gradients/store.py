@@ -6,6 +6,7 @@ when parameters are arranged differently. Nothing here communicates.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
@@ -69,10 +70,6 @@ class View:
         """Matrices without a factor of their shape start from a random one."""
         found = (factors.get(key) for key in self.layout.keys)
         self.feedback.factors = {"q": [None if q is None else _as_numpy(q).copy() for q in found]}
-
-    def residual_norm(self, dtype: torch.dtype) -> float:
-        """The Euclidean norm, computed in `dtype`."""
-        return 0.0 if self.residual is None else float(_torch().linalg.vector_norm(self.residual, dtype=dtype))
 
     # A collective that is retried after a rank failure.
 
@@ -202,7 +199,24 @@ class FeedbackStore:
         placed = [array for view in self.views for array in view.arrays.values()]
         return [*placed, *(tensor for each in self._unplaced.values() for tensor in each.values())]
 
+    def residual_norm(self, view: View, dtype: torch.dtype) -> float:
+        """The Euclidean norm without the loss scale, computed in `dtype`."""
+        norm = 0.0 if view.residual is None else float(_torch().linalg.vector_norm(view.residual, dtype=dtype))
+        return norm / (self.scale or 1.0)
+
     # Checkpoints.
+
+    def save_unscaled(self) -> Tensors:
+        """Copies of the residuals in host memory, without the loss scale."""
+        scale = self.scale
+        if scale is None or math.frexp(scale)[0] == 0.5:
+            saved = self.save("residuals")
+            return saved if scale is None else {key: residual.div_(scale) for key, residual in saved.items()}
+        # Only a power of two divides exactly. So this run rounds as one that resumes will.
+        self.rescale(None)
+        saved = self.save("residuals")
+        self.rescale(scale)
+        return saved
 
     def save(self, kind: Kind) -> Tensors:
         """Copies in host memory, in the shapes of the parameters."""

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from ..._core import block_digest
+from ...comm.channel import Channel
 
 # These are bytes.
 _LEAST_TENSOR, _LEAST = 256, 32 << 10  # Less is sent without a look.
@@ -39,8 +40,8 @@ class EqualTensors:
     def __init__(self) -> None:
         self._histories: dict[tuple[int, ...], _History] = {}
 
-    def broadcast(self, comm: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:
-        """Has the result of send(tensors). Collective. comm: needs only an allreduce() of NumPy's arrays."""
+    def broadcast(self, comm: Channel, tensors: Sequence[torch.Tensor], send: Send) -> None:
+        """Has the result of send(tensors). Collective."""
         large = [each for each in tensors if is_plain(each) and each.nbytes >= _LEAST_TENSOR]
         sizes, done = tuple(each.nbytes for each in large), []
         if sum(sizes) >= _LEAST:
@@ -55,7 +56,7 @@ class EqualTensors:
             send(rest)
 
 
-def _again(comm: Any, large: list[torch.Tensor], send: Send, history: _History) -> list[torch.Tensor]:
+def _again(comm: Channel, large: list[torch.Tensor], send: Send, history: _History) -> list[torch.Tensor]:
     """A broadcast that recurs, as that of DDP's buffers does, is timed once in both ways."""
     comparing, equal = _timed(large, lambda: _equal(comm, large))
     if sum(each.nbytes for each in equal) < _LEAST:
@@ -67,7 +68,7 @@ def _again(comm: Any, large: list[torch.Tensor], send: Send, history: _History) 
     return equal
 
 
-def _is_slow(comm: Any, large: list[torch.Tensor], send: Send) -> bool:
+def _is_slow(comm: Channel, large: list[torch.Tensor], send: Send) -> bool:
     count = min(sum(each.nbytes for each in large) // _SAMPLES, _CHUNK)
     noise = np.random.default_rng(0).integers(256, size=count, dtype=np.uint8)  # Lossless compression leaves it whole.
     sample = torch.from_numpy(noise).to(large[0].device)
@@ -76,7 +77,7 @@ def _is_slow(comm: Any, large: list[torch.Tensor], send: Send) -> bool:
     return _is_faster(comm, comparing, _timed(large, lambda: send([sample]))[0])
 
 
-def _is_faster(comm: Any, comparing: float, sending: float) -> bool:
+def _is_faster(comm: Channel, comparing: float, sending: float) -> bool:
     """The last rank to compare has waited for none, and the last to receive ends a broadcast."""
     least, most = comm.allreduce(np.array([-comparing, sending]), "max")
     return bool(-least * _GAIN < most)
@@ -92,7 +93,7 @@ def _timed(tensors: list[torch.Tensor], call: Callable[[], Any]) -> tuple[float,
     return now() - begin, result
 
 
-def _equal(comm: Any, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+def _equal(comm: Channel, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     """Those with the same bits on all ranks."""
     digests = np.array(list(map(digest_of, tensors)), np.uint64).view(np.int64)
     most, inverted_least = comm.allreduce(np.stack([digests, ~digests]), "max")

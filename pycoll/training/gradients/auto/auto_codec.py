@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 from ....base.logger import log
 from ....codec import Codec, Int4, Int8
 from ....codec.parse import named
-from ....comm import Communicator
+from ....comm.channel import Channel
 from ....comm.internal import link_speed
 from ....runtime.environment import variables
 from ...state.state_dicts import Entries
 from .candidates import AVERAGING, CHOICES, EXACT_WORTH, LOW_RANK, LOW_RANK_LOSS, NONE, Choice, cost_of
+from .contents import Contents
 from .device_costs import LOW_RANK_HOST_SECONDS, operations_per_second
 from .link_probe import LinkEstimate, Workload, probe
 from .step_model import Step, choose, shared_step, unseen_step
@@ -68,7 +69,7 @@ def is_auto(codec: Any) -> bool:
     return isinstance(codec, str) and codec.strip().lower() == "auto"
 
 
-def is_networked(comm: Communicator) -> bool:
+def is_networked(comm: Channel) -> bool:
     """False if all ranks share memory, where no codec pays."""
     return comm.size > 1 and comm.transport != "shm"
 
@@ -89,8 +90,8 @@ class AutoCodec(Codec):
         )
         self.choice = CHOICES[0]
         self.optimizers: Iterable[Any] = ()  # Those that are known to take the gradients.
-        #: What each reducer that shares this choice has sent in the present step.
-        self.passes: dict[object, list[Workload]] = {}
+        #: What each reducer that shares this choice has sent in the present step, by the number of the bucket.
+        self.sent: dict[object, dict[int, Contents]] = {}
         self._announced: Choice | None = None
         self._has_suggested = False
         self._product_rate = 0.0  # It is measured when a suggestion first depends on it.
@@ -138,7 +139,7 @@ class AutoCodec(Codec):
         self._steps += 1
         return self._steps >= self._due
 
-    def measure(self, comm: Communicator, work: Workload) -> Measured:
+    def measure(self, comm: Channel, work: Workload) -> Measured:
         """What the ranks have seen since the last decision. Collective. It changes nothing, so it can be repeated."""
         steps, since, old = self.timer.steps(), time.perf_counter(), self._link
         if _obstacle(comm, work):
@@ -151,7 +152,7 @@ class AutoCodec(Codec):
         link, is_new = self._probe(comm, work, is_stale=is_stale)
         return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since, is_alarm)
 
-    def _probe(self, comm: Communicator, work: Workload, *, is_stale: bool) -> tuple[LinkEstimate, bool]:
+    def _probe(self, comm: Channel, work: Workload, *, is_stale: bool) -> tuple[LinkEstimate, bool]:
         """The link, and whether it is another than that of the last decision. Collective."""
         old = self._link
         # Later probes look for a change, and groups that decide together must try equal lengths.
@@ -201,7 +202,7 @@ class AutoCodec(Codec):
 
     # Deciding.
 
-    def first_choice(self, comm: Communicator, work: Workload, begin: float) -> Choice:
+    def first_choice(self, comm: Channel, work: Workload, begin: float) -> Choice:
         """For a first step that has all its gradients before it sends any. Collective. The caller carries it out.
 
         begin: by this rank's clock, the step began no earlier.
@@ -218,7 +219,7 @@ class AutoCodec(Codec):
         self.timer.reset(time.perf_counter() - since)
         return choice
 
-    def decide(self, comm: Communicator, work: Workload, measured: Measured) -> Choice:
+    def decide(self, comm: Channel, work: Workload, measured: Measured) -> Choice:
         """Returns the next choice, which the caller carries out and assigns to `choice`. Does not communicate."""
         link, step = measured.link, measured.step
         present, is_first = self.choice, self._steps == 1
@@ -364,7 +365,7 @@ def read_choice(state: Entries, key: str = "auto") -> Choice | None:
     return choice
 
 
-def _obstacle(comm: Communicator, work: Workload) -> str:
+def _obstacle(comm: Channel, work: Workload) -> str:
     if not (work.is_networked or is_networked(comm)):
         return "all ranks share memory"
     if not any(work.sizes):

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 
 from ....codec import Codec, most_bytes
 from ....codec.feedback import Feedback
 from ....comm import Communicator
+from ....comm.channel import Channel
 from ....comm.internal import await_devices
 from .candidates import NONE, WORTHWHILE
 from .device_costs import kernel_seconds
@@ -98,20 +99,20 @@ class LinkEstimate(NamedTuple):
         return LinkEstimate(seconds, processor, min(self.latency, later.latency), later.cost, self.itemsize)
 
 
-def reduced(comm: Communicator, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
+def reduced(comm: Channel, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
     """Over all ranks that decide together. Collective. Of groups that share a link, a step waits for the last."""
     result = comm.allreduce(np.array(numbers, np.float64), op)
     return result if across is None else across.allreduce(result, "max")
 
 
-def latency_of(comm: Communicator, across: Communicator | None = None) -> float:
+def latency_of(comm: Channel, across: Communicator | None = None) -> float:
     """The seconds of an empty all-reduce; the same on all ranks. Collective."""
     times = [_timed(lambda: comm.allreduce(np.zeros(1), "max")) for _ in range(4)]
     return float(reduced(comm, across, times, "avg").min())
 
 
 def probe(
-    comm: Communicator, work: Workload, codecs: Mapping[str, Codec | None], known: LinkEstimate | None, rate: float
+    comm: Channel, work: Workload, codecs: Mapping[str, Codec | None], known: LinkEstimate | None, rate: float
 ) -> LinkEstimate:
     """The result is the same on all ranks. Collective. known: is returned at once if its rate still holds.
 
@@ -168,7 +169,7 @@ def without_noise(seconds: np.ndarray, widths: np.ndarray, kinds: Sequence[type]
 class _Trial:
     """One collective, which is run again and again."""
 
-    def __init__(self, comm: Communicator, work: Workload, codec: Codec | None, count: int) -> None:
+    def __init__(self, comm: Channel, work: Workload, codec: Codec | None, count: int) -> None:
         count += -count % comm.size if work.scatters else 0
         # Gaussian numbers gain as much from lossless compression as gradients do. Repeating them is no further gain.
         x = np.resize(np.random.default_rng(comm.rank).standard_normal(min(count, _FIRST_ELEMENTS), np.float32), count)
@@ -189,7 +190,7 @@ class _Trial:
         if self._shard is None:
             self._comm.allreduce(self._x, "avg", **self._options)
         else:
-            self._comm.reduce_scatter(self._x, self._shard, "avg", **self._options)
+            cast("Communicator", self._comm).reduce_scatter(self._x, self._shard, "avg", **self._options)
         await_devices(self._comm)
 
 

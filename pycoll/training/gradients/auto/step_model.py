@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ....codec import most_bytes
 from ....codec.parse import named
-from ....comm import Communicator
+from ....comm.channel import Channel
 from ....comm.encoding import encoders_of
 from ..fragments import FRAGMENTS, codec_of_fragment
 from .candidates import EXTRA_STEPS, NONE, RESETTING, Choice, best_of, cost_of, extra_steps_on
@@ -42,7 +42,7 @@ class Step(NamedTuple):
 
 
 def shared_step(
-    comm: Communicator, work: Workload, steps: Sequence[StepTime], link: LinkEstimate | None, of: Choice
+    comm: Channel, work: Workload, steps: Sequence[StepTime], link: LinkEstimate | None, of: Choice
 ) -> Step:
     """The same on all ranks. Collective. of: the choice under which the steps ran."""
     # The longest step may have allocated, or have paused for an evaluation.
@@ -61,7 +61,7 @@ def shared_step(
     return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)), extra_steps)
 
 
-def unseen_step(comm: Communicator, work: Workload, link: LinkEstimate, compute: float) -> Step:
+def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, compute: float) -> Step:
     """Bounds for a step that computes for at most so many seconds. The same on all ranks. Collective.
 
     They favour dense gradients: those overlap all of the computation, and a codec's overlap none of it.

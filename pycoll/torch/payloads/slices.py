@@ -1,0 +1,116 @@
+"""A quantizer's mean by a process group's own collectives, in slices that bound the memory of its payloads."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import accumulate
+from typing import Any
+
+import torch
+
+from ... import _core
+from ...codec import Codec, most_bytes
+from ...training.gradients.layout import FlatLayout, PartialLayout
+from .buffers import BufferPool, Buffers
+from .one_shot import average_pair, takes_one_shot
+from .transfers import Steps, run_in_pairs
+from .two_shots import Encoding, TwoShots
+
+# Each slice costs the host a dozen calls, and the link's latency twice. So slices are as long as these limits allow.
+_BUFFER_BYTES, _SLICE_ELEMENTS = 60_000_000, 64 << 20
+
+
+class Slices:
+    """Averages arrays of so many elements with a quantizer. hosts: of each rank, unless each is to encode its own.
+
+    codec: the one whose payloads the slices are sized for. like: has the arrays' type and device.
+    """
+
+    def __init__(
+        self,
+        group: Any,
+        hosts: Sequence[Hashable],
+        count: int,
+        pool: BufferPool,
+        codec: Codec,
+        like: torch.Tensor,
+        *,
+        widens_residual: bool,
+    ) -> None:
+        ranks, self._group, self._pool = group.size(), group, pool
+        self.has_levels = 1 < len(set(hosts)) < ranks
+        hosts = hosts if self.has_levels else range(ranks)
+        most = min(int(_BUFFER_BYTES / _buffer_bytes(hosts, codec, like, widens_residual)), _SLICE_ELEMENTS)
+        # Slices are about equally long, and all but the last consist of whole blocks of any codec.
+        length = -(-count // -(-count // most))
+        length += -length % (4096 * ranks)
+        parts = [slice(begin, min(begin + length, count)) for begin in range(0, count, length)]
+        shots = {each: TwoShots(group, hosts, each) for each in {part.stop - part.start for part in parts}}
+        self._slices = [(part, shots[part.stop - part.start]) for part in parts]
+        #: The elements of each slice that this rank encodes.
+        self.spans = [slice(part.start + own.span.start, part.start + own.span.stop) for part, own in self._slices]
+        ends = list(accumulate((span.stop - span.start for span in self.spans), initial=0))
+        self._packed = list(map(slice, ends, ends[1:]))  # This is where they lie in a residual that has no others.
+
+    def average(
+        self, codec: Codec, whole: torch.Tensor, residual: torch.Tensor | None, step: int, rule: tuple[float, float]
+    ) -> None:
+        """In place. Collective; on the current stream. residual: as long as `whole`, or only as `spans` together."""
+        payloads, scratch = _core.Payloads(whole), self._pool.shared(whole.device)
+        widens = whole.dtype != torch.float32 and not payloads.takes_halves(codec.core)
+
+        def steps(part: slice, shots: TwoShots, place: slice) -> Steps:
+            kept = None if residual is None else residual[place]
+            with self._pool.borrow(whole.device) as buffers, in_float32(kept) as wide:
+                x = whole[part]
+                if widens:
+                    x = buffers.take("float32", len(x), torch.float32).copy_(x)
+                encoding = Encoding(payloads, codec.core, step, part.start, rule)
+                if takes_one_shot(codec, self._group.size()):
+                    yield from average_pair(self._group, encoding, x, wide, buffers)
+                else:
+                    yield from shots.average(encoding, x, wide, buffers, scratch)
+                if widens:
+                    whole[part].copy_(x)
+
+        places = self.spans if residual is None or len(residual) == len(whole) else self._packed
+        run_in_pairs(steps(*each, place) for each, place in zip(self._slices, places, strict=True))
+
+    def collect(self, residual: torch.Tensor, layout: FlatLayout, earlier: Mapping[Any, torch.Tensor]) -> None:
+        """Fills a residual of `spans` with the sum of what this host's ranks have kept before. Collective.
+
+        earlier: by parameter. Other buckets, or another job, may have given this rank other elements to encode.
+        """
+        payloads, buffers = _core.Payloads(residual), Buffers(residual.device)  # The pool is another stream's.
+        for (part, shots), place in zip(self._slices, self._packed, strict=True):
+            own, in_slice = buffers.take("own", part.stop - part.start, torch.float32), PartialLayout(layout, [part])
+            own.zero_()
+            for parameter, values in earlier.items():
+                in_slice.write(own, parameter, values)
+            with in_float32(residual[place]) as sums:
+                shots.sum_in_host(payloads, sums, own, 1, buffers)
+
+
+def _buffer_bytes(hosts: Sequence[Hashable], codec: Codec, like: torch.Tensor, widens_residual: bool) -> float:
+    """The memory that two slices under way take for each element of one."""
+    payload, is_half = most_bytes(codec, 1 << 20) / (1 << 20), like.itemsize == 2
+    widens = is_half and not _core.Payloads(like).takes_halves(codec.core)
+    sizes = Counter(hosts).values()
+    share = 1 / min(sizes)
+    each = 4 * widens + 4 * share * widens_residual
+    if takes_one_shot(codec, len(hosts)):
+        return 2 * (each + 2 * payload) + 4 * is_half
+    if max(sizes) == 1:
+        return 2 * (each + payload * (2 - 1 / len(hosts))) + 4 * is_half / len(hosts)
+    return 2 * (each + payload + share * (payload + 4 * is_half)) + max(4 if widens else like.itemsize, payload)
+
+
+@contextmanager
+def in_float32(x: torch.Tensor | None) -> Iterator[Any]:
+    """The tensor itself, or a float32 copy that goes back at the end."""
+    wide = x if x is None else x.float()
+    yield wide
+    if x is not None and wide is not None and wide is not x:
+        x.copy_(wide)

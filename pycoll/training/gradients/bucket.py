@@ -1,0 +1,57 @@
+"""What a front end hands to its Reducer for one collective."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Protocol
+
+from ...comm import Communicator
+from ...comm.channel import Channel
+from ...comm.internal import call
+
+if TYPE_CHECKING:
+    from .store import View
+
+
+class Work(Protocol):
+    """A bucket's collective that is under way."""
+
+    def wait(self) -> object: ...
+
+
+@dataclass(slots=True)
+class Bucket:
+    """Gradients that are reduced together.
+
+    gradients: one array, or a list of flat ones.
+    view: has their layout and their residual. Without it they are not compressed.
+    matrices: the same memory in the shapes of the parameters. Low rank needs them, and so does a rotation.
+    out: gets the result, which otherwise replaces the gradients.
+    is_scattered: each rank gets only its chunk of the result. `counts` has the chunks' lengths if they differ.
+    operator: the collective's arguments `op` and, if it has one, `factor`.
+    step: of schedules and random numbers, for a bucket that does not go by the reducer's count.
+    number: its place among the compressed buckets, which decides the communicator where there are two.
+    is_hidden: later buckets hide its latency, so an all-reduce on the CPU is to send as few bytes as it can.
+    """
+
+    gradients: Any
+    view: View | None = None
+    matrices: Sequence[Any] = ()
+    out: Any = None
+    is_scattered: bool = False
+    counts: Sequence[int] | None = None
+    operator: Mapping[str, Any] = field(default_factory=lambda: {"op": "avg"})
+    step: int | None = None
+    number: int = 0
+    is_hidden: bool = False
+
+    def send(self, channel: Channel, *, wait: bool = False, **encoding: Any) -> Any:
+        """Starts its collective. encoding: the arguments that make it compress."""
+        x = self.gradients
+        if self.is_scattered:  # No front end scatters by a process group.
+            comm: Any = channel
+            return comm.reduce_scatter(x, self.out, **self.operator, counts=self.counts, wait=wait, **encoding)
+        if self.is_hidden and isinstance(channel, Communicator) and x[0].is_cpu:
+            return call(channel, "allreduce", x, x, x, wait, **self.operator, is_hidden=True)
+        return channel.allreduce(x, **self.operator, out=self.out, wait=wait, **encoding)

@@ -1,0 +1,26 @@
+"""Keeps a bucket's work on one CUDA stream."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+
+def stream_of(like: torch.Tensor) -> Any:
+    """The current stream of the tensor's GPU, or None on the CPU."""
+    return torch.cuda.current_stream(like.device) if like.is_cuda else None
+
+
+@contextmanager
+def on_stream(stream: Any) -> Iterator[None]:
+    """torch reuses memory in the order of the stream that allocated it, so all work stays on the first stream."""
+    if stream is None or stream == (current := torch.cuda.current_stream(stream.device)):
+        yield
+        return
+    stream.wait_stream(current)
+    with torch.cuda.stream(stream):
+        yield
+    current.wait_stream(stream)
