@@ -62,11 +62,11 @@ class StepTimer:
         return lambda: setattr(bucket, "end", self._now())
 
     def end_step(self) -> None:
-        """Called at the same place in every step, where no bucket is under way."""
-        now = self._now()
+        """Called where no bucket is under way. The first call after a step's buckets counts."""
         if self._buckets:
+            now = self._now()
             self._steps.append((self._begin, now, self._paused, self._buckets))
-        self._begin, self._paused, self._buckets = now, 0.0, []
+            self._begin, self._paused, self._buckets = now, 0.0, []
 
     def steps(self) -> list[StepTime]:
         """Since the last reset(). It waits for the device to reach the last one's end, but not for later work."""
