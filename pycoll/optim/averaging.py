@@ -87,7 +87,7 @@ class GradientAveraging(Strategy):
     def _allreduce(self) -> None:
         codec, order = self._builder.active, self._builder.order
         self._buckets.launch_rest()
-        self._group.post_checks()
+        self._group.after_launches()
         order.post(self._group.comm, self._buckets.arrived)
         if codec:
             codec.launch()

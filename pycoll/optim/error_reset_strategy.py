@@ -91,7 +91,7 @@ class ErrorResetStrategy(Strategy):
 
         def exchange() -> None:
             reset.launch(group.comm)  # Usually the last step has done so.
-            group.post_checks()
+            group.after_launches()
             reset.wait()
 
         group.run_round(exchange, reset.rewind)

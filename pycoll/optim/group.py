@@ -68,7 +68,7 @@ class Group:
             raise Error(f"{self.who} was closed; step with the optimizer that it wrapped, or build another")
 
     def run_round(self, average: Callable[[], object], undo: Callable[[], object]) -> None:
-        """Runs the collectives of one round, again if a rank is lost. `average` calls post_checks()."""
+        """Runs the collectives of one round, again if a rank is lost. `average` calls after_launches()."""
         rounds = self._options.rounds
 
         def work() -> None:
@@ -81,8 +81,8 @@ class Group:
 
         self.repeat(work, restore)
 
-    def post_checks(self) -> None:
-        """Follows a round's last launch, where all ranks have started the same collectives."""
+    def after_launches(self) -> None:
+        """Starts what travels beside a round's buckets, once all ranks have launched them."""
         if self.recovery:
             self.recovery.begin_average(self.comm)
         self._options.count_round(self._owner.own_options)

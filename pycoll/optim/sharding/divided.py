@@ -182,7 +182,7 @@ class DividedOptimizer(DataParallelOptimizer):
     def _scatter(self) -> None:
         """Every rank gets the means of its pieces, and of those that it updates for another."""
         self._buckets.launch_rest()
-        self._group.post_checks()
+        self._group.after_launches()
         self._order.post(self._comm, self._buckets.arrived)
         entries = [entry for bucket in self._buckets for entry in bucket.entries]
         is_edited = self._versions != self._sum_of_versions()
