@@ -79,7 +79,8 @@ class _Network:
         self.timed: list[Link] = []
         self._trips: list[tuple[Pair, float]] = []
         # The kernels know the round trips of the control connections, and a busy process does not lengthen theirs.
-        self._link, self._longest = comm._roster.tcp_link if comm.transport == "tcp" else None, math.inf
+        self._link: Any = comm._roster.tcp_link if comm.transport == "tcp" else None
+        self._longest = math.inf
         if self._link:
             gathered = comm.allgather(np.array([self._link.round_trip, self._link.rank])).reshape(-1, 2)
             self._longest, self._link_ranks = float(gathered[:, 0].max()), gathered[:, 1].astype(int).tolist()

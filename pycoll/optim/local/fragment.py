@@ -91,8 +91,10 @@ class Fragment:
             if self.residual is not None and self._update_rule.decay < 1:
                 self.residual.mul_(self._update_rule.decay)
             self._masked.start(self._comm, self._codec, self._unchanged_zeros)
-            options = {"codec": self._codec.at(self._rounds), "feedback": self._feedback, "step": self._rounds}
-            self._work = self._comm.allreduce(self._mean, op="avg", wait=False, **options)
+            codec, step = self._codec.at(self._rounds), self._rounds
+            self._work = self._comm.allreduce(
+                self._mean, op="avg", wait=False, codec=codec, feedback=self._feedback, step=step
+            )
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
         self._rounds += 1

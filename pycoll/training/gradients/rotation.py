@@ -26,9 +26,9 @@ _LEAST = 2.0**-40  # Smaller numbers could depend on whether a thread flushes su
 def _add_product(out: torch.Tensor, a: torch.Tensor, b: torch.Tensor, *, is_transposed: bool = False) -> torch.Tensor:
     """out += a @ b, or a.T @ b."""
     if out.is_cuda:
-        from ... import _cuda
+        from ..._cuda import add_product
 
-        _cuda.add_product(out, a, b, is_transposed, torch.cuda.current_stream(out.device).cuda_stream)
+        add_product(out, a, b, is_transposed, torch.cuda.current_stream(out.device).cuda_stream)
     else:
         _core.add_product(out.numpy(), a.numpy(), b.numpy(), is_transposed)
     return out

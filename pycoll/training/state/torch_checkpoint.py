@@ -58,7 +58,7 @@ def pack_optional(state: State, key: str) -> State:
 
 def unpack_optional(state: State, key: str) -> Any:
     """That entry of a loaded state, or None."""
-    entry = state.get(key)
+    entry: Any = state.get(key)
     return unpack(entry)[0] if is_loaded(entry) and isinstance(entry[BY_RANK], Mapping) else entry or None
 
 
