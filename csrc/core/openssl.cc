@@ -1,8 +1,10 @@
 #include "core/openssl.h"
 
 #include <dlfcn.h>
+#include <pthread.h>
 
 #include <atomic>
+#include <chrono>
 #include <cstdlib>
 #include <mutex>
 #include <optional>
@@ -15,7 +17,7 @@
 namespace pycoll::openssl {
 namespace {
 
-constexpr double kLastCalls = 0.1;  // seconds that calls under way get at exit
+constexpr double kLastCalls = 10;  // seconds that calls under way get at exit; on a busy host their threads wait long
 
 std::mutex preference_mutex;
 std::string preferred_file;
@@ -25,7 +27,7 @@ std::atomic<bool> exiting{false};
 void end_uses() {
   exiting = true;
   for (const Deadline deadline = Deadline::after(kLastCalls); uses > 0 && !deadline.passed();)
-    std::this_thread::yield();
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
 }
 
 // A handle finds the symbols of its dependencies too, so all come from one release.
@@ -46,6 +48,7 @@ Library load_library() {
        std::initializer_list<std::string>{preferred_file, "libssl.so.4", "libssl.so.3", "libssl.so.1.1"})
     if (const std::optional<Library> found = functions_of(file); found && found->OPENSSL_init_ssl(0, nullptr)) {
       std::atexit(end_uses);  // It runs before OpenSSL's own handler, which was registered earlier.
+      pthread_atfork(nullptr, nullptr, [] { uses = 0; });  // A fork lacks the threads that were in a call.
       return *found;
     }
   throw TransportError(
