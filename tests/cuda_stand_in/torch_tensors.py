@@ -34,7 +34,8 @@ class Event(torch.Event):
     """torch.cuda.Event."""
 
     def __new__(cls, enable_timing: bool = False, blocking: bool = False, interprocess: bool = False) -> Event:
-        return super().__new__(cls, device="cuda", enable_timing=enable_timing, blocking=blocking)
+        kind = cls.__base__ if enable_timing else cls  # elapsed_time() takes no subclass.
+        return super().__new__(kind, device="cuda", enable_timing=enable_timing, blocking=blocking)
 
     cuda_event = property(lambda self: self.event_id)
 

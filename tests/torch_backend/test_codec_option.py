@@ -233,7 +233,7 @@ def test_equal_weights_and_buffers_stay_at_home_until_a_rank_changes_them(backen
             assert net.table.equal(wanted)
         assert bytes_of(lambda: dist.broadcast(wanted.contiguous(), 0)) > size / 2 or rank
 
-    run((0, 1), body, "compresses its gradients", backend=backend, PYCOLL_CODEC="int8")
+    run((0, 1), body, "trains no matrix", backend=backend, PYCOLL_CODEC="int8")
 
 
 def by_hand(rank):

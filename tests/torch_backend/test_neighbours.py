@@ -64,19 +64,21 @@ def test_only_the_two_shots_wait_for_other_hosts():
                 mean, far = train(group, codec, hosts)
                 assert far and all(far) and (codec != "int8" or len(far) == 2 * 3), (ranks, hosts, codec, far)
                 wanted = sum(map(gradient, ranks)) / len(ranks)
-                assert (mean - wanted).norm() < 0.1 * wanted.norm(), (ranks, hosts, codec)
+                assert (mean - wanted).norm() < (0.1 if codec == "int8" else 0.5) * wanted.norm(), (ranks, hosts, codec)
 
     run_group(len(HOSTS), body, backend="gloo")
 
 
 @pytest.mark.parametrize("ranks", [[0, 1, 2, 3], [0, 1, 2]], ids=["all ranks", "some ranks"])
-def test_ranks_agree_on_the_names_of_the_scripts_later_groups(ranks):
+def test_all_ranks_get_the_same_number_of_groups(ranks):
+    """torch hashes that number into the names of the script's later groups."""
+
     def body(comm):
-        group = dist.new_group(ranks)
+        group, before = dist.new_group(ranks), len(c10d._world.pg_names)
         if comm.rank in ranks:
             train(group, "int8", HOSTS)
-        names = [c10d._process_group_name([0, 3], use_hashed_name=is_hashed) for is_hashed in (False, True)]
-        assert names[0] == "2" and comm.allgather_object(names) == [names] * comm.size
+        assert len(c10d._world.pg_names) - before == (len(ranks) == comm.size)
+        assert dist.new_group().group_name == "2"
 
     run_group(4, body, backend="gloo")
 

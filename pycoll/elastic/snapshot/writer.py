@@ -88,8 +88,9 @@ class Writer(Follower):
         self._has_saved, self.calls, self._logged = True, self.calls + 1, None
         _failed.discard(self)
         self._met.clear()
-        name = f"Snapshot of step {state.step} of rank {self.comm.rank}"
-        self._thread = start_thread(name, lambda: self._write(state))
+        self._thread = start_thread(
+            f"Snapshot of step {state.step} of rank {self.comm.rank}", lambda: self._write(state)
+        )
         _threads[self._thread] = self.comm.timeout
 
     @property

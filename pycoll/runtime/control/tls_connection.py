@@ -116,8 +116,10 @@ class TlsConnection(Connection):
         return _LENGTH.pack(_REFUSAL | len(sentence)) + sentence
 
     def _refuse(self, reason: str, sentence: str) -> NoReturn:
-        # Damaged bytes say nothing about the next attempt.
-        raise {"protocol": ConnectionError, "certificates": NeedsCertificate}.get(reason, Denied)(sentence) from None
+        # Damaged bytes say nothing about the next attempt, and a port scanner wants a certificate too.
+        if reason == "protocol" or (reason == "certificates" and self.service and not self.claims_rank):
+            raise ConnectionError(sentence) from None
+        raise (NeedsCertificate if reason == "certificates" else Denied)(sentence) from None
 
     @contextmanager
     def _failures(self) -> Iterator[None]:

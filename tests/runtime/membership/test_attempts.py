@@ -17,7 +17,7 @@ import pycoll
 from pycoll import gossip, mapreduce
 from pycoll.mapreduce.output import Output
 from pycoll.mapreduce.phases import Phases
-from pycoll.optim.buckets.dense import Bucket
+from pycoll.optim.buckets.dense import DenseBucket
 from pycoll.optim.sharding.bucket import ShardedBucket
 from pycoll.runtime.membership import join, recovery
 
@@ -51,8 +51,8 @@ def step_with(comm: pycoll.Communicator, kind: Any, interrupt: Callable[[], None
 STEPS = {
     "gossip": (gossip.GossipOptimizer, [(gossip.Gossip, "mix")]),
     "gossip regroups": (gossip.GossipOptimizer, [(gossip.Gossip, "mix"), (gossip.Gossip, "__init__")]),
-    "buckets": (pycoll.DistributedOptimizer, [(Bucket, "wait")]),
-    "buckets move": (pycoll.DistributedOptimizer, [(Bucket, "wait"), (Bucket, "move")]),
+    "buckets": (pycoll.DistributedOptimizer, [(DenseBucket, "wait")]),
+    "buckets move": (pycoll.DistributedOptimizer, [(DenseBucket, "wait"), (DenseBucket, "move")]),
     "sharded means": (pycoll.ShardedOptimizer, [(ShardedBucket, "copy_means")]),
     "sharded parameters": (pycoll.ShardedOptimizer, [(ShardedBucket, "gather")]),
 }

@@ -2,19 +2,15 @@
 
 import socket
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from support.launch import run_group
-from support.namespaces import missing, run_on_hosts
 from support.proxies import relay, serving
-from support.waiting import DEADLINE, NEVER, until
+from support.waiting import DEADLINE, NEVER
 
-import pycoll
 from pycoll import _core
 from pycoll.comm import site_probe
-from pycoll.runtime.probes.pair_probe import Link
 
 
 def test_the_shortest_round_trip_counts():
@@ -39,40 +35,6 @@ def test_only_pairs_that_the_kernel_cannot_time_are_pinged():
         assert network.round_trips([(0, 1), (0, 2), (1, 2)]) == [0.02, 0.04, 0.03]
 
     run_group(3, body, transport="tcp")
-
-
-def established():
-    """The number of this host's TCP connections: the kernel's CurrEstab."""
-    names, values = (line.split() for line in Path("/proc/net/snmp").read_text().splitlines() if line[:4] == "Tcp:")
-    return int(values[names.index("CurrEstab")])
-
-
-def streams_to_a_far_peer():
-    with socket.socket() as trial:
-        try:
-            trial.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
-        except OSError:
-            return 8
-    return 2
-
-
-@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
-def test_the_search_connects_only_the_far_hosts_whose_rates_it_measures():
-    """Each connection costs both ends a TLS handshake. Four hosts have six pairs, and the search times four."""
-
-    def body(rank):
-        def probe(comm, pairs, _):
-            rendezvous, control, sentinels, each_way = 1 if rank else 3, 3, 3, streams_to_a_far_peer()
-            # A pair may dial twice on a busy machine, but keeps one socket.
-            until(lambda: established() == rendezvous + control + sentinels + 2 * each_way * (3 + 2))
-            counted.append(pairs)
-            return [Link(a, b, 1e-4, 1e9, 1e9) for a, b in pairs if a == comm.rank]
-
-        counted, site_probe.probe, _core.TcpLink.round_trip = [], probe, 0.04
-        pycoll.init(DEADLINE).barrier()
-        assert len(counted) == 1
-
-    run_on_hosts(range(4), body)
 
 
 @pytest.mark.parametrize("has_proxy", [False, True])

@@ -212,4 +212,4 @@ def test_rollback_covers_the_padding_that_the_norm_includes():
     store.begin(1024)
     view.residual.fill_(1024)
     store.rollback()
-    assert view.residual_norm(torch.float32) == 0
+    assert store.residual_norm(view, torch.float32) == 0
