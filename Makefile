@@ -5,8 +5,9 @@ SHELL := bash
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
 
-PYTHON ?= $(shell for python in python3 python3.14 python3.13 python3.12 python3.11 python3.10; do \
-  $$python -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null && { command -v $$python; break; }; done)
+# TensorFlow and Ray, which some tests need, have no build for a Python newer than that of .python-version.
+PYTHON ?= $(shell for python in python$(file <.python-version) python3 python3.15; do \
+  $$python -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && { command -v $$python; break; }; done)
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 WERROR ?= $(if $(CI),ON,OFF)
 PYTEST_ARGS ?=
@@ -108,7 +109,7 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
 # Tests that need one of these are skipped without it.
-OPTIONAL_PACKAGES ?= frameworks viewers proxy cupy
+OPTIONAL_PACKAGES ?= frameworks viewers proxy cupy torchft
 TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test $(OPTIONAL_PACKAGES)) $(MPICH)/setup
 PY_TEST_NEEDS := $(TEST_PACKAGES) stand-in
 # MORE_PACKAGES names further stamps that pip is to make meanwhile.
@@ -175,6 +176,11 @@ $(OPENMPI)/cupy: requirements/cupy.txt | $(OPENMPI)/setup
 	rm -rf .venv/cupy
 	if ($(call step,cupy,Installing $<,$(call INSTALL,.venv) --no-deps --only-binary :all: --target .venv/cupy -r $<)); then touch $@; \
 	  else echo "$<: not installed, its tests are skipped"; fi
+
+$(OPENMPI)/torchft: requirements/torchft.txt | $(OPENMPI)/setup
+	rm -rf .venv/torchft
+	if ($(call step,torchft,Installing $<,$(call INSTALL,.venv) --no-deps --only-binary :all: --python-version 3.13 --target .venv/torchft -r $<)); \
+	  then touch $@; else echo "$<: not installed, its tests are skipped"; fi
 
 py-test: $(PY_TEST_NEEDS)
 	$(call PYTEST,.venv) $(PYTEST_ARGS)

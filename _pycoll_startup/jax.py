@@ -41,14 +41,14 @@ class _Finder:
     library = ""  # It is what this process has put into MPITRAMPOLINE_LIB.
 
     @classmethod
-    def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+    def find_spec(cls, name: str, path: Any = None, target: Any = None) -> Any:
         if name not in ("jaxlib", "jax.distributed"):
             return None
         act = cls.offer_library if name == "jaxlib" else cls.wrap_initialize
         return find_and_then(act, cls, name, path, target)
 
     @classmethod
-    def offer_library(cls, _jaxlib: "Any") -> None:
+    def offer_library(cls, _jaxlib: Any) -> None:
         """The package jaxlib loads its compiled code next, and with it the library that the variable names."""
         if _is_on() and "MPITRAMPOLINE_LIB" not in os.environ:
             try:
@@ -59,7 +59,7 @@ class _Finder:
             os.environ["MPITRAMPOLINE_LIB"] = cls.library
 
     @classmethod
-    def wrap_initialize(cls, distributed: "Any") -> None:
+    def wrap_initialize(cls, distributed: Any) -> None:
         import atexit
         import functools
         import inspect
@@ -70,7 +70,7 @@ class _Finder:
         atexit.register(lambda: [each() for each in at_exit])
 
         @functools.wraps(original)
-        def with_places(*arguments: "Any", **keywords: "Any") -> None:
+        def with_places(*arguments: Any, **keywords: Any) -> None:
             given = inspect.signature(original).bind(*arguments, **keywords).arguments
             if "PYCOLL_RUN_RANK" in os.environ and None in map(given.get, PLACES):
                 from pycoll.jax.places import completed

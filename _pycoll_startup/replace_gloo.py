@@ -4,8 +4,6 @@ The groups go on calling themselves "gloo", which torch and frameworks read as "
 imported with the first such group, so a process that makes none does not pay for it.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

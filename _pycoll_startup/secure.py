@@ -20,11 +20,11 @@ def watch() -> None:
 
 class _Finder:
     @classmethod
-    def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+    def find_spec(cls, name: str, path: Any = None, target: Any = None) -> Any:
         return find_and_then(_replace_gloo, cls, name, path, target) if name == "torch" else None
 
 
-def _replace_gloo(_torch: "Any") -> None:
+def _replace_gloo(_torch: Any) -> None:
     from .torch import replace_gloo
 
     replace_gloo()

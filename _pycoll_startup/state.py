@@ -11,9 +11,9 @@ if TYPE_CHECKING:
 #: Whether it is torch that imports pycoll, which then leaves out what the backend does not need (pycoll/base/lazy.py).
 imports_lazily = ContextVar("imports_lazily", default=False)
 #: The arguments that jax.distributed.initialize() has had.
-started: "dict[str, Any]" = {}
+started: dict[str, Any] = {}
 #: What runs at exit just before JAX's own handler, and so after those of the program.
-at_exit: "list[Any]" = []
+at_exit: list[Any] = []
 #: What gloo_replaced_by() returns in a rank of that command, and in the rank's child processes.
 LAUNCHER = "pycoll run"
 _OFF = ("0", "false", "off", "no")
@@ -30,19 +30,19 @@ def gloo_replaced_by() -> str:
     return "" if _word("PYCOLL_CODEC") in ("", "none", *_OFF) else "PYCOLL_CODEC"
 
 
-def keeps_gloo(env: "Mapping[str, str]" = os.environ) -> bool:
+def keeps_gloo(env: Mapping[str, str] = os.environ) -> bool:
     """Whether the user has asked to keep Gloo."""
     return _word("PYCOLL_REPLACE_GLOO", env) in _OFF
 
 
-def secured_by(env: "Mapping[str, str]" = os.environ) -> str:
+def secured_by(env: Mapping[str, str] = os.environ) -> str:
     """The variable that asks for a secure job, or "". A wrong value counts, so that init() comes to refuse it."""
     if _word("PYCOLL_IDENTITY", env):
         return "PYCOLL_IDENTITY"
     return "" if _word("PYCOLL_SECURE", env) in ("", *_OFF) else "PYCOLL_SECURE"
 
 
-def allows_plaintext(env: "Mapping[str, str]" = os.environ) -> bool:
+def allows_plaintext(env: Mapping[str, str] = os.environ) -> bool:
     """Whether the user has opted out of encryption between machines."""
     return _word("PYCOLL_SECURE", env) in _OFF
 
@@ -56,7 +56,7 @@ def wants_encryption() -> bool:
     return bool(secured_by()) or (spans_hosts and not allows_plaintext())
 
 
-def _word(name: str, env: "Mapping[str, str]" = os.environ) -> str:
+def _word(name: str, env: Mapping[str, str] = os.environ) -> str:
     return env.get(name, "").strip().lower()
 
 

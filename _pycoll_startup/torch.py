@@ -3,8 +3,6 @@
 It lies outside pycoll, so that `import torch` is neither slower nor more fragile where pycoll is installed.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import os
@@ -142,9 +140,6 @@ def _create(options: Any, backend_options: Any = None) -> Any:
 
 @_lazily()
 def _load_backend() -> Any:
-    from pycoll.base.torch_versions import BACKEND, check_torch
-
-    check_torch(BACKEND)  # It comes first, since an older torch may lack what the backend's modules import.
     from pycoll.torch import backend
 
     return backend

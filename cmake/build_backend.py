@@ -5,8 +5,6 @@ asks for further ones. So that question copies MPICH's headers aside, and is ans
 A build without isolation is not asked, and uses only the MPI that the user has.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

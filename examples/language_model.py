@@ -8,8 +8,6 @@ its arguments; lr=0.004 is the learning rate, and inner=muon takes Muon for the 
 documentation (Debian: python3-doc), or else Python's library.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import sys

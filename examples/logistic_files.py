@@ -34,7 +34,7 @@ class Samples:
 
     labels: np.ndarray
     x: sparse.csr_array
-    table: "Table | None" = None
+    table: Table | None = None
 
 
 def read(path, part, parts, target=None):

@@ -7,8 +7,6 @@ a bfloat16 model. Rank 0 takes a REINFORCE step on float32 master weights, and `
 bfloat16 values that the step has changed. The smaller the learning rate, the fewer those are.
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

@@ -6,8 +6,6 @@
 With --snapshots FOLDER it saves as it trains, and resumes from there when it is started again.
 """
 
-from __future__ import annotations
-
 import argparse
 from contextlib import nullcontext
 from typing import Any

@@ -1,9 +1,7 @@
 """The compiled core; its docstrings are in the module. tools/check_stubs.py compares the names with those built."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
-
-Method = TypeVar("Method")
+from typing import Any
 
 class Backup:
     def __init__(self, array: Any, timeout: float) -> None: ...
@@ -303,7 +301,7 @@ class Communicator:
     def _close(self) -> None: ...
 
 # A method that does comm.allreduce(x) without a Python frame, and leaves all else to `method`.
-def short_call(method: Method) -> Method: ...
+def short_call[Method](method: Method) -> Method: ...
 
 class Trace:
     paused: bool

@@ -1,7 +1,5 @@
 """What pycoll raises: one class a kind of failure, one sentence a message. See docs/errors.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,11 +1,8 @@
 """Ranks that are threads of one process: to try things out and to test, without a launcher."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from .base.arguments import check_whole, wait_limit
 from .comm import Communicator
@@ -14,8 +11,6 @@ from .runtime.bootstrap.group import make_group
 from .runtime.bootstrap.rendezvous import Rendezvous
 from .runtime.environment.settings import Settings
 from .runtime.monitor.journal import begin_thread
-
-T = TypeVar("T")
 
 
 class ThreadRendezvous(Rendezvous):
@@ -36,7 +31,7 @@ class ThreadRendezvous(Rendezvous):
         return gathered
 
 
-def run(size: int, function: Callable[[Communicator], T], timeout: float | None = None) -> list[T]:
+def run[T](size: int, function: Callable[[Communicator], T], timeout: float | None = None) -> list[T]:
     """Calls ``function(comm)`` in `size` threads, each a rank with its own communicator.
 
     The ranks use the same shared-memory code as the ranks of a node. Python runs one thread at a time, but they run in

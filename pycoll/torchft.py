@@ -3,15 +3,12 @@
 manager = torchft.Manager(pg=pycoll.torchft.ProcessGroupPycoll(), ...)
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 from torchft.process_group import ProcessGroupWrapper
 
-from .base.torch_versions import BACKEND, check_torch
 from .torch.group import ProcessGroup, make_group
 
 __all__ = ["ProcessGroupPycoll"]
@@ -51,7 +48,6 @@ class ProcessGroupPycoll(ProcessGroupWrapper):
         super().shutdown()
 
     def _create_pg(self, store: Any, rank: int, world_size: int) -> ProcessGroup:
-        check_torch(BACKEND)
         return make_group(store, rank, world_size, self._timeout.total_seconds(), "torchft")
 
     def _opts_hook(self, opts: Any) -> Any:

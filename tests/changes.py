@@ -1,7 +1,5 @@
 """Asks git which files and which test functions are new. tiers.py selects tests by the answers."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Each environment of .venvs/mpis has an MPI and a Python of its own, and all but intel-build take pycoll from .venv.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -93,7 +93,7 @@ def outcome(comm, make, wrap, kind, references):
         warnings.filterwarnings("error", f"{getattr(wrap, 'func', wrap).__name__}:", RuntimeWarning)
         try:
             _, got = train(make, wrap, [comm.rank if kind == "mean" else 0], comm.rank)
-        except (pycoll.InvalidArgument, RuntimeWarning):
+        except pycoll.InvalidArgument, RuntimeWarning:
             return "refused"
         except Exception as error:
             return f"raises {type(error).__name__}: {str(error)[:100]}"

@@ -82,7 +82,7 @@ class Worker:
         while self.pipe.poll():
             try:
                 message = self.pipe.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 break
             if isinstance(message, tuple):
                 self._warn(*message)

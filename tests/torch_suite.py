@@ -17,8 +17,6 @@ The suite starts each rank as a new process that imports torch; here ranks are f
 Tests of groups, which the suite runs with eight ranks and more only, run with as many as there are.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import importlib.util

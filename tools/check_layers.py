@@ -4,8 +4,6 @@
 Prints one line for each include that breaks a rule and exits with 1 if there is any.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

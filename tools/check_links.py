@@ -6,8 +6,6 @@
 Prints one line for each that does not, and exits with 1 if there is any. Links to other sites are not followed.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import Counter

@@ -9,8 +9,6 @@ a launcher, CMD's exit status goes first, and a call that compiles no kernel is 
 sm_70 may spill: the kernels are not tuned for it.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -9,8 +9,6 @@ Prints one line for each kernel whose vector stores are no multiple of kRows, an
 file has no vector store at all.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ Prints one line for each function or class missing from a stub, each declared on
 without documentation; exits with 1 if there is any.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import sys

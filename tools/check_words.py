@@ -5,8 +5,6 @@ Looks at names of files, classes, functions and variables, not at comments or te
 with 1 if there is any. The words are those of docs/architecture.md.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import re

@@ -1,10 +1,8 @@
 """Lets a virtual environment import the torch of the Python that runs this: `python3 tools/reuse_torch.py .venv`.
 
-Exits with 1 if there is no torch that fits. Only torch and its requirements are linked, so that the other packages of
+Exits with 1 if there is no torch. Only torch and its requirements are linked, so that the other packages of
 this Python stay out of the tests. The links have a folder of their own, which pip never writes to.
 """
-
-from __future__ import annotations
 
 import re
 import shutil
@@ -12,8 +10,6 @@ import sys
 import sysconfig
 from importlib import metadata
 from pathlib import Path
-
-OLDEST = (2, 8)  # The backend needs this version.
 
 
 def with_requirements(name: str, found: dict[str, metadata.Distribution]) -> None:
@@ -41,9 +37,6 @@ def main(environment: Path) -> int:
     if "torch" not in found or not packages.is_dir() or (packages / "torch").exists():
         return 1
     version = found["torch"].version
-    if tuple(map(int, re.findall(r"\d+", version)[:2])) < OLDEST:
-        print(f"torch {version} of {sys.executable} is too old to be reused.")
-        return 1
     links = environment / "torch"
     files = {file.name: file for each in found.values() for file in top_level_files(each)}
     if files["torch"].is_relative_to(links):  # This is the environment's own Python, and the links exist.

@@ -14,7 +14,7 @@ jobs:
   test:
     runs-on: ubuntu-latest
     # The recorded instruction counts are of this image's compiler, and the tests make network namespaces.
-    container: {image: "python:3.11-bookworm", options: --privileged --init --shm-size=2g}
+    container: {image: "python:3.14-bookworm", options: --privileged --init --shm-size=2g}
     timeout-minutes: ${{ inputs.release && 300 || 90 }}
     steps:
       - uses: actions/checkout@v4

@@ -6,8 +6,6 @@ The links are slow, so that the cores that all hosts share do not limit them. Th
 above 10 %.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A rank of predictions.py: prints the seconds of an allreduce for each codec and number of KiB, given as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 from functools import partial

@@ -10,8 +10,6 @@ The prediction does not hold where the order of concurrent messages matters: it 
 them finish together. Two cases show that, and there SimGrid must be slower by the time that sharing_delay() derives.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

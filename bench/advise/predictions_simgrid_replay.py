@@ -3,8 +3,6 @@
 The job comes as JSON on the standard input, and the result goes to the standard output.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

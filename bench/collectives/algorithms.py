@@ -28,8 +28,6 @@ JSON: {"schema": "pycoll-algorithms/1", "environment", "settings", "results": [{
 "results": [{"network", "call", "bytes", "nominal", "default", "seconds": {algorithm: s}, "sent", "sockets", "bound"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """One rank of bench/run.py algorithms."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from typing import Any

@@ -10,8 +10,6 @@ emulated network, which takes the same cores. Figures are medians of the turns, 
  "results": [{"rate", "transport", "seconds", "loss", "cpu_seconds", "wakeups"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

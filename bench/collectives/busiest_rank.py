@@ -10,8 +10,6 @@ The exit code is 1 if a target is missed.
  "results": [{"call", "bytes", "pycoll_us", "mpi4py_us"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

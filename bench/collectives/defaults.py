@@ -1,7 +1,5 @@
 """The table of default algorithms in docs/algorithms.md, from the planner that chooses them."""
 
-from __future__ import annotations
-
 from pycoll import _core
 from pycoll.runtime.environment.link_speed import LinkSpeed
 

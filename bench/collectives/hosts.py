@@ -31,8 +31,6 @@ JSON: {"schema": "pycoll-hosts/1", "environment", "settings", "results": [{"host
 With --init, a result is {"hosts", "per_host", "rate", "seconds", "cpu_seconds", "dials"}.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """One rank of bench/run.py hosts: "hosts_rank.py 65536,1048576 auto,ring 1.5". Rank 0 prints JSON for each size."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

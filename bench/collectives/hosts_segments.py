@@ -6,8 +6,6 @@ Plain MPI_Isend and MPI_Irecv, tested in the order posted, as a transport does. 
 csrc/transport/mpi/mpi.cc come from here.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -4,8 +4,6 @@ hosts_socket.py INDEX BYTES NAME0 NAME1 ...      on every host; index 0 prints J
 "round_us": that 8 bytes take from host to host and back to the first, median}
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import statistics

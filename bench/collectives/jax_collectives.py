@@ -6,8 +6,6 @@ pycoll's ranks are bound to cores as `pycoll run` does by default. Gloo's are no
 It needs root, since JAX runs in a network namespace that has only loopback.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

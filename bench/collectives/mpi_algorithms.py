@@ -11,8 +11,6 @@ A figure is mpi4py's median time over pycoll's. The exit code is 1 if a target i
  "results": [{"network", "ranks", "algo", "peer", "version", "bytes", "pycoll_us", "mpi4py_us"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -7,8 +7,6 @@ Inputs are written before each call, and results are checked. Figures are mpi4py
 PYCOLL_MPI_ZERO_COPY=1 applies to both.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import os

@@ -10,8 +10,6 @@ Inputs are written before each call, and every element of its output is checked 
 is missed, a result is wrong or ranks fail. bench/results/README.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

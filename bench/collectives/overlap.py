@@ -7,8 +7,6 @@ rank moves its data by a thread of its own, so computing is tried only where the
 rest, as they do while a device computes. The exit code is 1 if a target is missed, as it may be on a busy machine.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -9,8 +9,6 @@ is unavailable, crashes, hangs or returns a wrong result is reported and exclude
 method and the tables.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

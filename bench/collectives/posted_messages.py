@@ -8,8 +8,6 @@ checked. A tenth of the messages is timed ten times in each turn, so that it mee
 Exits with 1 if pycoll is slower than Gloo, or ten times the messages take over twelve times as long.
 """
 
-from __future__ import annotations
-
 import gc
 import statistics
 import time

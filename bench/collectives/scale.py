@@ -8,8 +8,6 @@ Each rank is a process with NumPy. pycoll's may have 1,024 descriptors, soft and
 The exit code is 1 if a target is missed or a run of pycoll fails.
 """
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import importlib.metadata

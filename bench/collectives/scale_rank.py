@@ -1,7 +1,5 @@
 """One rank of bench/run.py scale: starts when all are ready, sums, and appends what that cost to the file `rows`."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -9,8 +9,6 @@ The exit code is 1 if "one core" takes more than three times as long as "two cor
 {"schema": "pycoll-shared-core/1", "environment", "settings", "us": {placement: median of the slower rank}}
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -1,7 +1,5 @@
 """`algorithms --slow-links`: the default beside the fastest named algorithm, the bound and plain sockets."""
 
-from __future__ import annotations
-
 import socket
 import statistics
 import time

@@ -7,8 +7,6 @@ Hosts are network namespaces with one rank each, and links inside a site are unl
 and lossless compression is off. The status is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

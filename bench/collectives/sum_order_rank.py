@@ -1,7 +1,5 @@
 """A rank of bench/run.py sum_order: `sum_order_rank.py search`, `sites` or `invariant`. Rank 0 prints a JSON line."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

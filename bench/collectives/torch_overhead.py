@@ -8,8 +8,6 @@ Even ranks send and odd ones receive, so that time is the longer of the two. Eac
 Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

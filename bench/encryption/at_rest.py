@@ -11,8 +11,6 @@ Columns are medians of seconds, by the clock and of the processor. Then --cases 
 ranges, swaps of files and cuts are made to a small snapshot of two ranks. The exit code is 1 if one of them loads.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile
@@ -61,7 +59,7 @@ def snapshots(times: Times, folder: Path, megabytes: int, rounds: int) -> None:
                 parameter.zero_()
             with timed(into, "snapshot load", encrypted):
                 loaded = snapshot.load()
-            assert loaded == step and all(map(torch.equal, model, wanted))
+            assert loaded == step and all(map(torch.equal, model, wanted, strict=True))
     for snapshot in both:
         snapshot.close()
 

@@ -9,8 +9,6 @@ sum. Times are medians of the slower rank, and every result is checked. The exit
 JSON: {"schema": "pycoll-secure/1", "environment", "results": [{"rate", "bytes", "us": {contestant: microseconds}}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

@@ -8,8 +8,6 @@ connections to each of rank 0's ports, keeps them, and sends as many datagrams t
 1 if a sum is wrong or a target is missed. Needs torch.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Fashion-MNIST (Xiao et al. 2017, of Zalando Research) and a small network for it. It needs no pycoll."""
 
-from __future__ import annotations
-
 import functools
 import gzip
 import itertools

@@ -11,8 +11,6 @@ training takes as many epochs. A figure is the test accuracy after the last roun
 JSON: {"schema": "pycoll-federated-accuracy/1", "environment", "results": [{"method", "seed", "accuracy": [by round]}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

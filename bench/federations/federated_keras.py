@@ -8,8 +8,6 @@ not count. The images are those of Debian's dataset-fashion-mnist.
 {"schema": "pycoll-federated-keras/1", "environment", "settings", "results": {"fit", "round", "accuracy"}}, in seconds.
 """
 
-from __future__ import annotations
-
 import gzip
 import statistics
 import time

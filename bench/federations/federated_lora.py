@@ -10,8 +10,6 @@ JSON: {"schema": "pycoll-federated-lora/1", "environment", "options", "adapter_b
 "runs": {name: {"up", "down", "epsilon"}}}. up and down are TLS bytes for each copy of the adapters.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -12,8 +12,6 @@ JSON: {"schema": "pycoll-federated-rounds/1", "environment", "results": [{"case"
 "seconds", "rounds", "peak MiB", "with spooled files"}]}. Training adds "test loss", and SuperLink adds "phases".
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

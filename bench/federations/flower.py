@@ -6,8 +6,6 @@ JOB is JSON. It uses Flower's FedAvg over its bidirectional gRPC, where clients 
 nothing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The ServerApp and ClientApp that Flower's SuperLink and SuperNodes run: its FedAvg, through its Message API."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

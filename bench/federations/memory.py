@@ -1,7 +1,5 @@
 """The peak memory of a server that may have several processes and temporary files."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

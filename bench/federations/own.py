@@ -1,7 +1,5 @@
 """pycoll's side of bench/run.py federated_rounds, started as flower.py is."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -16,8 +16,6 @@ largest difference is printed.
 "results": [the columns], "max_error"}.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Starts a server and its clients on test hosts, with certificates."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import json
@@ -45,7 +43,7 @@ def issue(folder: Path, clients: int) -> None:
 
 def issue_for_address(folder: Path, address: str) -> None:
     """Flower wants a certificate that names the server's address."""
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.timezone.utc)
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
     name, day = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "server")]), datetime.timedelta(1)
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now - day, now + day)
     builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))]), False)

@@ -1,7 +1,5 @@
 """The command lines and configuration files of Flower's deployment runtime."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What clients compute, on lists of arrays as Flower passes them. Only the tasks that train import torch."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

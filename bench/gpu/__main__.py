@@ -8,8 +8,6 @@ such as torch, is skipped. Assumptions that fail ("false beliefs") are listed fi
 The exit code is 1 if a step or an assumption fails. See docs/gpu.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -4,8 +4,6 @@ Run by the machine's own Python, which needs no pip, no ensurepip, and no networ
 has is found from the environment, too: torch above all.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -11,8 +11,6 @@ what they find. "warm" top-k has had a step of the same array before, "cold" has
 gather, with the residual's update where there is one. Without a device this says so and measures nothing.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """pycoll's collectives on arrays of GPUs, and what the memory of one GPU allows if ranks share it."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

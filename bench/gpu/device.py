@@ -1,7 +1,5 @@
 """Two ranks meet on the GPU, and say what it is and which versions take part."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import importlib.metadata

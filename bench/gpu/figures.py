@@ -8,8 +8,6 @@ skip("no torch with CUDA")            this step ends here, and nothing is wrong
 fail("3 of 80 tests failed: ...")     this step ends here, and why
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -87,6 +85,6 @@ def parse(line: str) -> tuple[str, Any]:
             return kind, Belief(**content)
         if isinstance(content, {"about": dict, "left_out": dict, "skipped": str, "failed": str}[kind]):
             return kind, content
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         pass
     raise ValueError(f"it wrote what is no figure: {line[:80]!r}")

@@ -3,8 +3,6 @@
 The ranks are on one machine, where no codec can pay. So this shows what each hook costs, and not what it saves.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from datetime import timedelta

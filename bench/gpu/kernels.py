@@ -1,7 +1,5 @@
 """Reduce kernels and codecs on one GPU beside its copy bandwidth. Every result is compared with the CPU's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,8 +1,6 @@
 """NVIDIA's Multi-Process Service while ranks share a GPU: else only one process's kernels run at a time, so the ranks
 wait for each other on their hosts, and a collective's time says little about its kernels."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,11 +5,9 @@ The archive has the committed sources and wheels for several Pythons on machines
     python3 -m tarfile -e pycoll-gpu.tar.xz
     python3 pycoll-gpu/bench/gpu
 
-Wheels are kept without their own compression: so the archive's finds what they have in common, and one for four Pythons
+Wheels are kept without their own compression: so the archive's finds what they have in common, and one for two Pythons
 takes hardly more room than one for one.
 """
-
-from __future__ import annotations
 
 import io
 import lzma
@@ -28,11 +26,9 @@ from harness.command import parser_of
 from gpu.build import OWN
 
 MOST_MIB = 60
-PYTHONS = "3.10,3.11,3.12,3.13,3.14"
+PYTHONS = "3.14,3.15"
 GLIBCS = (28, 27, 17, 12, 5)  # whose wheels run where glibc is 2.28 or newer; pip wants each named
 MOST_WINDOW = 512 << 20  # bytes that are searched for what comes again; unpacking needs them as memory
-COMMON_NUMPY = "numpy<2.4"  # the newest that Python 3.11 to 3.14 share: its largest library is one file for all of them
-OF_OLD = ("tomli", "exceptiongroup", "typing_extensions")  # pip asks the Python that runs it whether these are needed
 NAME = "pycoll-gpu"
 
 
@@ -43,14 +39,7 @@ def fetch(python: str, folder: Path) -> None:
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check"]
     command += ["--only-binary=:all:", "--python-version", python, "--dest", str(folder)]
     command += [word for each in platforms for word in ("--platform", each)]
-    command += [
-        "-r",
-        str(ROOT / "requirements" / "gpu.txt"),
-        *OWN,
-        "pip",
-        COMMON_NUMPY,
-        *(OF_OLD if python < "3.11" else ()),
-    ]
+    command += ["-r", str(ROOT / "requirements" / "gpu.txt"), *OWN, "pip"]
     subprocess.run(command, check=True)
 
 

@@ -1,7 +1,5 @@
 """An allreduce by pycoll, torch with Gloo, torch with NCCL and mpi4py, in the same processes and in turn."""
 
-from __future__ import annotations
-
 import importlib.util
 import tempfile
 from collections.abc import Callable

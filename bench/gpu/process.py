@@ -1,7 +1,5 @@
 """One step as a process of its own, which may hang, crash or write nonsense."""
 
-from __future__ import annotations
-
 import signal
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """What the steps that have ranks share: arrays on the ranks' GPUs, and the time of the slowest rank."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from time import perf_counter

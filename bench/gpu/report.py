@@ -1,7 +1,5 @@
 """The JSON file and the Markdown table, written anew whenever a step has said something."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """All steps, one after the other, until the time ends."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """pytest as a step: how many tests of each file passed, as soon as the file is done, and which failed."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """compute-sanitizer over the tests of the kernels, in one process: "python -m gpu.sanitizer memcheck", or racecheck."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

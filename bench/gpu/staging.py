@@ -1,7 +1,5 @@
 """A message between GPUs whose ranks reach each other by MPI alone, beside each of its stages by itself."""
 
-from __future__ import annotations
-
 import os
 
 os.environ["PYCOLL_TRANSPORT"] = "mpi"

@@ -1,7 +1,5 @@
 """The steps of `make gpu`, what matters most first: the time may end at any of them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

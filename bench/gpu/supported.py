@@ -1,7 +1,5 @@
 """Whether pycoll has kernels for this machine's GPUs. It is asked before anything is compiled."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess
@@ -29,5 +27,5 @@ def why_unsupported() -> str:
 def _output(*command: str) -> str:
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=30).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""

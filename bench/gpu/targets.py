@@ -1,7 +1,5 @@
 """What figures are compared with. A figure names its target; one that no figure names is unmeasured, and said to be."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .figures import Figure

@@ -1,7 +1,5 @@
 """Times on a GPU, and which sizes to measure."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Callable

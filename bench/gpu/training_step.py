@@ -4,8 +4,6 @@ One rank sends nothing, so this shows what each codec costs the GPU and its host
 elements, and decodes up to twice as many. docs/gpu.md says from which link rate that cost pays.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

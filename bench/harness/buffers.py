@@ -1,7 +1,5 @@
 """Arrays at several offsets, what is written into them before a call, and what must be in them after it."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

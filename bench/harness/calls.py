@@ -4,8 +4,6 @@ A block is one library's turn of several calls. A Timer times each call of a blo
 them. Blocks times them back to back, which drains the token bucket of an emulated link.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """A benchmark's command line: its options, its help and how it exits."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import signal

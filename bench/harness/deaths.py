@@ -3,8 +3,6 @@
 Ranks write the events of tests/faults: "fault" at the death, "recovered" at the first sum after it, or "wrong".
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """The files that benchmarks write with --json: small enough to be kept in bench/results, and a line a result."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

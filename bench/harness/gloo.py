@@ -1,7 +1,5 @@
 """Process groups on the real Gloo, which `pycoll run` and PYCOLL_CODEC would replace. A secure job refuses them."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

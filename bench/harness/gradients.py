@@ -1,7 +1,5 @@
 """Gradients of the pretrained models as flat tensors. They are computed once and cached in out/gradients."""
 
-from __future__ import annotations
-
 import functools
 
 import torch

@@ -1,7 +1,5 @@
 """Runs commands on emulated hosts, which are the network namespaces of tools/hosts."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Command lines and environment variables that start ranks."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

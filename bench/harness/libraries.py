@@ -3,8 +3,6 @@
 sendrecv passes arrays round a ring. send_recv is a round trip between an even rank and the next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Public pretrained models with batches of text, for benchmarks that need real gradients and weights."""
 
-from __future__ import annotations
-
 from pydoc_data.topics import topics
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Child processes that do not outlive their measurement."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

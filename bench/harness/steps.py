@@ -1,7 +1,5 @@
 """The harness of whole steps: their model and their loop. turns.py times them side by side."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Holds figures to their targets. Tests assert no speed, since a busy machine would fail them; benchmarks do."""
 
-from __future__ import annotations
-
 import math
 import sys
 from typing import NoReturn

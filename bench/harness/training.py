@@ -1,7 +1,5 @@
 """What the training benchmarks share: a run on emulated hosts, DDP with its hooks, and a check of the weights."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

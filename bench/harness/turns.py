@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 if TYPE_CHECKING:
     from pycoll import Communicator
 
-T = TypeVar("T")
 
-
-def rotated(items: Sequence[T], turn: int) -> list[T]:
+def rotated[T](items: Sequence[T], turn: int) -> list[T]:
     """The order of round number `turn`: each round begins one item later than the one before."""
     first = turn % max(1, len(items))
     return [*items[first:], *items[:first]]
 
 
-def take_turns(
+def take_turns[T](
     items: Sequence[T], rounds: int, sample: Callable[[T], float], *, rotate: bool = False, warmup: int = 0
 ) -> np.ndarray:
     """Samples each item once a round. The result has a row for each round after the warm-up, and a column an item."""
@@ -31,7 +29,7 @@ def take_turns(
     return samples[warmup:]
 
 
-def slowest_in_turns(
+def slowest_in_turns[T](
     comm: Communicator, acts: Mapping[T, Callable[[], object]], rounds: int, *, rotate: bool = False, warmup: int = 0
 ) -> dict[T, np.ndarray]:
     """For each act, the slowest rank's seconds in each round. All ranks begin an act at once."""

@@ -9,8 +9,6 @@ objectives are computed here, from the saved coefficients. The exit code is 1 if
  "objective"}]}
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

@@ -12,8 +12,6 @@ Python: pycoll's to the last position, Spark's, which numbers lines in its own w
 "results": [{"task", "who", "seconds": [...], "peak_bytes": [...]}]}.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import subprocess

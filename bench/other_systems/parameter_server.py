@@ -12,8 +12,6 @@ Columns: elements, and milliseconds of a step (median of all, of the slowest ran
 --json FILE writes {"schema": "pycoll-parameter-server/1", "environment": {...}, "settings": {...}, "results": [...]}.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import os

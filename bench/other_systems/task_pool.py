@@ -10,8 +10,6 @@ chunks; pycoll's chooses its own.
 "tasks_a_second": [...]}]}.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

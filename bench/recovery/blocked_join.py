@@ -11,8 +11,6 @@ JSON: {"schema": "pycoll-blocked-join/1", "environment", "settings", "results": 
 "step_seconds" (median), "delay_seconds", "join_seconds" (after the firewall has gone)}]}
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import json

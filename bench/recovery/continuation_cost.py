@@ -9,8 +9,6 @@ JSON: {"schema": "pycoll-continuation-cost/1", "environment", "settings", "resul
 "ratio", "interval"}]}
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -12,8 +12,6 @@ JSON: {"schema": "pycoll-endurance/3", "environment", "settings", "results": {"f
 "epochs", "wrong_samples" (lost or repeated), "late_samples" (by an epoch), "split_brains", "errors"}}
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import json

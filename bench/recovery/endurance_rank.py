@@ -6,8 +6,6 @@ Ranks are forked because all hosts share this machine's cores: an `import torch`
 ranks that train, which it does not where hosts are machines.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

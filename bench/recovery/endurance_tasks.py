@@ -1,7 +1,5 @@
 """What endurance.py trains: scikit-learn's digits, by the examples' convolutional network or by a small transformer."""
 
-from __future__ import annotations
-
 import harness  # noqa: F401 (It makes the examples importable.)
 import torch
 from torch import nn

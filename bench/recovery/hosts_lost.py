@@ -12,8 +12,6 @@ JSON: {"schema": "pycoll-hosts-lost/1", "environment", "settings", "results": [{
 anything for ten seconds), "wrong", "ms": [...], "sum_ms": [...]}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

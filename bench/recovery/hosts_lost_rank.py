@@ -1,7 +1,5 @@
 """The ranks of hosts_lost.py. They write the events of tests/faults."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -6,8 +6,6 @@ Ranks check one all-reduce before and one after they sleep. The figure is the me
 time during the sleep, and the median of alternating turns. The exit code is 1 if pycoll uses more than Gloo.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -19,8 +19,6 @@ JSON: {"schema": "pycoll-last-calls/1", "environment", "settings", "results": [{
 "failures": [{"job", "said"}]}
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

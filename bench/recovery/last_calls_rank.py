@@ -1,7 +1,5 @@
 """A rank of bench/run.py last_calls: makes one call, checks its result, and ends."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

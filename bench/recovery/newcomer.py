@@ -10,8 +10,6 @@ JSON: {"schema": "pycoll-newcomer/1", "environment", "settings", "results": [{"c
 "steps_taken", "different_bytes", "wait_seconds", "step_seconds": [median before, mean meanwhile]}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -1,7 +1,5 @@
 """A rank of bench/run.py newcomer: newcomer_rank.py CODEC FOLDER MEMBERS MEGABYTES COMPUTE"""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -16,8 +16,6 @@ JSON: {"schema": "pycoll-outages/1", "environment", "versions", "settings", "res
 "fork_seconds", "fork_cpu_seconds"}]}
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A rank of bench/run.py outages: sums arrays of random numbers, and prints a digest of all sums as a line of JSON."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import mmap

@@ -15,8 +15,6 @@ JSON: {"schema": "pycoll-snapshots/1", "command", "environment", "settings", "ki
 rank's threads, more than without), "written" (seconds until it was complete)}]}}; of rank 0.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -10,8 +10,6 @@ JSON: {"schema": "pycoll-survivors/1", "environment", "settings", "results": [{"
 "wrong", "ms": [...]}]}
 """
 
-from __future__ import annotations
-
 import argparse
 
 from harness.deaths import LIMIT, measure, parser_of_deaths, recovery_ms, sum_until_loss

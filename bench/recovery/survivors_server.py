@@ -8,8 +8,6 @@ checked. Printed is the longest push_pull of any survivor.
 JSON: as bench/run.py survivors, "transport" being "parameter server".
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import itertools

@@ -7,8 +7,6 @@ Each rank is a replica. torchft waits 60 s by default, and 5 s for a heartbeat; 
 JSON: as bench/run.py survivors, "transport" being "torchft".
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import logging

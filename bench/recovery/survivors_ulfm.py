@@ -8,8 +8,6 @@ With --pycoll it is pycoll that goes on, over its MPI transport.
 JSON: as bench/run.py survivors, "transport" being "ulfm" or "mpi".
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

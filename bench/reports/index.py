@@ -1,7 +1,5 @@
 """The index of bench/results, from the files' headers and the commands in commands.txt."""
 
-from __future__ import annotations
-
 import json
 
 from harness import BENCH

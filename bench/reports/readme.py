@@ -6,8 +6,6 @@ The checkout must have no uncommitted changes, so that the commit in the result 
 go to bench/results/readme. An interrupted run resumes from out/readme, unless the commit has changed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

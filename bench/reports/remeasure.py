@@ -8,8 +8,6 @@ out/results until all have run, and an interrupted run resumes from there unless
 is 1 if a benchmark's was, which may mean a wrong result or a missed speed target; its log says which.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -5,8 +5,6 @@
 Offsets are real, by time namespaces. Linux cannot let a namespace drift, so each rank's clock.now() is made to.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

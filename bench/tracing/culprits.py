@@ -9,8 +9,6 @@ within 1 s or 3 steps. Between two faults there is a view without any, in which 
 The exit code is 1 if the target is missed for a kind.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

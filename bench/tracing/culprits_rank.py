@@ -1,7 +1,5 @@
 """A rank of bench/run.py culprits: steps of three collectives, with the fault that a file in common memory names."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import suppress

@@ -3,8 +3,6 @@
 pycoll run -n 16 bench/run.py top_cost --json out/top-cost.json
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

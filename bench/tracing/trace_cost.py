@@ -3,8 +3,6 @@
 pycoll run -n 2 bench/run.py trace_cost --json out/trace-cost.json
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

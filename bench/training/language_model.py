@@ -9,8 +9,6 @@ docs/performance/training.md the method. The exit code is 1 if a target is misse
 {"schema": "pycoll-language-model/1", "environment", "settings", "runs": [the fields of Run, "commit", those of Curve]}
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

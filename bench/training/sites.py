@@ -8,8 +8,6 @@ loss within 2 % of where dense training ends. HSDP averages the same gradients a
 enough to measure its pace. The exit code is 1 if a local-step optimizer misses a target or a run fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 

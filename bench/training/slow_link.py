@@ -19,8 +19,6 @@ loss at which dense training ends. The exit code is 1 if one of Gloo's hooks doe
 {"schema": "pycoll-slow-link/1", "environment", "settings", "curves": {method: [[seconds, held-out loss]]}}
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

@@ -19,8 +19,6 @@ made in parts (--rates, --seeds, --contestants). {"schema": "pycoll-time-to-accu
 "seconds" and "bytes" (from one evaluation to the next), "accuracies"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import fnmatch

@@ -11,8 +11,6 @@ docs/performance/training.md has the method. The exit code is 1 if a target is m
  "runs": [{"task", "method", "seed", "loss", "accuracy", "bytes", "payload_bytes"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 from itertools import product

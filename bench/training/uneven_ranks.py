@@ -5,8 +5,6 @@
 The exit code is 1 if a target is missed, as it may be on a busy machine.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -11,8 +11,6 @@ There are two ranks, except that 2x2 and 2x4 run DDP and FSDP2 on two hosts of t
 The status is 1 if a target is missed, a result differs from Gloo's or ranks fail.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

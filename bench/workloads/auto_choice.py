@@ -11,8 +11,6 @@ unlimited link, it also takes turns with no codec alone, for twice as long. DDP 
  "results": [{the condition, "ms": {codec: step}, "choices": [logged codecs], "same_bits", "over_none"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

@@ -4,8 +4,6 @@ A collective is a barrier of pycoll's communicator, blocking or asynchronous as 
 fills its output from the rank's own input. A message has one element. Only the workloads' calls are implemented.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A picture of one training step of each contestant: what a rank computes, and which buckets travel meanwhile."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 from typing import Any

@@ -7,8 +7,6 @@ with clipping. The figure is the peak resident memory of the largest rank, which
 has touched it. Its limit is Gloo's peak in the same loop, plus the state that docs/language-models.md states.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

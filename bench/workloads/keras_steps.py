@@ -7,8 +7,6 @@ then have one each, at 1 Gbit/s; hosts are network namespaces, and need root. Ti
 step. The loss is that of held-out data. The status is 1 if a target is missed, or the ranks' weights differ.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from typing import Any

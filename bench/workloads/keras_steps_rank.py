@@ -1,7 +1,5 @@
 """A rank of bench/run.py keras_steps: `keras_step.py RUNS STEPS HOW...`. Rank 0 prints a JSON line for each run."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -20,8 +20,6 @@ Steps are medians of the last four. The exit code is 1 if a step of pycoll takes
 "results": [{"network", "method", "step", "bound", "sent"}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Where the ranks of each setting run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

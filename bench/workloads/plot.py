@@ -1,7 +1,5 @@
 """Each workload's speed relative to Gloo, in a panel for each setting."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from pathlib import Path
 from typing import Any

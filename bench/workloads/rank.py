@@ -1,7 +1,5 @@
 """What one rank of a contestant does on request."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

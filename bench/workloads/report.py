@@ -1,7 +1,5 @@
 """Prints a table for each setting, and then the targets."""
 
-from __future__ import annotations
-
 from statistics import geometric_mean
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The result file, and its figures as medians of the runs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import exp, log
 from statistics import median

@@ -1,7 +1,5 @@
 """One run of one workload: fresh processes for each contestant, which take turns so that all see the same machine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """All runs of all chosen workloads and settings, and the document that has them."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The table and the plot of what more hosts gain and lose, from the results of many_hosts.py and the training suite."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

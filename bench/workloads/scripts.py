@@ -9,8 +9,6 @@ fewer bytes than over Gloo (six times with 16-bit gradients), or be told why not
 {"schema": "pycoll-scripts/1", "environment", "settings", "results": [{"way", "gloo", "pycoll", "lines"}]}
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

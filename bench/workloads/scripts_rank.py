@@ -1,7 +1,5 @@
 """Popular ways to train, each as a small script that knows nothing of pycoll. scripts.py runs them."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

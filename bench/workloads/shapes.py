@@ -1,7 +1,5 @@
 """Small models with the shapes of real ones, whose gradients do not come in the reverse order of their parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

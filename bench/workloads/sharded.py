@@ -7,8 +7,6 @@ state, bytes that the process has more than with the model alone, right after a 
 many parts as ranks have them: Pss), and the median time of a step, in all and without forward and backward.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import gc

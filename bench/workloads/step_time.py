@@ -16,8 +16,6 @@ Gloo, without lossless compression, and with int8 beside `--codec int8`. Both mu
 "results": [{"rate", "tokens", "model", "codec", "ms": {method: median}}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The workloads. Each builds its model on the default group, and returns a step whose result depends on all ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

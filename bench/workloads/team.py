@@ -1,7 +1,5 @@
 """A contestant's ranks: forks of this process, which has imported torch but not pycoll. They sleep between requests."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os
@@ -42,7 +40,7 @@ class Team:
             if not all(pipe.poll(2 * TIMEOUT.total_seconds()) for pipe in self._pipes):
                 raise Failure(f"a rank of {self._name} hangs in {method.__name__}()")
             return [pipe.recv() for pipe in self._pipes]
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise Failure(f"a rank of {self._name} ended in {method.__name__}()") from None
 
     def close(self) -> None:

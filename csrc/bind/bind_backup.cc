@@ -3,7 +3,6 @@
 
 #include "bind/bind.h"
 #include "bind/device_array.h"
-#include "bind/gil.h"
 #include "core/error.h"
 
 namespace pycoll::bind {
@@ -38,7 +37,7 @@ class Backup {
 
  private:
   void copy(std::byte* to, const std::byte* from) const {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     if (elements_.device.is_host()) return void(std::memcpy(to, from, elements_.bytes()));
     const OnDevice on(elements_.device);
     device_runtime().copy(to, from, elements_.bytes(), stream_);

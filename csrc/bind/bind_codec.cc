@@ -1,5 +1,4 @@
 #include "bind/bind.h"
-#include "bind/gil.h"
 #include "bind/py_feedback.h"
 #include "codec/blocks.h"
 #include "codec/elias.h"
@@ -73,7 +72,7 @@ size_t encode(const Codec& self, Object x, Object wire, Object residual, uint64_
                " elements for an array of ", in.count());
   PYCOLL_CHECK(to.buffer().bytes() >= self.most_bytes(in.count()), "encode: got ", to.buffer().bytes(),
                " bytes for the wire, wanted ", self.most_bytes(in.count()));
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   return self.encode(in.span(), kept ? kept->data() : nullptr, {step, stream, index}, to.buffer().span());
 }
 
@@ -81,7 +80,7 @@ template <auto decode>
 void decode_with(Object out, Object wire) {
   const Floats to(out, "decode", Access::write);
   const Borrowed from(wire, "decode", Access::read);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   decode(to.span(), from.buffer().span(), "given to decode");
 }
 

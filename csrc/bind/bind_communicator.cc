@@ -1,7 +1,6 @@
 #include <pybind11/stl.h>
 
 #include "bind/bind.h"
-#include "bind/gil.h"
 #include "bind/parse.h"
 #include "bind/queued_arrays.h"
 #include "bind/short_call.h"
@@ -42,7 +41,7 @@ std::shared_ptr<Communicator> make(std::shared_ptr<Transport> node, std::shared_
   return {new Communicator(std::move(node), std::move(world), std::move(options)), [](Communicator* last) {
             if (last->in_fork()) return;  // its threads are not there to be joined
             if (!PyGILState_Check()) return delete last;
-            const GilRelease unlocked;
+            const py::gil_scoped_release unlocked;
             delete last;
           }};
 }
@@ -59,7 +58,7 @@ void set_order(Communicator& self, std::vector<int> site_of, bool is_invariant, 
 
 void await_devices(Communicator& self) {
   if (!self.has_used_devices()) return;
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   self.await_devices();
 }
 
@@ -95,26 +94,26 @@ void bind_communicator(py::module_& m) {
       .def("_set_order", &set_order, py::arg("site_of"), py::arg("is_invariant"), py::arg("rounds_once") = false,
            py::arg("site_speedup") = HUGE_VAL, py::arg("is_crowded") = false, py::arg("rate") = LinkSpeed().rate,
            py::arg("round_trip") = 0.0, py::arg("is_lower_bound") = true)
-      .def("_warm_up", &Communicator::warm_up, py::call_guard<GilRelease>())
-      .def("_await_idle", &Communicator::await_idle, py::arg("seconds"), py::call_guard<GilRelease>())
+      .def("_warm_up", &Communicator::warm_up, py::call_guard<py::gil_scoped_release>())
+      .def("_await_idle", &Communicator::await_idle, py::arg("seconds"), py::call_guard<py::gil_scoped_release>())
       .def("_await_users", &await_users, py::arg("begin"), py::arg("end"), py::arg("is_written"), py::arg("stream"))
-      .def("_close", &Communicator::close, py::call_guard<GilRelease>())
+      .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())
       .def("_await_devices", &await_devices)
-      .def("_hand_over", &Communicator::hand_over, py::call_guard<GilRelease>())
-      .def("_abort", &Communicator::abort, py::arg("why"), py::call_guard<GilRelease>())
+      .def("_hand_over", &Communicator::hand_over, py::call_guard<py::gil_scoped_release>())
+      .def("_abort", &Communicator::abort, py::arg("why"), py::call_guard<py::gil_scoped_release>())
       .def("_set_patience", &set_patience, py::arg("stopped"), py::arg("silent"), py::arg("needs_quorum"))
       .def("_move_as_bytes", &Communicator::move_as_bytes)
-      .def("_is_silent", &Communicator::is_silent, py::arg("rank"), py::call_guard<GilRelease>())
-      .def("_is_gone", &Communicator::is_gone, py::arg("rank"), py::call_guard<GilRelease>())
+      .def("_is_silent", &Communicator::is_silent, py::arg("rank"), py::call_guard<py::gil_scoped_release>())
+      .def("_is_gone", &Communicator::is_gone, py::arg("rank"), py::call_guard<py::gil_scoped_release>())
       .def_property_readonly("_trace", &Communicator::trace)
-      .def("_refuse", &Communicator::refuse, py::arg("sentence"), py::call_guard<GilRelease>())
+      .def("_refuse", &Communicator::refuse, py::arg("sentence"), py::call_guard<py::gil_scoped_release>())
       .def_property_readonly("failed", &Communicator::failed, "True after a failure that the group cannot go on after.")
       .def_property_readonly("closed", &Communicator::closed, "True once this rank has left the group.")
       .def("world_rank", &Communicator::world_rank, py::arg("rank"),
            "What messages call rank `rank` of this group: its number in the group that this one was split from first.")
       .def("_add_region", &add_region, py::arg("id"), py::arg("segment"), py::arg("stride"))
       .def("_add_peer_memory", &add_peer_memory, py::arg("id"), py::arg("memory"))
-      .def("_release_region", &Communicator::release_region, py::arg("id"), py::call_guard<GilRelease>())
+      .def("_release_region", &Communicator::release_region, py::arg("id"), py::call_guard<py::gil_scoped_release>())
       .def("stats", &stats,
            "Counts since the start: operations, wire_bytes (sent, or read by peers in this rank's memory), "
            "saved_bytes (how many of those lossless compression saved), failures.");

@@ -2,7 +2,6 @@
 
 #include "bind/bind.h"
 #include "bind/device_array.h"
-#include "bind/gil.h"
 #include "device/peer_memory.h"
 #include "device/peer_trial.h"
 #include "device/trial.h"
@@ -15,14 +14,14 @@ namespace {
 template <typename F>
 void unlocked(F&& f) {
   if (!PyGILState_Check()) return f();
-  const GilRelease released;
+  const py::gil_scoped_release released;
   f();
 }
 
 std::shared_ptr<PeerMemory> allocate(int device, size_t bytes, bool file) {
   load_device_runtime("empty: asked for memory of a CUDA device");
   const auto way = file ? PeerMemory::Way::file : PeerMemory::Way::handle;
-  const GilRelease released;
+  const py::gil_scoped_release released;
   return {new PeerMemory(Device{int16_t(device)}, bytes, way),
           [](PeerMemory* last) { unlocked([last] { delete last; }); }};
 }
@@ -53,9 +52,9 @@ void bind_device(py::module_& m) {
       .def(py::init(&allocate), py::arg("device"), py::arg("bytes"), py::arg("file") = false)
       .def_property_readonly("address", [](const PeerMemory& self) { return reinterpret_cast<uintptr_t>(self.own()); })
       .def("offer", [](PeerMemory& self) { return py::bytes(self.offer()); })
-      .def("open", &PeerMemory::open, py::arg("offers"), py::call_guard<GilRelease>())
-      .def("close", &PeerMemory::close, py::call_guard<GilRelease>())
-      .def("release", &PeerMemory::release, py::call_guard<GilRelease>())
+      .def("open", &PeerMemory::open, py::arg("offers"), py::call_guard<py::gil_scoped_release>())
+      .def("close", &PeerMemory::close, py::call_guard<py::gil_scoped_release>())
+      .def("release", &PeerMemory::release, py::call_guard<py::gil_scoped_release>())
       .def("withdraw", &PeerMemory::withdraw);
 
   m.def("allows_direct", &allows_direct, "False if PYCOLL_CUDA_DIRECT forces host memory.");
@@ -65,9 +64,9 @@ void bind_device(py::module_& m) {
            }),
            py::arg("memory"), py::arg("names"), py::arg("rank"), py::arg("seconds"), py::keep_alive<1, 2>())
       .def_static("bytes_for", &PeerTrial::bytes_for, py::arg("ranks"))
-      .def("prepare", &PeerTrial::prepare, py::call_guard<GilRelease>())
-      .def("transfer", &PeerTrial::transfer, py::call_guard<GilRelease>())
-      .def("verify", &PeerTrial::verify, py::call_guard<GilRelease>());
+      .def("prepare", &PeerTrial::prepare, py::call_guard<py::gil_scoped_release>())
+      .def("transfer", &PeerTrial::transfer, py::call_guard<py::gil_scoped_release>())
+      .def("verify", &PeerTrial::verify, py::call_guard<py::gil_scoped_release>());
 }
 
 }  // namespace pycoll::bind

@@ -3,7 +3,6 @@
 
 #include "algo/registry.h"
 #include "bind/bind.h"
-#include "bind/gil.h"
 #include "bind/matrix_product.h"
 #include "bind/parse.h"
 #include "core/codec_threads.h"
@@ -25,21 +24,21 @@ Bytes contiguous_bytes(const py::buffer_info& info, const char* operation) {
 template <uint64_t (*hash)(ConstBytes)>
 uint64_t checksum(const py::buffer& bytes) {
   const py::buffer_info info = bytes.request();
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   return hash(contiguous_bytes(info, "checksum"));
 }
 
 std::optional<size_t> encode_delta(const py::buffer& base, const py::buffer& next, size_t width,
                                    const py::buffer& patch) {
   const py::buffer_info from = base.request(true), to = next.request(), out = patch.request(true);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   return kernels::encode_delta(contiguous_bytes(from, "delta"), contiguous_bytes(to, "delta"), width,
                                contiguous_bytes(out, "delta"));
 }
 
 bool apply_delta(const py::buffer& base, const py::buffer& patch, size_t width, int sign) {
   const py::buffer_info out = base.request(true), in = patch.request();
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   return kernels::apply_delta(contiguous_bytes(out, "delta"), contiguous_bytes(in, "delta"), width, sign);
 }
 
@@ -48,7 +47,7 @@ using Matrix = py::array_t<float, py::array::c_style>;
 void add_product(Matrix out, const Matrix& a, const Matrix& b, bool is_transposed) {
   kernels::MatrixProduct product = product_of(out, a, b, is_transposed);
   product.out = out.mutable_data(), product.a = a.data(), product.b = b.data();
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   kernels::add_product(product);
 }
 

@@ -5,7 +5,6 @@
 
 #include "bind/bind.h"
 #include "bind/borrow.h"
-#include "bind/gil.h"
 #include "codec/chunk_codecs.h"
 #include "core/codec_threads.h"
 #include "core/device_stream.h"
@@ -167,7 +166,7 @@ class PyLowRank {
 
   // A device only enqueues, on the stream that the arrays' library is using.
   void run(const LowRankArrays& arrays, Step first, Step last) const {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     const OnDevice on(arrays.device());
     for (Step step = first; step <= last; step = Step(uint8_t(step) + 1))
       arrays.device().is_host() ? run_on_host(step)

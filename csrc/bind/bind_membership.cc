@@ -1,7 +1,6 @@
 #include <pybind11/stl.h>
 
 #include "bind/bind.h"
-#include "bind/gil.h"
 #include "membership/membership.h"
 
 namespace pycoll::bind {
@@ -13,7 +12,7 @@ using elastic::Membership;
 std::vector<py::bytes> allgather(Membership& self, const std::string& mine, double seconds) {
   std::vector<std::string> all;
   {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     all = self.allgather(mine, Deadline::after(seconds));
   }
   return {all.begin(), all.end()};
@@ -22,7 +21,7 @@ std::vector<py::bytes> allgather(Membership& self, const std::string& mine, doub
 }  // namespace
 
 void bind_membership(py::module_& m) {
-  const auto unlocked = py::call_guard<GilRelease>();
+  const auto unlocked = py::call_guard<py::gil_scoped_release>();
   py::class_<Membership, std::shared_ptr<Membership>>(m, "Membership",
                                                       "Who is left of the ranks that a transport joined.")
       .def(py::init<std::shared_ptr<Transport>>(), py::arg("transport"))

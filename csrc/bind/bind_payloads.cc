@@ -3,7 +3,6 @@
 
 #include "bind/bind.h"
 #include "bind/borrow.h"
-#include "bind/gil.h"
 #include "codec/chunk_codecs.h"
 #include "codec/floats.h"
 #include "codec/payloads.h"
@@ -142,7 +141,7 @@ class PyPayloads {
 
   static void run(const Borrowed& array, const std::function<void(OnCallersStream&)>& work) {
     if (array.buffer().count == 0) return;
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     OnCallersStream payloads(array.buffer().device, array.stream().value_or(nullptr));
     work(payloads);
   }

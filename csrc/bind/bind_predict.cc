@@ -1,7 +1,6 @@
 #include <pybind11/stl.h>
 
 #include "bind/bind.h"
-#include "bind/gil.h"
 #include "bind/parse.h"
 #include "predict/timing.h"
 #include "transport/tcp/data/tcp.h"
@@ -21,7 +20,7 @@ predict::Schedule record_schedule(const std::string& kind, size_t count, const s
                                   int rank, int per_host, std::tuple<double, double, bool> speed) {
   const auto link = LinkSpeed{std::get<0>(speed), std::get<1>(speed), std::get<2>(speed)};
   const predict::Collective collective{parse_kind(kind), count, dtype_named(dtype), parse_algo(algo), std::move(codec)};
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const predict::Job job{nodes, per_node, round_trip, TcpTransport::pipeline_for(round_trip), per_host, link};
   return predict::record(job, collective, rank);
 }

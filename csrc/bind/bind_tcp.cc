@@ -3,7 +3,6 @@
 #include <algorithm>
 
 #include "bind/bind.h"
-#include "bind/gil.h"
 #include "transport/tcp/data/tcp.h"
 
 namespace pycoll::bind {
@@ -15,7 +14,7 @@ void linger_in_destructor(TcpLink& link) {
   const py::gil_scoped_acquire locked;
   const py::error_scope under_way;
   try {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     link.linger(true);
   } catch (const Interrupted&) {
     PyErr_WriteUnraisable(nullptr);
@@ -34,7 +33,7 @@ std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, s
   return {new TcpLink(bytes, rank, size, {silence.first, silence.second}, hosts, std::move(tls)), [](TcpLink* last) {
             if (last->in_fork()) return;  // its thread is not there to be joined
             if (Py_IsInitialized() && PyGILState_GetThisThreadState()) linger_in_destructor(*last);
-            std::optional<GilRelease> unlocked;
+            std::optional<py::gil_scoped_release> unlocked;
             if (PyGILState_Check()) unlocked.emplace();
             TcpLink::retire(std::unique_ptr<TcpLink>(last));
           }};
@@ -72,7 +71,7 @@ void pin(TcpLink& link, const std::map<int, std::pair<std::string, std::string>>
 
 // The guard's daemon thread does not wait, and keeps the GIL, which it could not take back while Python exits.
 std::vector<std::pair<int, py::bytes>> messages_of(TcpLink& link, double seconds) {
-  std::optional<GilRelease> unlocked;
+  std::optional<py::gil_scoped_release> unlocked;
   if (seconds > 0) unlocked.emplace();
   const auto all = link.certificates().take_messages(seconds);
   unlocked.reset();
@@ -100,7 +99,7 @@ void drop(TcpLink& link, uint32_t inbox) {
 }  // namespace
 
 void bind_tcp(py::module_& m) {
-  const auto unlocked = py::call_guard<GilRelease>();
+  const auto unlocked = py::call_guard<py::gil_scoped_release>();
   m.def("own_hosts", &tcp::own_hosts, py::arg("interfaces"),
         "Addresses of this machine, the most promising first; of the interfaces \"eth0,eth1\", or of any.");
   py::class_<TcpLink, std::shared_ptr<TcpLink>>(m, "TcpLink", "What the groups of some ranks share that talk over TCP.")

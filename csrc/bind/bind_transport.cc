@@ -3,7 +3,6 @@
 #include <atomic>
 
 #include "bind/bind.h"
-#include "bind/gil.h"
 #include "core/fork.h"
 #include "kernels/lossless.h"
 #include "transport/cgroup.h"
@@ -71,7 +70,7 @@ bool decompress_buffer(const py::buffer& data, const py::buffer& out) {
 void transfer(Transport& self, int peer, const py::buffer& data, bool sends, double seconds) {
   const py::buffer_info info = data.request(true);
   const Bytes bytes = contiguous_bytes(info);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   try {
     self.wait(
         sends ? self.post_send(peer, bytes, Traffic::collective) : self.post_recv(peer, bytes, Traffic::collective),

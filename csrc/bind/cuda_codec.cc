@@ -6,7 +6,6 @@
 #include <optional>
 
 #include "bind/cuda_array.h"
-#include "bind/gil.h"
 #include "bind/matrix_product.h"
 #include "codec/codec_cuda.h"
 #include "kernels/device/rotation_cuda.h"
@@ -37,7 +36,7 @@ std::optional<size_t> encode(const Codec& codec, Object in, Object out, Object r
   const size_t most = codec.most_bytes(x.count);
   PYCOLL_CHECK(wire.count >= most, "cuda: wire has ", wire.count, " bytes, wanted ", most);
   const Device device = device_of({&wire, &x, lost ? &*lost : &x});
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const OnDevice on(device);
   return cuda::encode(codec, {x.floats(), x.count}, lost ? lost->floats() : nullptr, moment, {wire.data, wire.count},
                       stream_at(stream));
@@ -47,7 +46,7 @@ using Decode = decltype(cuda::decode_into);
 void decode(Decode body, Object to, Object from, uintptr_t stream) {
   const CudaArray out(to, "out", "<f4", Access::write), wire(from, "wire", "|u1", Access::read);
   const Device device = device_of({&wire, &out});
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const OnDevice on(device);
   body({out.floats(), out.count}, {wire.data, wire.count}, stream_at(stream));
 }
@@ -57,7 +56,7 @@ py::bytes header(Object from, uintptr_t stream) {
   const Device device = device_of({&wire});
   codec::WireHeader header;
   {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     const OnDevice on(device);
     header = cuda::header_of({wire.data, wire.count}, stream_at(stream));
   }
@@ -67,7 +66,7 @@ py::bytes header(Object from, uintptr_t stream) {
 size_t check(Object from, uintptr_t stream) {
   const CudaArray wire(from, "wire", "|u1", Access::read);
   const Device device = device_of({&wire});
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const OnDevice on(device);
   return cuda::check({wire.data, wire.count}, stream_at(stream));
 }
@@ -82,7 +81,7 @@ size_t select_topk(Object in, size_t k, Object indices, Object values, Object ke
                " elements, wanted 2");
   const auto lost = residual_of(residual, x);
   const Device device = device_of({&x, &index, &value, &kept, lost ? &*lost : &x});
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const OnDevice on(device);
   kernels::cuda::select_topk({x.floats(), lost ? lost->floats() : nullptr, x.count, k}, kept.data,
                              {reinterpret_cast<uint32_t*>(index.data), value.floats()}, stream_at(stream));
@@ -95,7 +94,7 @@ void add_product(Object out, Object a, Object b, bool is_transposed, uintptr_t s
   kernels::MatrixProduct product = product_of(out, a, b, is_transposed);
   product.out = to.floats(), product.a = left.floats(), product.b = right.floats();
   const Device device = device_of({&to, &left, &right});
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const OnDevice on(device);
   kernels::cuda::add_product(product, stream_at(stream));
 }

@@ -8,7 +8,6 @@
 
 #include "bind/cuda_codec.h"
 #include "bind/errors.h"
-#include "bind/gil.h"
 #include "codec/device_codec_cuda.h"
 #include "core/device_stream.h"
 #include "core/error.h"
@@ -40,7 +39,7 @@ void reduce_all(uintptr_t dst, const std::vector<uintptr_t>& srcs, size_t count,
   const auto operation = named<ReduceOp>(op, kReduceOps, "op");
   std::vector<const std::byte*> sources;
   for (const uintptr_t src : srcs) sources.push_back(memory_at(src));
-  const bind::GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const OnDevice on(cuda_runtime().owner(out.data));
   kernels::cuda::reduce_all(out, sources, operation, divisor, memory_at(stream));
 }

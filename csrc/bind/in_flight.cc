@@ -1,6 +1,5 @@
 #include "bind/in_flight.h"
 
-#include "bind/gil.h"
 #include "bind/py_frames.h"
 
 namespace pycoll::bind {
@@ -36,7 +35,7 @@ void InFlight::compare(const Call& call, const Communicator& communicator) {
   }
   if (user.empty()) return;
   warn_user(concat(name_of(call.kind), ": got an array that is still used by ", user, "; wait() for that first"));
-  const GilRelease unlocked;
+  const pybind11::gil_scoped_release unlocked;
   for (const auto& work : unordered) work->wait(Work::kForever);  // The operation has a deadline of its own.
 }
 

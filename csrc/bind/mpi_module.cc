@@ -11,7 +11,6 @@
 #include <utility>
 
 #include "bind/errors.h"
-#include "bind/gil.h"
 #include "core/interrupt.h"
 #include "transport/mpi/mpi.h"
 #include "transport/mpi/mpi_collectives.h"
@@ -41,7 +40,7 @@ uintptr_t handle_of(MPI_Comm comm) {
 
 // Set-up waits like everything else: with a deadline.
 void complete(MPI_Request request, const char* what, double seconds, bool sleeps = false) {
-  const pycoll::bind::GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   const Deadline deadline = Deadline::after(seconds);
   constexpr int kSpins = 50;  // The probe would otherwise time the scheduler and Python's lock.
   for (int done = 0, polls = 0;; polls = std::min(polls + 1, kSpins)) {
@@ -59,7 +58,7 @@ MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> s
   auto* const made = new MPI_Comm;  // It stays if the wait raises, because MPI may still write to it.
   MPI_Request request;
   {
-    const pycoll::bind::GilRelease unlocked;  // MPI's main thread may call Python to copy an attribute.
+    const py::gil_scoped_release unlocked;  // MPI's main thread may call Python to copy an attribute.
     PYCOLL_MPI(MPI_Comm_idup(comm_of(handle), made, &request));
   }
   complete(request, "MPI_Comm_idup", seconds);
@@ -182,7 +181,7 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
   bind::translate_errors();
   py::module_::import("pycoll._core");  // registers Transport, Member and the error classes
   m.def("world", [] { return handle_of(MPI_COMM_WORLD); }, "The handle of MPI_COMM_WORLD.");
-  const auto unlocked = py::call_guard<pycoll::bind::GilRelease>();
+  const auto unlocked = py::call_guard<py::gil_scoped_release>();
   py::class_<MpiState>(m, "State", py::module_local())
       .def_readonly("is_initialized", &MpiState::is_initialized)
       .def_readonly("is_finalized", &MpiState::is_finalized)

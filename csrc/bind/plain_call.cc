@@ -2,7 +2,6 @@
 // pybind11 that would cost more than a short operation.
 #include "bind/bind.h"
 #include "bind/errors.h"
-#include "bind/gil.h"
 #include "bind/parse.h"
 #include "bind/py_call.h"
 
@@ -65,7 +64,7 @@ template <class Arrays>
 bool run_blocking(Communicator& communicator, Call& call, Arrays& arrays) {
   call.site = call_site;
   const auto owner = point_to_point(call.kind) ? nullptr : share_with_mpi(communicator, call, arrays);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   if (point_to_point(call.kind)) return communicator.run_if_ready(call);
   communicator.run(call);
   return true;

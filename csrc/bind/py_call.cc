@@ -5,7 +5,6 @@
 #include <unordered_map>
 
 #include "bind/device_array.h"
-#include "bind/gil.h"
 #include "bind/parse.h"
 #include "bind/py_feedback.h"
 #include "bind/queued_arrays.h"
@@ -83,7 +82,7 @@ Arrays PyCall::borrow(Object x, Access access) {
 void PyCall::run() {
   call_.site = call_site;
   const auto owner = share_with_mpi(communicator_, call_, borrowed_);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   communicator_.run(call_);
 }
 
@@ -116,7 +115,7 @@ PyWork PyCall::submit(Object result) {
   if (work.unheeded) memory.emplace(call_, communicator_.rank(), InFlight::kWatched);
   auto spans = QueuedArrays::spans_of(call_, communicator_.rank());
   {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     work.work = communicator_.submit(std::move(call_), kept);
   }
   QueuedArrays::add(communicator_, work.work, std::move(spans));

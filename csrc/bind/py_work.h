@@ -5,7 +5,6 @@
 #include <memory>
 
 #include "bind/device_array.h"
-#include "bind/gil.h"
 #include "bind/in_flight.h"
 #include "bind/parse.h"
 #include "bind/py_frames.h"
@@ -117,7 +116,7 @@ struct PyWork {
     const Deadline deadline = Deadline::after(seconds);
     bool done = work->ended();
     if (!done) {
-      const GilRelease unlocked;
+      const py::gil_scoped_release unlocked;
       done = work->wait(seconds);
     }
     PYCOLL_CHECK_AS(Timeout, done, name, ": the operation was not done within ", seconds, " s; it is still running");
@@ -129,7 +128,7 @@ struct PyWork {
     const Held held = on_host ? Held::some : streams.hold_up(*work->end(), device);
     if (held == Held::some) {
       const bool has_own = seconds < Work::kForever;
-      const GilRelease unlocked;
+      const py::gil_scoped_release unlocked;
       work->end()->wait(has_own ? deadline : Deadline::after(ordering->due->left() + kGivingUp), name);
       work->check_end();
     }

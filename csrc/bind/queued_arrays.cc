@@ -1,8 +1,8 @@
 #include "bind/queued_arrays.h"
 
-#include <algorithm>
+#include <pybind11/pybind11.h>
 
-#include "bind/gil.h"
+#include <algorithm>
 
 namespace pycoll::bind {
 
@@ -49,7 +49,7 @@ void QueuedArrays::await(const Communicator& communicator, Span span, DeviceRunt
     if (each.communicator == &communicator && std::ranges::any_of(each.spans, conflicts))
       if (auto work = each.work.lock()) earlier.push_back(std::move(work));
   if (earlier.empty()) return;
-  const GilRelease unlocked;
+  const pybind11::gil_scoped_release unlocked;
   for (const auto& work : earlier) {
     work->wait(Work::kForever);  // The operation has a deadline of its own.
     if (!work->end() || work->exception()) continue;

@@ -6,7 +6,6 @@
 
 #include "bind/borrow.h"
 #include "bind/errors.h"
-#include "bind/gil.h"
 #include "bind/periodic_check.h"
 #include "bind/py_records.h"
 #include "core/error.h"
@@ -55,7 +54,7 @@ std::string_view text_of(const Borrowed& array) {
 // With the GIL released, whether it was held or not.
 void unlocked(const std::function<void()>& work) {
   if (!PyGILState_Check()) return work();
-  const GilRelease released;
+  const py::gil_scoped_release released;
   work();
 }
 
@@ -96,13 +95,13 @@ void add_pairs(PyCollector& self, Object pairs, Object check, bool count) {
 
 void add_words(PyCollector& self, Object text) {
   const Borrowed array(text, "mapreduce", Access::read);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   self.add_words(text_of(array));
 }
 
 void add_positions(PyCollector& self, Object text, uint64_t first) {
   const Borrowed array(text, "mapreduce", Access::read);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   self.add_positions(text_of(array), first);
 }
 
@@ -152,7 +151,7 @@ std::unique_ptr<PyMerge> make_merge(const std::string& fold, const std::string& 
 size_t fill(PyMerge& self, Object to) {
   const Borrowed array(to, "mapreduce", Access::write);
   const auto room = array.buffer().span();
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   return self.core.fill(reinterpret_cast<char*>(room.data()), room.size());
 }
 
@@ -168,7 +167,7 @@ py::list pairs(PyMerge& self, size_t most) {
 py::bytes lines(PyMerge& self, size_t most) {
   std::string text;
   {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     text = self.rows.lines(most);
   }
   return py::bytes(text);
@@ -185,7 +184,7 @@ py::array_t<T> array_of(std::vector<T>&& values) {
 py::object columns(PyMerge& self, size_t most, bool as_real) {
   Columns c;
   {
-    const GilRelease unlocked;
+    const py::gil_scoped_release unlocked;
     c = self.rows.columns(most, as_real);
   }
   if (c.key_ends.empty()) return py::none();
@@ -208,13 +207,13 @@ void put(RecordLog& self, Object key, Object value) {
 
 void append(RecordLog& self, Object stream) {
   const Borrowed array(stream, "mapreduce", Access::read);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   self.append(text_of(array));
 }
 
 // Until the merge has read `bytes` bytes more; false at its end.
 bool take(RecordLog& self, PyMerge& merge, size_t bytes) {
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   Record record;
   for (const size_t until = merge.core.read() + bytes; merge.core.read() < until; self.put(record))
     if (!merge.rows.next(record)) return false;
@@ -240,9 +239,9 @@ PYBIND11_MODULE(_records, m) {
       .def("add_pairs", &add_pairs, py::arg("pairs"), py::arg("check"), py::arg("count"))
       .def("add_words", &add_words, py::arg("text"))
       .def("add_positions", &add_positions, py::arg("text"), py::arg("first"))
-      .def("finish", &Collector::finish, py::call_guard<GilRelease>())
+      .def("finish", &Collector::finish, py::call_guard<py::gil_scoped_release>())
       .def("resume", &Collector::resume)
-      .def("compact", &Collector::compact, py::call_guard<GilRelease>())
+      .def("compact", &Collector::compact, py::call_guard<py::gil_scoped_release>())
       .def("stop", &Collector::stop)
       .def_property_readonly("key_types", [](const PyCollector& self) { return self.kinds().keys(); })
       .def_property_readonly("kinds", [](const PyCollector& self) { return self.kinds().values(); })

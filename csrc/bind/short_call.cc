@@ -9,7 +9,6 @@
 
 #include "bind/borrow.h"
 #include "bind/errors.h"
-#include "bind/gil.h"
 #include "bind/parse.h"
 #include "bind/py_call.h"
 #include "comm/communicator.h"
@@ -115,7 +114,7 @@ PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
   call.site = call_site;
   InFlight::check(call, communicator);
   const auto owner = share_with_mpi(communicator, call, read, written);
-  const GilRelease unlocked;
+  const py::gil_scoped_release unlocked;
   communicator.run(call);
   return result;
 }

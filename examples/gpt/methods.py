@@ -1,7 +1,5 @@
 """Ways to train over ranks, by names such as "int8" and "sparseloco sync_every=8 lr=0.004"."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress

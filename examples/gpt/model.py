@@ -1,7 +1,5 @@
 """A decoder-only transformer over bytes."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.nn import functional

@@ -1,7 +1,5 @@
 """Muon in float32. torch.optim.Muon computes in bfloat16, which is ten times slower on most processors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

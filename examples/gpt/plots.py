@@ -1,7 +1,5 @@
 """Held-out loss against tokens, bytes and seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The text to learn, with bytes as tokens, so that embeddings do not dominate the traffic."""
 
-from __future__ import annotations
-
 import hashlib
 import sysconfig
 from dataclasses import dataclass

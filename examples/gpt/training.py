@@ -1,7 +1,5 @@
 """One training run. All methods of a seed get the same first weights, tokens and schedule."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

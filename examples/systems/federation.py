@@ -1,7 +1,5 @@
 """The same training as a federation: rank 0 is the server, and the others host the clients, who share the samples."""
 
-from __future__ import annotations
-
 import time
 
 import torch

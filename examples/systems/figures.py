@@ -1,7 +1,5 @@
 """From the ranks' records to a system's figures: a table of them, and a file."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 

@@ -1,7 +1,5 @@
 """The picture: accuracy against time, and below a bar a system for what it took."""
 
-from __future__ import annotations
-
 import look
 import numpy as np
 

@@ -1,7 +1,5 @@
 """Starts the ranks: on this machine, or one on each of several hosts (network namespaces) with shaped links."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a rank knows of a training when it has ended."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import torch

@@ -1,7 +1,5 @@
 """Training under a system whose optimizer stands in the place of torch's."""
 
-from __future__ import annotations
-
 import time
 
 import torch

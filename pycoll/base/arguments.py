@@ -1,7 +1,5 @@
 """Checks of arguments. Each returns what it was given, or raises InvalidArgument with one sentence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from numbers import Integral, Real
 from typing import Any

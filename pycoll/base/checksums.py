@@ -1,7 +1,5 @@
 """Checksums that show accidental damage in JSON and in zip archives. They do not show forgeries."""
 
-from __future__ import annotations
-
 import os
 import re
 import struct

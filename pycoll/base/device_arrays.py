@@ -1,7 +1,5 @@
 """Arrays on CUDA devices, whoever's they are: what their libraries are asked for."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Iterator
@@ -38,7 +36,7 @@ def torch_of(x: Any) -> Any:
 def raise_version(x: Any) -> None:
     """Tells autograd of a write that torch has not seen, if x is a tensor. Inference tensors have no version."""
     torch = torch_of(x)
-    if torch and not x.is_inference() and hasattr(torch.autograd.graph, "increment_version"):  # Since torch 2.1.
+    if torch and not x.is_inference():
         torch.autograd.graph.increment_version(x)
 
 
@@ -87,7 +85,7 @@ def lacks_storage(x: Any) -> str:
             return f"a tensor whose storage was freed, as that of sharded parameters is, {wanted}"
         if storage.device.type != "meta" and storage.data_ptr():
             return ""
-    except (RuntimeError, ValueError):  # It has no storage to ask.
+    except RuntimeError, ValueError:  # It has no storage to ask.
         pass
     return f"a {type(x).__name__} without memory, {wanted}"
 

@@ -1,7 +1,5 @@
 """Reads text and JSON files as editors and other programs save them, within limits, and replaces files as a whole."""
 
-from __future__ import annotations
-
 import codecs
 import errno
 import fcntl

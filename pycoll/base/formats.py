@@ -1,7 +1,5 @@
 """Versions of stored data. docs/stability.md lists the formats, and tests/released/ has a sample of each version."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -6,8 +6,6 @@ Even then, all that a collective of torch's, a failure, the monitor or the exit 
 exists: only a call of pycoll's own API may import more. tests/base/test_lazy_imports.py checks that.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import importlib.util

@@ -4,8 +4,6 @@ A record is a line on stderr, of text or of JSON (PYCOLL_LOG_FORMAT), with rank 
 program has set up logging of its own, whose formats may use ``%(rank)s``, ``%(generation)s`` and ``%(host)s``.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

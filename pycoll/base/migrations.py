@@ -6,8 +6,6 @@ so it imports nothing heavy.
 A function changes none of its arguments. It passes on what is newer or damaged, for the loader's checks to refuse.
 """
 
-from __future__ import annotations
-
 import importlib
 import math
 import sys

@@ -4,8 +4,6 @@ Case and spaces do not matter. Each function raises ValueError with the end of a
 caller begins with the name of the option, the argument or the variable.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

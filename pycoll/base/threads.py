@@ -1,18 +1,15 @@
 """Threads that work for a rank beside the program's own."""
 
-from __future__ import annotations
-
 import functools
 import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any, ParamSpec
 
 from ..errors import TransportError
 
-T = TypeVar("T")
 P = ParamSpec("P")
 
 #: The system does not say which of them has refused a thread.
@@ -42,7 +39,7 @@ def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def once(function: Callable[P, None]) -> Callable[P, None]:
+def once[**P](function: Callable[P, None]) -> Callable[P, None]:
     """Decorates a function that is to succeed only once for the same arguments, such as one that patches a library.
 
     Ranks may be threads. Unlike with functools.cache alone, one that comes during another's call waits for its end.
@@ -58,7 +55,7 @@ def once(function: Callable[P, None]) -> Callable[P, None]:
     return call
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """Holds an object that has threads and sockets. A fork has none of its threads, so it calls `abandon` on it."""
 
     def __init__(self, abandon: Callable[[T], object]) -> None:

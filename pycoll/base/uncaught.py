@@ -1,7 +1,5 @@
 """Whether the program ends with an exception, which exit handlers have to know."""
 
-from __future__ import annotations
-
 import sys
 
 _OUTERMOST = ("<module>", "_run_module_as_main")  # The code of a script, and of `python -m`.

@@ -3,8 +3,6 @@
 Run `pycoll COMMAND --help` for the options of a command.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import io

@@ -1,7 +1,5 @@
 """The network address behind a host's name for ssh, which may be an alias or `localhost`."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 Signers must be certified by the CA given with --ca, or else by that of PYCOLL_IDENTITY or PYCOLL_SECRET.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

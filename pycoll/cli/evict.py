@@ -3,8 +3,6 @@
 A party is the name in a certificate. The command needs an admin's certificate in PYCOLL_IDENTITY.
 `pycoll keys revoke` keeps a party out of later jobs too."""
 
-from __future__ import annotations
-
 import argparse
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """`pycoll explain DIR`: reads flight records and names the rank that caused a hang, failure or slowdown."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

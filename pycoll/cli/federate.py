@@ -3,8 +3,6 @@
 Use the same script that `pycoll run` simulates, and put options before it. Create certificates with `pycoll keys`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

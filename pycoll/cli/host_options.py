@@ -1,7 +1,5 @@
 """--hosts, --hostfile and --ssh, for every command that takes hosts."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import shutil

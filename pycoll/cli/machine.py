@@ -1,7 +1,5 @@
 """What this machine has for ranks: cores, memory; and how many of them are asked for."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 It shows what each rank is doing, which ranks are stragglers, and which were lost and when.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from contextlib import closing

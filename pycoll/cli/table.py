@@ -1,7 +1,5 @@
 """The one way in which commands print tables: a line of names, then rows, without rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 

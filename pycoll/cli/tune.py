@@ -13,8 +13,6 @@ one call: median over batches, slowest rank. An entry applies from its `bytes` u
 those entries have "device": "cuda". Entries for other world sizes, transports and devices are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

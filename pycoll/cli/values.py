@@ -1,17 +1,12 @@
 """Types of options for argparse, which puts the option's name before their sentences."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
-from typing import TypeVar
 
 from ..base import quantities
 
-T = TypeVar("T")
 
-
-def option_type(parse: Callable[[str], T]) -> Callable[[str], T]:
+def option_type[T](parse: Callable[[str], T]) -> Callable[[str], T]:
     """Of a function whose ValueError says what was wanted; argparse would drop that."""
 
     def typed(text: str) -> T:

@@ -1,7 +1,5 @@
 """What all codecs have in common."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from .. import _core

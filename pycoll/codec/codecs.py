@@ -1,7 +1,5 @@
 """The codecs, but for PowerSGD: each checks its parameters and makes the core's encoder of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

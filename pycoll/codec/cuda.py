@@ -5,8 +5,6 @@ that their __cuda_array_interface__ names (version 3), or on the default stream.
 streams, these wait for each other. What is new is of the array's library.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

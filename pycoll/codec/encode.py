@@ -1,7 +1,5 @@
 """Numbers to the bytes that a rank would send, and back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -7,8 +7,6 @@ rounded as finely as the others, however small it is. Interleaved directions end
 Each matrix takes four products by its library. All else is done for the whole bucket by csrc/kernels/low_rank.h.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

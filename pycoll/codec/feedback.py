@@ -1,7 +1,5 @@
 """What compression left behind for the next step of the same array."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """How many elements a wire holds, found before any memory is allocated for them. docs/wire.md has the layout."""
 
-from __future__ import annotations
-
 import struct
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The all-reduces of PowerSGD with a budget of bits, whose factors are quantized. See docs/codec-internals.md."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator

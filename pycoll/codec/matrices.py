@@ -1,7 +1,5 @@
 """The operations on matrices that NumPy and torch spell differently. None makes a temporary of a long matrix's size."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Codecs by the names that command lines take."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """PowerSGD (Vogels, Karimireddy, Jaggi, arXiv 1905.13727): matrices travel as two thin factors."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import sys

@@ -1,7 +1,5 @@
 """Parameters that change from step to step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

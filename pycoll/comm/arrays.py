@@ -1,7 +1,5 @@
 """Results that the caller gave no place for: new arrays of the same library as the one that he gave."""
 
-from __future__ import annotations
-
 import math
 import operator
 from typing import Any
@@ -87,7 +85,7 @@ def _as_numpy(x: Any) -> np.ndarray | None:
         return x
     try:
         return np.asarray(memoryview(x))  # not of x: NumPy reads bytes as one string
-    except (TypeError, BufferError, ValueError):
+    except TypeError, BufferError, ValueError:
         if not hasattr(x, "__dlpack__"):
             return None
         return np.asarray(x) if hasattr(x, "__array__") else np.from_dlpack(x)  # which knows no bfloat16

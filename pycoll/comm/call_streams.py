@@ -1,7 +1,5 @@
 """The CUDA streams of a call that another thread makes: the current device and stream are each thread's own."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The part of a communicator that gradients need, which a process group of another backend can provide too."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Closing in the background, for communicators whose owner must not wait for messages that may never come."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time
@@ -49,7 +47,7 @@ def close_soon(comm: Any) -> None:
         return
     try:
         start_thread("pycoll closing", partial(_close_and_release, comm))
-    except TransportError:  # Python 3.12 starts no thread at exit.
+    except TransportError:  # No thread starts while the interpreter is finalizing.
         closing.pop(comm).release()
         unclosed.append(comm)
 

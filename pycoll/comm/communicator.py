@@ -1,7 +1,5 @@
 """The communicator: the collectives, and what stands around them: groups, symmetric memory, start and end."""
 
-from __future__ import annotations
-
 import math
 import operator
 import sys

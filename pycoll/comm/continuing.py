@@ -1,7 +1,5 @@
 """A communicator whose sums are finished by those that survive a failure."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import time

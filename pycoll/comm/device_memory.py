@@ -1,7 +1,5 @@
 """Memory of a CUDA device that pycoll has allocated, as an array of whichever library there is."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 from typing import Any

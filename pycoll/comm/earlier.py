@@ -1,7 +1,5 @@
 """Waiting for a communicator's earlier collectives, for code that uses a tensor outside the core."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The arguments with which a collective compresses."""
 
-from __future__ import annotations
-
 from functools import cache
 from types import SimpleNamespace
 from typing import Any

@@ -4,8 +4,6 @@ The caller's thread computes between those, and all ranks must start them in one
 calls is not known, so a program's call ends before it returns.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..errors import Error, InvalidArgument

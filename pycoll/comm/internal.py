@@ -1,7 +1,5 @@
 """What pycoll's other packages, but no programs, may do with a communicator beyond its public methods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,14 +1,9 @@
 """Groups whose members change: the lost are left out, and newcomers let in. See docs/membership.md."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 from .. import _core
 from ..base.arguments import check_number
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 class ChangingMembers(_core.Communicator):

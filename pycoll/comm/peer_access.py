@@ -1,7 +1,5 @@
 """Memory on the devices of a node's ranks that all of them reach, by the first way that has passed a trial."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages from one rank to another."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, overload
 
 from .. import _core

@@ -4,8 +4,6 @@ They inherit the launcher's variables and import the script again, so a call of 
 for the other ranks. Like a fork of a rank, such a worker knows the rank's place in the job, but cannot communicate.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

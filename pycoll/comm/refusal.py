@@ -1,18 +1,14 @@
 """A wrong argument of a collective is raised on all ranks: those whose arguments are right would wait for this one."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ..errors import InvalidArgument
 from ..runtime.messages.agreement import with_rank
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 
-
-def refusing(method: Method) -> Method:
+def refusing[Method: Callable[..., Any]](method: Method) -> Method:
     """A method whose wrong arguments go to self._share()."""
 
     @functools.wraps(method)

@@ -1,7 +1,5 @@
 """Finds the sites of a new group, and the speed of its link, by timing the links between its hosts (docs/sums.md)."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Memory with one equal part for every rank of a node, reachable by all of them."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from functools import partial

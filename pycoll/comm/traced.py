@@ -1,7 +1,5 @@
 """What a communicator shows of itself: events, metrics, a timeline, a flight record. See docs/tracing.md."""
 
-from __future__ import annotations
-
 import heapq
 import os
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Types of what collectives take."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, TypeVar
 

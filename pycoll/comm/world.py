@@ -1,7 +1,5 @@
 """The communicator of all ranks: how it begins, and how it follows torch's default group."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

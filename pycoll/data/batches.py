@@ -1,7 +1,5 @@
 """Batches that all ranks iterate over in lockstep, and the position in them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Which of the samples that members have taken are in an average of gradients. A lost member's others come again."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

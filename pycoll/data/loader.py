@@ -4,8 +4,6 @@ A DataLoader tells its sampler nothing, but it takes batches ahead of the loop, 
 torch's generator whenever an iteration begins. So Batches looks who is calling.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import weakref

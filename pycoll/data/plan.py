@@ -1,7 +1,5 @@
 """Which member takes which samples in each batch that is left of an epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Shards of a data set: what each rank keeps, and how unequal shares are weighed."""
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import time

@@ -1,7 +1,5 @@
 """Which rank writes what: a tensor that is the same on all ranks is written once, by one of them."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """State that is one rank's own, such as the position in its own file. No other rank may get it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Any

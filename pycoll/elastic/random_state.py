@@ -1,7 +1,5 @@
 """Random numbers as a part of the state: those of torch, NumPy and Python that a program draws without a generator."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from typing import Any

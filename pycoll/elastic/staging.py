@@ -1,7 +1,5 @@
 """Host memory that tensors are copied to while the step waits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

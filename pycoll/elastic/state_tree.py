@@ -1,7 +1,5 @@
 """What a state_dict() gives, taken apart into tensors with names and a pickle of all the rest, and rebuilt."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Callable, Mapping

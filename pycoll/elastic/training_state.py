@@ -1,7 +1,5 @@
 """The objects whose state a Snapshot saves and a Handover transfers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

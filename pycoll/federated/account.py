@@ -1,7 +1,5 @@
 """A federation's privacy account: which mechanism a round runs, and what a checkpoint adds to the ledger."""
 
-from __future__ import annotations
-
 from ..base.arguments import check_whole
 from ..base.logger import log
 from ..errors import InvalidArgument

@@ -1,7 +1,5 @@
 """From many updates to one: the weighted mean, and what a few wrong updates cannot move far."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What limits one client's effect on the model: bounds on its update and weight, and a step that stays finite."""
 
-from __future__ import annotations
-
 import copy
 
 import numpy as np

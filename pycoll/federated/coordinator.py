@@ -1,7 +1,5 @@
 """How the server trains a round: whom it asks, when it tries again, what it accounts for, and its step."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Runs a program's own aggregation rule or server optimizer on arrays that have the shared frozen weights."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..errors import InvalidArgument

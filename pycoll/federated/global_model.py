@@ -1,7 +1,5 @@
 """The federation's parameters and its optimizer's state: as they travel, as programs see them, and in a state."""
 
-from __future__ import annotations
-
 import copy
 import zlib
 from collections.abc import Callable

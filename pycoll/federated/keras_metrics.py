@@ -1,7 +1,5 @@
 """The variables of a Keras model's metrics. Their sum over clients gives an AUC or a recall over all samples."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress

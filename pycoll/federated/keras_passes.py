@@ -1,7 +1,5 @@
 """One pass of a Keras model over a client's arrays."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ It is a grow-only counter. Each Federation counts under a random name of its own
 of each count. So loading a checkpoint, whether older or from another branch, neither loses a round nor counts it twice.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import sys

@@ -1,7 +1,5 @@
 """How the server reaches the ranks that host clients: over a communicator, or by a call where one rank is all."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a federation does in a round, alike on all ranks."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass, field, fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The entry "model" of a federation's state, which names the tensors in the state's arrays."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

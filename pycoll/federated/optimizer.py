@@ -3,8 +3,6 @@
 The update of a round is a step *towards* the clients, the negative of a gradient, and is added.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Each function returns one sorted array of indices per client; every index appears exactly once.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -5,8 +5,6 @@ each client adds noise of its own before anything leaves it, and trusts nobody. 
 dp-accounting (Renyi differential privacy, Mironov 2017; Mironov et al. 2019).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping
@@ -36,7 +34,7 @@ class Privacy:
         _checked(self)
         try:
             np.random.SeedSequence(None if self.seed is None else [self.seed])
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidArgument(
                 f"{type(self).__name__}: seed is {self.seed!r}, wanted a whole number of at least 0, or None"
             ) from None

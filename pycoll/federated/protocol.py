@@ -1,7 +1,5 @@
 """What travels between the server and its clients: numbers and bytes, and nothing that is unpickled."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

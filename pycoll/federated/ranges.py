@@ -1,7 +1,5 @@
 """The ranges of the numbers on which a privacy guarantee rests. Each check raises InvalidArgument."""
 
-from __future__ import annotations
-
 import math
 import sys
 from decimal import Decimal

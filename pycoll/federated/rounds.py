@@ -1,7 +1,5 @@
 """The server's side of one round: what it asks the clients, and what it makes of their replies."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque
@@ -165,7 +163,7 @@ class Round:
             # A rule that weighs by samples divides 0 by 0 if nobody has any; update() says so.
             with np.errstate(all=None if weight else "ignore"):
                 return accumulator.result() if report.reported else None, weight
-        except (ZeroDivisionError, FloatingPointError):
+        except ZeroDivisionError, FloatingPointError:
             if weight:
                 raise
         except TooFewUpdates as error:

@@ -1,7 +1,5 @@
 """Which clients a round asks, and which of them do not answer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The arrays that a server and its clients send each other: which there are, and how long they may be."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

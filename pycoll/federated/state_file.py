@@ -1,7 +1,5 @@
 """A federation's state in a file: NumPy's .npz, plain or encrypted, with no pickle in it."""
 
-from __future__ import annotations
-
 import fcntl
 import glob
 import json

@@ -1,7 +1,5 @@
 """Plain values that a server sends with each round, such as a learning rate. They travel as JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Calls the clients' methods with the arrays that they expect, and notices when they change what does not travel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """What the arguments of a Gossip must be."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..base.arguments import check_flag, check_number

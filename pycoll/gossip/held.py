@@ -1,7 +1,5 @@
 """The parameters that a gossip exchange must not change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

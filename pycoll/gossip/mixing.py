@@ -1,7 +1,5 @@
 """Averaging with neighbours: one exchange a step, plain, by push-sum, or of compressed differences."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Decentralised training: each rank steps alone, then averages its parameters with a few neighbours'."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 

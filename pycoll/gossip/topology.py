@@ -6,8 +6,6 @@ over ranks stays. Where as many ranks send to a rank as it sends to, rows sum to
 mean. Else (`balanced` is False) they go to multiples of it that push-sum divides out.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterable, Sequence

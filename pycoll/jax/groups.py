@@ -5,8 +5,6 @@ not have yet. So ranks may meet in a split that belongs to different collectives
 all processes, and all have made equally many calls; both are checked.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 

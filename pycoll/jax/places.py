@@ -1,7 +1,5 @@
 """What `pycoll run` tells jax.distributed.initialize(): the coordinator's address, and the ranks."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """PYCOLL_REPLACE_JAX: decides whether pycoll can carry JAX's collectives on CPUs, and switches them over."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

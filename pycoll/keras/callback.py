@@ -1,7 +1,5 @@
 """The callback that makes all ranks see the same model and the same metrics."""
 
-from __future__ import annotations
-
 import functools
 import time
 import warnings

@@ -1,7 +1,5 @@
 """What a GradientMean adds to a Keras checkpoint. Keras ignores it if the optimizer that loads is not wrapped."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from typing import Any

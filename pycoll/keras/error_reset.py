@@ -3,8 +3,6 @@
 The model keeps this rank's own weights, because a compiled step cannot swap them cheaply.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Of ranks whose Keras callbacks name the same file, only the first one writes it."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import warnings

@@ -1,7 +1,5 @@
 """Averages a step's gradients as NumPy arrays. A key is the position of a variable among the optimizer's."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """The layers and optimizers that a model holds, and what of them cannot be as in one process."""
 
-from __future__ import annotations
-
 import warnings
 import zlib
 from collections.abc import Iterator

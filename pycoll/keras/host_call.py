@@ -1,7 +1,5 @@
 """Calls a function of NumPy arrays from within a training step, compiled or not. Tensors of a GPU are copied."""
 
-from __future__ import annotations
-
 import math
 import sys
 import weakref

@@ -4,8 +4,6 @@ Every step begins with one short message, in which each rank gives its batch siz
 0, and takes the step with zero gradients. The epoch is over when all give 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

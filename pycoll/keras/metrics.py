@@ -1,7 +1,5 @@
 """The metrics of all ranks' data, which are computed from the sum of the metrics' variables."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 import zlib

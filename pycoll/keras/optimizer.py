@@ -1,7 +1,5 @@
 """Makes a Keras optimizer average its gradients. Its class stays, so a saved model loads without pycoll."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import weakref
@@ -15,7 +13,7 @@ from keras import ops
 
 from ..base.arguments import check_flag
 from ..base.threads import once
-from ..base.torch_versions import release_of
+from ..base.versions import release_of
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument, MismatchError
 from ..runtime.environment.settings import on_divergence

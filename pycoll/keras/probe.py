@@ -1,7 +1,5 @@
 """What `pycoll doctor` runs: the calls by which a compiled step of this Keras reaches pycoll."""
 
-from __future__ import annotations
-
 import sys
 
 import keras

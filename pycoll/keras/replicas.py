@@ -1,7 +1,5 @@
 """What the ranks do between steps: start from the same state, and return to it. All of it is collective."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """MapReduce over ranks: processes data of any size in bounded memory."""
 
-from __future__ import annotations
-
 from .job import run
 from .maps import Positions, Words
 from .result import Result, Stats

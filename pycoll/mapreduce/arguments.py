@@ -1,7 +1,5 @@
 """What a job is asked for: whether it makes sense, and whether ranks ask for the same."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

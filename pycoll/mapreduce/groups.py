@@ -1,7 +1,5 @@
 """Values of each key, and the function that reduces them."""
 
-from __future__ import annotations
-
 import collections
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """A job: map, shuffle, reduce."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Maps that the core has: as fast as the memory they look words up in."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 

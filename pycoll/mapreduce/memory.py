@@ -1,7 +1,5 @@
 """The memory of a rank: what of it is taken, and how a job divides the rest."""
 
-from __future__ import annotations
-
 import os
 import resource
 from dataclasses import dataclass

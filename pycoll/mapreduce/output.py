@@ -1,7 +1,5 @@
 """Files that a job writes: one a rank, all of them under their names once all are whole, or none."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """What map gives: pairs of key and value, and those that combine folds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Results as the columns of a Parquet file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The phases of a job on one rank: what is read, mapped, shuffled, reduced and written."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import resource

@@ -1,7 +1,5 @@
 """What a job leaves: results, and what it took."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any

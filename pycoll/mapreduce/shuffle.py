@@ -1,7 +1,5 @@
 """From where records were emitted to the rank that reduces them: who gets what, and the way there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -2,8 +2,6 @@
 pass, and step() waits for all buckets before the wrapped optimizer steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Broadcasts of tensors and of optimizer state."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -99,7 +97,7 @@ def _is_same(one: Any, other: Any) -> bool:
     if isinstance(one, torch.Tensor):
         return type(one) is torch.Tensor and not one.is_sparse and one.dtype == other.dtype and torch.equal(one, other)
     if isinstance(one, (list, tuple)):
-        return len(one) == len(other) and all(map(_is_same, one, other))
+        return len(one) == len(other) and all(map(_is_same, one, other, strict=True))
     return one is other or (isinstance(one, (bool, int, float, str)) and one == other)
 
 

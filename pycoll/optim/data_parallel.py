@@ -1,7 +1,5 @@
 """The methods that DistributedOptimizer and ShardedOptimizer share, and the objects that both hold."""
 
-from __future__ import annotations
-
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 This is its interface and its checkpoints. averaging.py has the method: hook, bucket, all-reduce and step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Literal

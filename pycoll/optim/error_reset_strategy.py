@@ -1,9 +1,7 @@
 """A DistributedOptimizer's step under error reset: exchange parameter changes, then step with this rank's gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -18,8 +16,6 @@ from .group import Group
 from .local.error_reset import ErrorReset, read_states
 from .parameters.parameter_set import ParameterSet
 from .strategy import Closure, Strategy
-
-Result = TypeVar("Result")
 
 
 class ErrorResetStrategy(Strategy):
@@ -69,7 +65,7 @@ class ErrorResetStrategy(Strategy):
             )
         return norm
 
-    def _repeat(self, work: Callable[[Communicator], Result]) -> Result:
+    def _repeat[Result](self, work: Callable[[Communicator], Result]) -> Result:
         """A loss that interrupts the work also interrupts the exchange that is under way."""
         return self._group.repeat(lambda: work(self._group.comm), lambda _: self.reset.rewind())
 

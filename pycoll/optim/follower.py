@@ -1,7 +1,5 @@
 """How a pycoll optimizer follows the members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Lets DistributedOptimizer take a Keras optimizer."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

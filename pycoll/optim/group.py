@@ -1,11 +1,9 @@
 """The ranks of a data-parallel optimizer: their communicator, and the checks that they train one model."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -20,8 +18,6 @@ from .checks.divergence import OptionWatch
 from .recovery import StepRecovery
 from .shared_model import SharedModel
 from .wrapper import OptimizerWrapper
-
-Result = TypeVar("Result")
 
 
 class Group:
@@ -56,7 +52,7 @@ class Group:
         """Whether several ranks must end a step with the same weights. Ranks with their own options need not."""
         return self.comm.size > 1 and not self._owner.own_options
 
-    def repeat(self, work: Callable[[], Result], undo: Callable[[Error], object] | None = None) -> Result:
+    def repeat[Result](self, work: Callable[[], Result], undo: Callable[[Error], object] | None = None) -> Result:
         """Does collective work; with recovery, until no rank is lost in it."""
         return self.recovery.run(work, undo, self._regroup()) if self.recovery else work()
 

@@ -1,7 +1,5 @@
 """Stands for DistributedOptimizer in a program for Keras, also where torch is not installed."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """The eval() and train() of optimizers that change the weights in them, as schedule-free ones do."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Evens out the singular values of matrices by Newton-Schulz iterations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

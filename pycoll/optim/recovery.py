@@ -1,17 +1,12 @@
 """What on_failure="continue" adds to a data-parallel optimizer: survivors repeat the work that a loss interrupted."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from ..comm import Communicator
 from ..data.ledger import note_average
 from ..errors import Error
 from ..runtime.membership.recovery import Recovery
-
-Result = TypeVar("Result")
 
 
 class StepRecovery:
@@ -31,7 +26,7 @@ class StepRecovery:
         self.averaged_over = []
         self._loop = Recovery(comm, self._on_members)
 
-    def run(
+    def run[Result](
         self,
         work: Callable[[], Result],
         undo: Callable[[Error], object] | None,

@@ -1,7 +1,5 @@
 """Broadcasts the running statistics of BatchNorm and its kin in each step, as DistributedDataParallel does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Data-parallel training with the optimizer's state divided over ranks (ZeRO, Rajbhandari et al., arXiv 1910.02054)."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
@@ -9,7 +7,6 @@ from typing import Any, Literal
 import torch
 
 from ..base.arguments import check_name
-from ..base.torch_versions import CLIPPING, check_torch
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
@@ -268,7 +265,6 @@ class ShardedOptimizer(DividedOptimizer):
         Returns:
             The norm before clipping, the same on every rank: a scalar tensor.
         """
-        check_torch(CLIPPING)
         self._average()
         if self._whole:
             self._take_back()

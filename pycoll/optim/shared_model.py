@@ -5,8 +5,6 @@ has been found to differ, or a running statistic that is being trained, is broad
 one pays nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple

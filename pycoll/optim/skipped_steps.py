@@ -1,8 +1,6 @@
 """GradScaler for optimizers whose ranks meet after steps of their own. It would leave out the step() of a rank that has
 found an infinity, which would then meet the others in the wrong round. So they tell it that they do the unscaling."""
 
-from __future__ import annotations
-
 import torch
 
 

@@ -1,7 +1,5 @@
 """What a DistributedOptimizer asks of the method by which its ranks train one model."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Carries out the choices of codec="auto" in a DistributedOptimizer: another codec, or another strategy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An optimizer that stands in for another one."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -11,7 +9,6 @@ from typing import Any
 
 import torch
 
-from ..base.torch_versions import CLIPPING, OLDEST, check_torch
 from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..runtime.membership.follower import follower_of
@@ -44,17 +41,8 @@ class OptimizerWrapper(torch.optim.Optimizer):
     @optimizer.setter
     def optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         if "optimizer" not in self.__dict__:
-            self._check_torch()
             FirstPass(self, optimizer)  # Its hooks come before those of a subclass, and so its error before others.
         self.__dict__["optimizer"] = optimizer
-
-    def _check_torch(self) -> None:
-        """Raises Error if torch is too old for this kind of optimizer, or for the clipping that it was asked for."""
-        for kind in type(self).__mro__:
-            if kind.__name__ in OLDEST:
-                check_torch(kind.__name__)
-        if getattr(vars(self).get("_compression"), "clip_norm", 0):
-            check_torch(CLIPPING)
 
     _per_rank = staticmethod(pack)  # It marks a state_dict() that differs between ranks.
 

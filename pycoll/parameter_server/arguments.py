@@ -1,7 +1,5 @@
 """What the arguments of a parameter server must be."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -131,7 +129,7 @@ def _rows_of(name: str, given: Any, count: int, rank: int) -> np.ndarray:
     came = type(given).__name__
     try:
         rows = torch.as_tensor(given)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         rows = None
     if rows is not None:
         came = f"{rows.dtype}{list(rows.shape)} on {rows.device}".replace("torch.", "")

@@ -1,7 +1,5 @@
 """The buffers of a parameter server's model, which a worker hands over when it closes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

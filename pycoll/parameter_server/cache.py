@@ -1,7 +1,5 @@
 """What a worker has of the servers' parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

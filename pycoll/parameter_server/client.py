@@ -1,13 +1,11 @@
 """A worker's side: a thread that asks the servers, so that the worker computes meanwhile."""
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ..base.threads import start_thread
 from ..comm.lifetime import refuse_fork
@@ -19,7 +17,6 @@ from .meeting import Meeting
 from .protocol import Reply, Request
 from .server import Server
 
-T = TypeVar("T")
 _LOOK = 0.05  # seconds between two looks at the other ranks, while there is no job
 _GRACE = 5.0  # seconds by which a server is the first to pass a deadline: it knows who is waited for
 
@@ -44,14 +41,14 @@ class Client:
         """Talks over the communicator of now."""
         self._requests = Requester(self._holders.comm)
 
-    def submit(self, job: Callable[[], T]) -> Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> Future[T]:
         """Starts a job behind the others. Its future raises what the first one that failed raised."""
         refuse_fork("ParameterServer")
         future: Future[T] = Future()
         self._jobs.put((job, future))
         return future
 
-    def result(self, future: Future[T]) -> T:
+    def result[T](self, future: Future[T]) -> T:
         """Waits for a submitted job, and raises its error."""
         self.has_raised |= future.exception() is not None
         return future.result()

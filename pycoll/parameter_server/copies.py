@@ -1,7 +1,5 @@
 """Requests on their way to the copy of a shard: nobody is answered before the copy has his request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Where a server's requests wait until the bound on staleness admits them. Nothing here communicates."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable

@@ -1,7 +1,5 @@
 """Notices that a script has written to a worker's parameters, which the next pull would undo."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 

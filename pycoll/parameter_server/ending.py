@@ -1,11 +1,7 @@
 """How what ranks use together ends: well on all of them, or with one error."""
 
-from __future__ import annotations
-
 from types import TracebackType
-from typing import TypeVar
-
-Self = TypeVar("Self", bound="Ending")
+from typing import Self
 
 
 class Ending:
@@ -19,7 +15,7 @@ class Ending:
         """Ends at once, and makes the other ranks raise this error."""
         raise NotImplementedError
 
-    def __enter__(self: Self) -> Self:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(

@@ -1,7 +1,5 @@
 """Brings the servers' parameters into a rank's model once the workers have finished."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The shards that a server has at first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

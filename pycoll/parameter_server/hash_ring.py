@@ -1,7 +1,5 @@
 """Which server holds what: consistent hashing with bounded loads. Every rank computes the same, without a message."""
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The primary and the backup of each shard."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Where the threads of a rank come when other ranks are lost."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Training over a parameter server: an optimizer whose step pushes gradients and pulls parameters."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

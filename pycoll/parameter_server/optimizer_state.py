@@ -1,7 +1,5 @@
 """An optimizer's state in pieces."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parameters that servers hold and update, and workers read and send gradients for."""
 
-from __future__ import annotations
-
 import atexit
 import threading
 import time

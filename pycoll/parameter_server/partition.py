@@ -1,7 +1,5 @@
 """Parameters cut into pieces, ranges of rows that a server holds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

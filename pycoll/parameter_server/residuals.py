@@ -1,7 +1,5 @@
 """What encoding leaves out of gradients, kept for the next ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

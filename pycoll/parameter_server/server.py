@@ -1,7 +1,5 @@
 """The loop of a server: requests of any worker in, replies out."""
 
-from __future__ import annotations
-
 import copy
 import threading
 import time

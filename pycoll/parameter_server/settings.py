@@ -1,7 +1,5 @@
 """How a parameter server is set up, alike on all ranks."""
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections.abc import Sequence

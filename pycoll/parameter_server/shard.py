@@ -1,7 +1,5 @@
 """The pieces that one server holds, and the torch optimizer that updates them. Nothing here communicates."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Who may go on: the clocks of the workers of a parameter server. Nothing here communicates."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

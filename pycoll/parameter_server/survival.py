@@ -1,7 +1,5 @@
 """What becomes of shards when ranks are lost: their copies answer, and get copies of their own."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

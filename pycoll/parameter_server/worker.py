@@ -1,7 +1,5 @@
 """A worker of a parameter server: gradients become requests, and replies the parameters' numbers."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures

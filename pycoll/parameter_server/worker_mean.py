@@ -1,7 +1,5 @@
 """The mean gradient that servers step with in mode "sync", for workers that clip it before they push."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,13 +1,10 @@
 """The calls of one map: some chunks under way, and their results in the inputs' order, or as they come."""
 
-from __future__ import annotations
-
 import itertools
 import queue
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent import futures
 from concurrent.futures import Future
 from typing import Any
 
@@ -77,7 +74,7 @@ class Mapping:
                 self._open[0].future.exception(left)
                 return self._open.popleft()
             future = self._came.get(timeout=left)
-        except (futures.TimeoutError, queue.Empty):
+        except TimeoutError, queue.Empty:
             raise TimeoutError("TaskPool.map: timed out waiting for a result") from None
         task = next(task for task in self._open if task.future is future)
         self._open.remove(task)

@@ -1,7 +1,5 @@
 """What became of calls on another rank: their results, or what they raised."""
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections.abc import Callable

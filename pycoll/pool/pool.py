@@ -1,7 +1,5 @@
 """Master and workers: a concurrent.futures.Executor whose workers are the other ranks."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -119,19 +117,22 @@ class TaskPool(Executor):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int = 0,
+        buffersize: int | None = None,
         ordered: bool = True,
     ) -> Iterator[Any]:
         """Yields `function`'s result for each tuple of the iterables' elements, which are consumed on demand.
 
-        Calls are submitted as results are consumed, four chunks per worker ahead, so inputs may be infinite; nothing
-        runs until results are requested. timeout: seconds from now after which a missing result raises TimeoutError.
-        chunksize: calls per task; 0 aims for about two milliseconds. ordered: yields in input order, otherwise in
-        completion order. A call's exception is raised in place of its result.
+        Calls are submitted as results are consumed, so inputs may be infinite; nothing runs until results are
+        requested. timeout: seconds from now after which a missing result raises TimeoutError. chunksize: calls per
+        task; 0 aims for about two milliseconds. buffersize: tasks submitted ahead, by default four per worker. ordered:
+        yields in input order, otherwise in completion order. A call's exception is raised in place of its result.
         """
         check_whole("TaskPool.map", "chunksize", chunksize, 0)
+        if buffersize is not None:
+            check_whole("TaskPool.map", "buffersize", buffersize, 1)
         mapping = Mapping(
             self._put,
-            lambda: 4 * max(self._tasks.workers, 1),
+            lambda: buffersize or 4 * max(self._tasks.workers, 1),
             function,
             iterables,
             retries=self._retries,

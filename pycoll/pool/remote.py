@@ -1,7 +1,5 @@
 """The master's side of one worker: a thread that hands out batches of tasks and takes what came of them."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import numpy as np

@@ -1,7 +1,5 @@
 """How long the master waits for a worker that is stopped or cut off: not long, as long as another can do its tasks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A call that waits for a rank, or is being made by one."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any

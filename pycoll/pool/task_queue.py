@@ -1,7 +1,5 @@
 """The tasks of a pool that wait for a worker. Nothing here communicates."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Sequence

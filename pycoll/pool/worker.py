@@ -1,7 +1,5 @@
 """The side of a TaskPool that works: handles requests of the master until it is let go."""
 
-from __future__ import annotations
-
 import time
 
 from ..comm import Communicator

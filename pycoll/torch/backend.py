@@ -3,8 +3,6 @@
 It has tensors on all kinds of devices, or on those that the user gave it: "cuda:nccl,cpu:pycoll".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """Operations of torch as calls of the core: mostly one, sometimes several."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import zip_longest

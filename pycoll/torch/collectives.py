@@ -1,7 +1,5 @@
 """The collectives of a process group, in the long form that forms.py makes of every call."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Futures of operations are completed here, so that their callbacks run without anybody waiting for the Work."""
 
-from __future__ import annotations
-
 import os
 import queue
 import threading

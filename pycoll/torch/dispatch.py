@@ -1,7 +1,5 @@
 """Takes each call in all its forms, and sends it through torch's dispatcher if a mode or a tensor is to see it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, wraps
 from inspect import Parameter, signature

@@ -1,7 +1,5 @@
 """The forms in which torch's process groups take each call, and the one form that the backend works with."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any, NamedTuple

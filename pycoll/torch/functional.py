@@ -5,8 +5,6 @@ there is none. Two operators, both from compiled graphs, get there. For groups o
 the trampoline has; groups of other backends go their own way.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Finds ranks that have kept Gloo, for which a rank with pycoll in Gloo's place would wait until its timeout."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The process group: one communicator, with what torch asks of a group besides its collectives."""
 
-from __future__ import annotations
-
 import _thread
 import threading
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ torch names a group by how many there were before it, whatever its list. Groups 
 made at once, so each list has keys of its own; where a rank is on two lists, those who wait for it have to be told.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Sequence

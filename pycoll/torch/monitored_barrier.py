@@ -1,7 +1,5 @@
 """A barrier that names the ranks that did not come. It uses messages, so the group stays usable after it has failed."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -3,8 +3,6 @@
 As in the core, a call waits for earlier collectives, and never for a message.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import defaultdict
 from contextlib import suppress

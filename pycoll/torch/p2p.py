@@ -1,7 +1,5 @@
 """Messages between two ranks of a process group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ Each makes the very call that its base would, since ranks may differ in which of
 optional because torch has other keywords for them, which the base knows.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

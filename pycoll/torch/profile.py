@@ -1,7 +1,5 @@
 """What torch's profiler shows of an operation: its name, the shapes of its tensors, the time until it has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -1,8 +1,6 @@
 """init_process_group(enable_reconfigure=True), from torch 2.14 on: a group whose members the caller names, and names
 anew after a failure."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

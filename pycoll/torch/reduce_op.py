@@ -1,7 +1,5 @@
 """torch's reduce operations as the core's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """init_method="mpi://": ranks that mpirun started meet at a store of rank 0, without settings in the environment."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Sums of sparse tensors: every rank's elements are gathered, and added up where they meet."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -75,7 +73,7 @@ class _Sum:
 
     def _gather(self) -> Any:
         if (self._facts[:, 1:] != self._own[1:]).any():
-            kinds = [f"{_TYPES[kind]}{shape}, {rows} sparse" for _, *shape, rows, kind in self._facts.tolist()]
+            kinds = [f"{_TYPES[int(kind)]}{shape}, {rows} sparse" for _, *shape, rows, kind in self._facts.tolist()]
             raise MismatchError(f"all_reduce: ranks have sparse tensors of different shapes or types: {kinds}")
         counts, width = self._facts[:, 0], sum(self._widths)
         out = self._records.new_empty(int(counts.sum()), width)

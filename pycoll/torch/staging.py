@@ -3,8 +3,6 @@
 Here is also looked at what torch does not look at. A rank whose tensors are wrong raises InvalidArgument.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable, Sequence
@@ -22,8 +20,7 @@ from .order import CallOrder
 #: Element types that the core knows. Others can be moved, as bytes, but not reduced.
 KNOWN = {
     *(torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128, torch.bool),
-    *(torch.int8, torch.int16, torch.int32, torch.int64, torch.uint8),
-    *(getattr(torch, name) for name in ("uint16", "uint32", "uint64") if hasattr(torch, name)),  # since torch 2.3
+    *(torch.int8, torch.int16, torch.int32, torch.int64, torch.uint8, torch.uint16, torch.uint32, torch.uint64),
 }
 
 

@@ -1,7 +1,5 @@
 """Operations under way, as torch sees them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

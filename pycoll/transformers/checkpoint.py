@@ -4,8 +4,6 @@ optimizer.pt and scheduler.pt are as Trainer writes them, so that it can resume 
 writes pycoll-RANK-of-RANKS.pt: its residuals or its shard, or with a local-step optimizer all its state and parameters.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Evaluations within one round see the same model, which early stopping and schedulers would take for a plateau."""
 
-from __future__ import annotations
-
 import warnings
 from typing import Any
 

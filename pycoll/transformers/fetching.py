@@ -1,7 +1,5 @@
 """Brings rank 0's checkpoint to the hosts that lack it. Trainer writes it on rank 0, and reads it on all ranks."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

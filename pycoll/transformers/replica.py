@@ -1,7 +1,5 @@
 """One rank's model and optimizer under a Trainer, and the model that all ranks have in common."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable, Iterator

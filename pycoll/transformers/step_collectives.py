@@ -1,7 +1,5 @@
 """Collectives that a Trainer runs in every step, which make ranks wait for each other between synchronizations."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -84,5 +82,5 @@ def _count() -> int:
     world: Any = dist.group.WORLD
     try:
         return world._get_sequence_number_for_group()
-    except (AttributeError, RuntimeError):  # There is no process group, or its backend does not count.
+    except AttributeError, RuntimeError:  # There is no process group, or its backend does not count.
         return 0

@@ -1,12 +1,10 @@
 """A Trainer whose optimizer communicates, in place of DistributedDataParallel."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import transformers
@@ -20,8 +18,6 @@ from .fetching import fetched
 from .replica import Replica
 from .step_collectives import StepCollectives, known_causes, metrics_of_this_rank
 
-AnyTrainer = TypeVar("AnyTrainer")
-
 # Callbacks can neither keep the model out of DistributedDataParallel nor write before a checkpoint counts as complete.
 _PRIVATE_METHODS = (
     "_finalize_training",
@@ -33,7 +29,7 @@ _PRIVATE_METHODS = (
 )
 
 
-def distribute(
+def distribute[AnyTrainer](
     trainer: AnyTrainer,
     optimizer: Callable[..., OptimizerWrapper] | None = None,
     *,

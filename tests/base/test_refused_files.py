@@ -135,7 +135,7 @@ def test_every_bit_of_an_entry_in_a_zip_directory():
         try:
             checksums.check_zip(stream := io.BytesIO(flipped))
             got = torch.load(stream)
-        except (ValueError, RuntimeError):
+        except ValueError, RuntimeError:
             continue
         assert got.keys() == state.keys() and all(torch.equal(got[name], state[name]) for name in state), bit
 

@@ -1,7 +1,5 @@
 """The experiments of `make gpu`: all hold on the stand-in, and each says so on a runtime that behaves otherwise."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The notebook's cells fetch the sources, run `make gpu` on the stand-in, and leave its report."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

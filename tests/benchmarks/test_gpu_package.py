@@ -1,7 +1,5 @@
 """What `make gpu-package` packs is whole: sources, and wheels that pip installs without a network."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tarfile

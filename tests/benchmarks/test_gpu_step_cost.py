@@ -4,8 +4,8 @@ import pytest
 
 pytest.importorskip("torch")
 
-from compression.gpu_counts import LOW_RANK_KERNELS
-from compression.gpu_step_cost import TARGETS, count
+from compressors.gpu_counts import LOW_RANK_KERNELS
+from compressors.gpu_step_cost import TARGETS, count
 from support.launch import run_group
 
 

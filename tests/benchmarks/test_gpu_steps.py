@@ -1,7 +1,5 @@
 """The steps of `make gpu`: each says its figures at once, and one that hangs, crashes or talks nonsense is named."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

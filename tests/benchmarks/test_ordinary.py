@@ -1,7 +1,5 @@
 """The harness of collectives catches a wrong result. bench/run.py ordinary runs, and targets decide its status."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

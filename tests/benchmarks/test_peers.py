@@ -1,7 +1,5 @@
 """What bench/run.py peers makes of its contestants: figures, the table, and those that hang, die or sum wrongly."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """bench/run.py time_to_accuracy: what it makes of runs, and that it trains each kind of contestant on its own hosts."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

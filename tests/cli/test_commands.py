@@ -165,16 +165,6 @@ def test_the_doctor_sees_an_unused_adapter(without_ulfm, fix, monkeypatch):
     assert check.status == "warn" and "does not use mlx5_0" in check.found and fix in check.fix
 
 
-def test_the_doctor_names_the_parts_that_an_old_torch_lacks(monkeypatch):
-    def said(version):
-        monkeypatch.setattr(check_software, "installed", lambda _: version)
-        return check_software.torch()
-
-    assert said("2.8.0a0+git1").status == said("2.10.0+cpu").status == "ok"
-    assert said("2.7.1").found == "2.7.1, but the torch.distributed backend needs 2.8"
-    assert "ShardedOptimizer" in said("2.1.2").found and said("2.1.2").fix.endswith("'torch>=2.8'")
-
-
 def test_log_lines():
     def lines(level, program="import logging, pycoll; pycoll.init(); assert not logging.root.handlers"):
         done = run("-q", "--launcher", "env", "--env", f"PYCOLL_LOG={level}", sys.executable, "-c", program)

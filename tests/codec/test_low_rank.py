@@ -107,7 +107,7 @@ def test_instruction_sets_and_threads_change_no_bit():
         for simd, threads in ("scalar", 1), (_core.simd(), 3):
             _core.select_simd(simd)
             _core.set_codec_threads(threads)
-            assert all(map(np.array_equal, loopback.run(1, run)[0], wanted)), simd
+            assert all(map(np.array_equal, loopback.run(1, run)[0], wanted, strict=True)), simd
 
     run_group(1, body)
 
@@ -131,7 +131,7 @@ def test_nothing_is_lost_and_ranks_agree(tmp_path, nodes, op):
             given = gradients(comm.rank, step)
             out = [np.full_like(each, 7) for each in given] if step == 1 else None
             came = comm.allreduce(given, op, codec="lowrank:0.5", feedback=feedback, out=out)
-            assert out is None or all(map(np.array_equal, given, gradients(comm.rank, step)))
+            assert out is None or all(map(np.array_equal, given, gradients(comm.rank, step), strict=True))
             total += np.concatenate([each.ravel() for each in came]) / (1 if op == "sum" else 1 / comm.size)
         wanted = sum(np.concatenate([x.ravel() for x in gradients(r, s)]) for r in range(comm.size) for s in range(3))
         assert all(np.array_equal(total, each) for each in comm.allgather_object(total))
@@ -156,7 +156,7 @@ def test_matrices_of_very_different_sizes_share_blocks():
     def run(comm):
         wanted = [of_rank(i, 2, 64, 96) * 10.0 ** (-3 * i) for i in range(4)]
         came = comm.allreduce([each.copy() for each in wanted], "avg", codec=HALF)
-        assert max(map(distance, came, wanted)) < 0.35
+        assert max(map(distance, came, wanted, strict=True)) < 0.35
 
     loopback.run(2, run)
 
@@ -188,7 +188,7 @@ def test_a_bad_gradient_leaves_no_trace(bad):
         assert all(np.isfinite(each).all() == np.isfinite(bad) for each in first)
         assert np.isfinite(feedback.residual).all()
         came = comm.allreduce([each.copy() for each in wanted], "avg", codec=HALF, feedback=feedback)
-        assert max(map(distance, came, wanted)) < 0.6
+        assert max(map(distance, came, wanted, strict=True)) < 0.6
 
     loopback.run(2, run)
 
@@ -211,7 +211,7 @@ def test_numpy_and_torch_get_one_result():
             comm.allreduce([torch.from_numpy(x) for x in given] if comm.rank else given, codec=HALF)
         return given
 
-    assert all(map(np.array_equal, *loopback.run(2, run)))
+    assert all(map(np.array_equal, *loopback.run(2, run), strict=True))
 
 
 @pytest.mark.parametrize("shape", [(8192, 1024), (1024, 8192)])

@@ -50,7 +50,7 @@ def test_a_refused_factored_call_changes_nothing(codec, error):
         assert not feedback.residual.any()
         comm.allreduce(x, codec=codec, feedback=feedback, step=0)
         comm.allreduce(y, codec=codec, feedback=pycoll.Feedback(y), step=0)
-        assert all(map(np.array_equal, x, y))
+        assert all(map(np.array_equal, x, y, strict=True))
 
     pycoll.loopback.run(2, body, timeout=30)
 

@@ -1,7 +1,5 @@
 """Nothing hangs: a rank dies at a random moment of a stream of operations, and every other rank says so."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

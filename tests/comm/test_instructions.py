@@ -8,8 +8,6 @@ varies from call to call is whether the other has fallen asleep and must be woke
 Python's own housekeeping; the median of many calls is the same within 1 % in every run.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import statistics

@@ -6,8 +6,6 @@
 After that pycoll finds a GPU. `cuda_stand_in.arrays` has arrays, streams and events for it. `make stand-in` builds it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """Arrays, streams and events of CUDA devices, the stand-in's or real ones, without torch or CuPy."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import sys

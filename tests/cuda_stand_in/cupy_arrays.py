@@ -1,7 +1,5 @@
 """As much of CuPy as pycoll asks for: arrays whose interface names the current stream, which is each thread's own."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import threading

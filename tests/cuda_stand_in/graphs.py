@@ -1,7 +1,5 @@
 """CUDA graphs, the stand-in's or real ones, without torch or CuPy."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

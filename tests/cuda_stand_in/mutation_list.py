@@ -1,7 +1,5 @@
 """What mutations.py takes away, one at a time."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

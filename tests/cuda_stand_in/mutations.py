@@ -8,8 +8,6 @@ stand-in, where streams run late and STAND_IN_RACES reports what nothing orders,
 finds is a test to be written, or code that is not needed. It takes a minute a mutation, so CI does not run it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

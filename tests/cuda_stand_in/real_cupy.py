@@ -6,8 +6,6 @@ CuPy links NVIDIA's runtime statically, so no library can take its place. Its mo
 is loaded, each function that the stand-in has begins with a jump there. The others find no driver.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import platform

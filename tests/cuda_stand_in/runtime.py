@@ -1,7 +1,5 @@
 """Calls of the CUDA runtime: of the stand-in's, which has a few functions of its own, or of NVIDIA's on a GPU."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

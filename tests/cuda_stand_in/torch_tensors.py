@@ -7,8 +7,6 @@ They are torch's own, with memory of the stand-in; tensors/ has what a build wit
 those of the CPU's generator. There are no graphs, no NCCL, and no operations that torch has for CUDA alone.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -3,8 +3,6 @@
 A parameter counts how often each sample's gradient was in a step.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import nullcontext

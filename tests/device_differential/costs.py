@@ -1,7 +1,5 @@
 """What a program may cost on devices: bytes over PCIe, memory, and contexts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any

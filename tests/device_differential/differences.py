@@ -1,7 +1,5 @@
 """Compares what a rank saw on the host and on a device. Three functions list the intended differences."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Draws one rank's part of a program: a few calls, which it repeats for a few steps on new data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

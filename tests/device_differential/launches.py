@@ -1,7 +1,5 @@
 """Forks the ranks of one seed, which decides their machines and the mock's settings, and runs its programs on them."""
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import json

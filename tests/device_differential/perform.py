@@ -1,7 +1,5 @@
 """Runs one rank's part of a program in one place, and records all that the caller can observe."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -4,8 +4,6 @@ CuPy's kernels do not run on the mock, and torch's operations wait for their str
 allocate and make views, and the runtime itself writes and reads, without ever making the host wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

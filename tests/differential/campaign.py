@@ -51,7 +51,7 @@ class Campaign:
             for part in parts:
                 self._add(part.result())
 
-    def _run_events(self, seed: int, indices: list[int], setting: Setting) -> "Campaign":
+    def _run_events(self, seed: int, indices: list[int], setting: Setting) -> Campaign:
         gloo = event_ranks.Job("gloo", setting.size, "tcp")
         with closing(gloo), closing(event_ranks.Job(setting.backend, setting.size, setting.transport)) as ours:
             for program in (event_draw.draw_program(seed, index) for index in indices):
@@ -67,7 +67,7 @@ class Campaign:
                 self._record(program, event_compare.compare(setting.backend, wanted, came), setting)
         return self
 
-    def _add(self, part: "Campaign") -> None:
+    def _add(self, part: Campaign) -> None:
         self.count += part.count
         self.repeated += part.repeated
         self.listed += part.listed

@@ -39,7 +39,7 @@ class Operand(NamedTuple):
     def __repr__(self) -> str:
         return f"{self.name}[{self.rows.start}:{self.rows.stop}]" if self.rows else self.name
 
-    def narrow(self, start: int, length: int) -> "Operand":
+    def narrow(self, start: int, length: int) -> Operand:
         return self._replace(rows=slice(start, start + length))
 
     def values(self) -> torch.Tensor:

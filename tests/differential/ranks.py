@@ -110,7 +110,7 @@ class Job:
             for pipe in ready:
                 try:
                     replies[pending[pipe]] = reply = pipe.recv()
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     return Broken(f"crashes on rank {pending[pipe]}", self.output.read_text(errors="replace"))
                 raised |= isinstance(reply, Raised)
         return replies

@@ -29,7 +29,7 @@ class Raised(NamedTuple):
     message: str
 
     @classmethod
-    def of(cls, error: Exception) -> "Raised":
+    def of(cls, error: Exception) -> Raised:
         text = str(error).split("running the callback:")[-1]  # Each chained future puts this before the cause.
         text = text.split("At:")[0].replace("RuntimeError:", "")
         return cls(f"{type(error).__name__}: {' '.join(text.split())[:240]}")

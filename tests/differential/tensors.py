@@ -99,7 +99,7 @@ class Values(NamedTuple):
     data: bytes
 
     @classmethod
-    def of(cls, tensor: torch.Tensor) -> "Values":
+    def of(cls, tensor: torch.Tensor) -> Values:
         dense = tensor.detach().to_dense().resolve_conj().resolve_neg().contiguous()
         data = ctypes.string_at(dense.data_ptr(), dense.nbytes)
         return cls(str(dense.dtype).removeprefix("torch."), tuple(dense.shape), data)

@@ -3,8 +3,6 @@
 Random moments seldom hit these short phases. PYCOLL_TEST_FULL=1 tries every n, else a few are tried.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

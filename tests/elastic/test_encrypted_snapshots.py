@@ -1,7 +1,5 @@
 """Snapshot(encrypt=): docs/encrypted-files.md."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Processes join a training that is under way, with pycoll.Handover."""
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import mmap

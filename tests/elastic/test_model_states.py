@@ -1,7 +1,5 @@
 """Models that are wrapped, sharded, without storage or partly frozen, in snapshots, handovers, servers and clients."""
 
-from __future__ import annotations
-
 import importlib
 from pathlib import Path
 from typing import Any
@@ -69,7 +67,10 @@ def test_a_snapshot_loads_with_and_without_wrappers(tmp_path: Path) -> None:
             save(tmp_path / str(i), then(first := Versioned()))
             for now in wrappers:
                 load(tmp_path / str(i), now(second := Versioned()))
-                assert all(map(torch.equal, first.parameters(), second.parameters())) and second.loaded_version == 7
+                assert (
+                    all(map(torch.equal, first.parameters(), second.parameters(), strict=True))
+                    and second.loaded_version == 7
+                )
         with pytest.raises(RuntimeError, match="Missing key"):
             load(tmp_path / "1", network())
 

@@ -1,7 +1,5 @@
 """Changes, swaps and cuts in an audit log, drawn by a seed: python -m faults.audit --help."""
 
-from __future__ import annotations
-
 import argparse
 import bisect
 import itertools

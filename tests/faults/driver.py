@@ -1,7 +1,5 @@
 """Starts the ranks of an injection, and gathers what they leave behind."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """What ranks write down while a fault happens: lines of JSON, written at once, as the next moment may be their last."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

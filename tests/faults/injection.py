@@ -1,7 +1,5 @@
 """One fault: its kind, its moment and its victim, all drawn by a seed and an index."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass, replace

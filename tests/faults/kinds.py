@@ -1,7 +1,5 @@
 """What can happen to a rank, as a table: how it is done, and what the other ranks must raise."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

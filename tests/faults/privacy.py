@@ -4,8 +4,6 @@ Each history starts a server and three parties several times, with other setting
 between, the server's state may be deleted or replaced by an older one. The accountant sees the messages, not a ledger.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import importlib.util

@@ -1,7 +1,5 @@
 """A rank that works until something happens to it, or to another one, and writes down what it raises."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import signal

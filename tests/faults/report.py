@@ -1,7 +1,5 @@
 """The table of a run: a line a kind."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A case is one such fault, drawn by a seed. It ends with the right sum ("retried"
 make a new group; any other sum is "wrong". Groups take turns to keep what a proxy may lose, and so can retry, or not.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

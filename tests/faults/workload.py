@@ -1,7 +1,5 @@
 """What ranks do while something happens to one of them: operations drawn by a seed, whose results are known."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

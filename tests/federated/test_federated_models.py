@@ -378,7 +378,10 @@ def test_a_state_loads_when_other_tensors_travel(before, after, privacy, tmp_pat
     federation = federated.Federation(clients, Method(optimizer=federated.FedAdam(), privacy=privacy), Alone())
     federation.load(tmp_path / "state")
     clients.assign(federation.parameters)
-    assert all(map(torch.equal, clients.model.parameters(), saved.parameters())) and not federation.run(1)[0].void
+    assert (
+        all(map(torch.equal, clients.model.parameters(), saved.parameters(), strict=True))
+        and not federation.run(1)[0].void
+    )
 
 
 def on_two_ranks(models, prepare):

@@ -4,8 +4,6 @@ All elements of a gradient have the same magnitude, as do those of a fragment un
 nothing, and the right weights follow without them.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

@@ -8,6 +8,7 @@ import math
 import re
 import zipfile
 from collections import Counter
+from compression import zstd
 
 import pytest
 from support.mapreduce_jobs import fails, no_budget, over  # noqa: F401
@@ -145,9 +146,8 @@ def test_compressed_files(tmp_path):
 
 
 def test_a_zstandard_file_that_was_cut_off(tmp_path):
-    zstandard = pytest.importorskip("zstandard")
     lines = "".join(f"{i} {i * i}\n" for i in range(50_000)).encode()
-    whole = zstandard.ZstdCompressor(write_checksum=True).compress(lines)
+    whole = zstd.compress(lines, options={zstd.CompressionParameter.checksum_flag: 1})
     file = tmp_path / "a.zst"
     file.write_bytes(whole + whole)  # two frames are one file
     assert merged(2, mapreduce.text(file), number_of_lines, "sum") == {"lines": 100_000}
@@ -188,9 +188,9 @@ def test_words_have_the_encoding_of_their_text(tmp_path):
 
 def test_a_compression_that_is_not_here(tmp_path, monkeypatch):
     compr = pytest.importorskip("fsspec.compression").compr
-    monkeypatch.delitem(compr, "zstd", raising=False)
-    (tmp_path / "a.zst").write_bytes(b"anything")
-    fails(INVALID, "with zstd, which needs the package zstandard", mapreduce.text(tmp_path), one, "sum")
+    monkeypatch.delitem(compr, "lz4", raising=False)
+    (tmp_path / "a.lz4").write_bytes(b"anything")
+    fails(INVALID, "with lz4, which needs the package lz4", mapreduce.text(tmp_path), one, "sum")
 
 
 def test_names_in_folders_that_are_no_data(tmp_path):

@@ -10,6 +10,7 @@ import random
 import re
 import tarfile
 import zipfile
+from compression import zstd
 
 import pytest
 
@@ -168,7 +169,7 @@ def test_a_title_and_spaces_are_named_as_causes(saved):
 
 @pytest.mark.parametrize("end", ["gz", "bz2", "xz", "zst"])
 def test_a_bomb_is_refused_before_it_is_unpacked(end, saved):
-    packer = pytest.importorskip("zstandard") if end == "zst" else {"gz": gzip, "bz2": bz2, "xz": lzma}[end]
+    packer = {"gz": gzip, "bz2": bz2, "xz": lzma, "zst": zstd}[end]
     # It has 4 GiB in one line, and a reader that came to its end would say that it is cut off.
     bomb = saved((packer.compress(b"a" * (1 << 20)) * 4096)[:-3], f"bomb.{end}")
     for source in (mapreduce.text, mapreduce.jsonl, mapreduce.csv):

@@ -1,7 +1,5 @@
 """Jobs of pycoll.mapreduce whose ranks are lost, and which go on."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Training with DistributedOptimizer(on_failure="continue"): from a death on, as in a fresh run of the survivors."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Optimizers other than DistributedOptimizer whose ranks go on when some are lost (that one: test_continuation.py)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

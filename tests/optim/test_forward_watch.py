@@ -61,7 +61,7 @@ def assert_same_as_told(comm, model, optimizer, calls_of, kind=Net):
     wanted, told = make(comm, kind)
     train(told, calls_of(wanted), lambda: (wanted.zero_grad(), told._strategy.reset.use_own_weights()))
     told.close()
-    assert all(map(torch.equal, model.parameters(), wanted.parameters()))
+    assert all(map(torch.equal, model.parameters(), wanted.parameters(), strict=True))
 
 
 CALLS = {

@@ -24,7 +24,7 @@ def draw(seed):
 
 
 def equal(first, second):
-    return all(map(torch.equal, first, second))
+    return all(map(torch.equal, first, second, strict=True))
 
 
 class Run:

@@ -1,7 +1,5 @@
 """Resuming on other ranks or workers: what error feedback owes the model is taken over once, or a sentence says why."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Snapshots are read without a trace, and a run that resumes from one is the uninterrupted run to the bit."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import random

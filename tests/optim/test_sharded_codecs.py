@@ -1,7 +1,5 @@
 """ShardedOptimizer with codecs for gradients and for weights. Its loops and precisions: test_training_table.py."""
 
-from __future__ import annotations
-
 import copy
 import os
 import signal

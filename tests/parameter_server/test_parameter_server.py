@@ -1,7 +1,5 @@
 """Training over pycoll.ParameterServer and pycoll.PSOptimizer; ranks are threads."""
 
-from __future__ import annotations
-
 import copy
 import random
 import re

@@ -1,7 +1,5 @@
 """What goes wrong around a parameter server is one sentence on every rank."""
 
-from __future__ import annotations
-
 import atexit
 import re
 import threading

@@ -1,7 +1,5 @@
 """A parameter server whose ranks are lost, and which goes on: no push that has returned is gone."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import json

@@ -1,7 +1,5 @@
 """The parameter server's bound on staleness, ten thousand random schedules of it, and its placement."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -119,6 +119,17 @@ def test_an_endless_map_keeps_nothing(ordered):
     assert over(3, master) < 60  # four a worker are under way
 
 
+def test_map_reads_only_buffersize_chunks_ahead():
+    def master(pool):
+        inputs = itertools.count()
+        results = pool.map(power, inputs, chunksize=5, buffersize=2)
+        next(results)
+        results.close()
+        return next(inputs)
+
+    assert over(3, master) == 10
+
+
 def test_as_many_tasks_as_take_two_milliseconds_and_four_megabytes():
     assert as_many(1, 0.0, 0.0, 1) == 4  # fourfold at most
     assert as_many(100, 0.004, 1e3, 100) == 50

@@ -1,7 +1,5 @@
 """Writes a sample of each format that this pycoll stores into a new folder."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import pickle

@@ -1,7 +1,5 @@
 """The samples that are folders of torch.distributed.checkpoint: those that torch writes, and snapshots."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

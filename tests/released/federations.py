@@ -1,7 +1,5 @@
 """The samples of federations with frozen weights, with buffers, and with a ledger of two noise levels."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Each rank saves its weights in the middle of an epoch. They are whole if they lo
 end where those of the saving run did, or near there if it had an older training rule.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from pathlib import Path

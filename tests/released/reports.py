@@ -1,7 +1,5 @@
 """The keys of what commands write with `--json`. Their values would describe the machine."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

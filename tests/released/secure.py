@@ -3,8 +3,6 @@
 No private key is stored. Each follows from the name of its folder, and `with_private_keys` puts it back.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -12,7 +10,7 @@ import shutil
 import subprocess
 import sys
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -42,7 +40,7 @@ POLICY_OPTIONS = {"deny": ["party:Member"], "exact_names": True, "suspend_if_unr
 METHOD = federated.Method(codec="topk:0.2", optimizer=federated.FedAvgM(0.5))
 PRIVACY, DELTA = federated.Local(1.0, 4.0), 1e-5
 ROUNDS = 2  # The stored deployment has made so many.
-_ISSUED = datetime(2020, 1, 1, tzinfo=timezone.utc)  # The certificates are valid for a century from then.
+_ISSUED = datetime(2020, 1, 1, tzinfo=UTC)  # The certificates are valid for a century from then.
 
 
 class Clients(Waves):

@@ -1,7 +1,5 @@
 """The runs of Hugging Face's Trainer whose checkpoints are samples. Importing this takes seconds."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Each runs on 2 ranks, or 4 for sites, saves after the steps BEFORE, and notes where the steps AFTER lead.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from itertools import product

@@ -95,7 +95,7 @@ def hand_over(server):
         if not answers:
             sys.exit(f"the fork server of {server} has not answered in {PATIENCE} s")
         pid = int(line.recv(32))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return line.close()
 
     def pass_on(number, _frame):

@@ -1,7 +1,5 @@
 """A company's network: certificate authorities below a root, and a real HTTP proxy on loopback."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

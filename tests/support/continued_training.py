@@ -1,7 +1,5 @@
 """A small training run that goes on when ranks are lost."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 from pathlib import Path

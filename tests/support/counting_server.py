@@ -1,7 +1,5 @@
 """A parameter server that counts its pushes."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Arrays of a GPU for tests: torch's where it has CUDA, else those of cuda_stand_in, on a real GPU or in its place."""
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import re

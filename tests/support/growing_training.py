@@ -1,7 +1,5 @@
 """A training program that admits newcomers, and what starts its ranks."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace

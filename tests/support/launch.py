@@ -6,8 +6,6 @@ that check to its caller. run_ranks() starts a script by a launcher, as users do
 program. starts.py has tests whose cases share one start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

@@ -1,7 +1,5 @@
 """A small training over a parameter server, or by all-reduce, and what it is made of."""
 
-from __future__ import annotations
-
 import threading
 
 import torch

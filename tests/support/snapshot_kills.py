@@ -1,7 +1,5 @@
 """Ranks that save one snapshot after the other until kill -9 ends them, and the next ones that load what they left."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

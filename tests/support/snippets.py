@@ -6,8 +6,6 @@ A comment before a block says that it is run elsewhere, or why not at all: <!-- 
 <!-- run with: OPTIONS --> adds options to each command, to shorten a measurement. C++ is quoted from compiled sources.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Tests whose cases share one start of ranks. cases.py runs them on the ranks."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import re

@@ -1,7 +1,5 @@
 """Stops a rank until another one resumes it."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Ranks that die."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

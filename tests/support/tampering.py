@@ -1,7 +1,5 @@
 """Changes, swaps and cuts the files of an encrypted snapshot; for its tests and bench/run.py at_rest."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import random

@@ -1,20 +1,15 @@
 """Waits for what another thread or process does, where a sleep would be too short on a busy machine."""
 
-from __future__ import annotations
-
 import mmap
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 DEADLINE = 60.0  # seconds after which something counts as hung
 NEVER = 3600.0  # a timeout that no test lives to see: what ends an operation that has it is not the clock
 
 
-def until(condition: Callable[[], T]) -> T:
+def until[T](condition: Callable[[], T]) -> T:
     """The condition's first true value."""
     deadline = time.monotonic() + DEADLINE
     while not (value := condition()):

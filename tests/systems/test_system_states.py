@@ -1,7 +1,5 @@
 """Batches, gossip, federations and parameter servers: their state dicts, rounds without samples, and GradScaler."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -72,8 +72,8 @@ def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, tmp_p
     ]
 
 
-@pytest.mark.parametrize(("version", "is_reused"), [("2.9.1+cpu", True), ("2.7.0", False)])
-def test_torch_is_reused_with_its_requirements_alone(tmp_path, version, is_reused):
+def test_torch_is_reused_with_its_requirements_alone(tmp_path):
+    version = "2.16.0+cpu"
     for name, requires in {"torch": "needed>=1", "needed": "absent", "other": ""}.items():
         (info := tmp_path / f"{name}-{version}.dist-info").mkdir()
         (info / "METADATA").write_text(
@@ -84,7 +84,7 @@ def test_torch_is_reused_with_its_requirements_alone(tmp_path, version, is_reuse
         (tmp_path / name / "__init__.py").touch()
     venv.create(tmp_path / "env", symlinks=True)
     line = [sys.executable, "-S", ROOT / "tools" / "reuse_torch.py", tmp_path / "env"]
-    assert run_command(line, env={"PYTHONPATH": str(tmp_path)}).returncode == (not is_reused)
+    assert run_command(line, env={"PYTHONPATH": str(tmp_path)}).returncode == 0
     python = [tmp_path / "env" / "bin" / "python", "-I", "-c"]
     found = [run_command([*python, f"import {name}"]).returncode == 0 for name in ("torch", "needed", "other")]
-    assert found == [is_reused, is_reused, False]
+    assert found == [True, True, False]

@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-torch = pytest.importorskip("torch", "2.9")
+torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # DDP imports it, which each forked rank would do anew.
 import torch.distributed as dist  # noqa: E402
 from support.gloo import is_on_gloo  # noqa: E402
@@ -47,7 +47,7 @@ def run(places, body, *lines, backend="gloo", rate="20mbit", **variables):
         with contextlib.redirect_stderr(io.StringIO()) as text:
             body(rank)
         said = [line for line in text.getvalue().splitlines() if line.startswith("pycoll: ")]
-        assert len(said) == len(lines) * (rank == 0) and all(map(str.__contains__, said, lines)), said
+        assert len(said) == len(lines) * (rank == 0) and all(map(str.__contains__, said, lines, strict=True)), said
         dist.barrier()
 
     run_on_hosts(places, rank_main, rate)

@@ -124,7 +124,7 @@ def test_each_stage_resumes_with_its_own_residuals(tmp_path, order, name):
         warnings.simplefilter("error", RuntimeWarning)
         for saved in own, *full, None:
             state.load_state_dict(saved) if saved else dcp.load({"compression": state}, checkpoint_id=tmp_path / "dcp")
-            assert all(map(torch.equal, pipeline.step(), wanted))
+            assert all(map(torch.equal, pipeline.step(), wanted, strict=True))
 
     def resume_on_more_ranks(_):
         (_, state), rank = start(), dist.get_rank()

@@ -1,7 +1,5 @@
 """FSDP2 with codecs: its bytes, how near it stays to plain FSDP2, and its checkpoints."""
 
-from __future__ import annotations
-
 import copy
 import io
 import math
@@ -14,7 +12,7 @@ import pytest
 from support import torch_ranks
 from support.launch import run_group
 
-torch = pytest.importorskip("torch", "2.9")
+torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
 import torch.distributed as dist  # noqa: E402
 import torch.distributed.checkpoint as dcp  # noqa: E402

@@ -281,7 +281,7 @@ def test_a_minimal_store_is_needed_only_to_make_groups(run):
         comm.barrier()
         stores[0].inner = None
         group.monitored_barrier(60.0)
-        if not hasattr(group, "set_timeout"):  # Gloo's groups of torch 2.8 lack the rest.
+        if not hasattr(group, "set_timeout"):  # Gloo's groups of older releases lack the rest.
             return
         group.set_timeout(60.0)
         assert group._get_backend(torch.device("cpu")).options._timeout == timedelta(seconds=60)

@@ -126,20 +126,15 @@ def hide_arguments():
     c10d._new_process_group_helper = lambda *given, **named: make(*given, **named)
 
 
-def make_torch_old():
-    torch.__version__ = "2.7.1"
-
-
-@pytest.mark.parametrize(("change", "why"), [(hide_arguments, "does not support"), (make_torch_old, "torch 2.8 or")])
-def test_another_torch_leaves_gloo_unless_the_job_is_secure(tmp_path, change, why):
+def test_another_torch_leaves_gloo_unless_the_job_is_secure(tmp_path):
     def body(_):
         os.environ.update(SECURE)
-        with pytest.raises(pycoll.InvalidArgument, match=f"Gloo would carry .*{why}"):
+        with pytest.raises(pycoll.InvalidArgument, match=r"Gloo would carry .*does not support"):
             dist.new_group()
         os.environ["PYCOLL_SECURE"] = "0"
 
-    (line,) = said(tmp_path, body, before=change, PYCOLL_REPLACE_GLOO="", **OF_RUN)
-    assert "stays on Gloo" in line and why in line and "PYCOLL_" not in line
+    (line,) = said(tmp_path, body, before=hide_arguments, PYCOLL_REPLACE_GLOO="", **OF_RUN)
+    assert "stays on Gloo" in line and "does not support" in line and "PYCOLL_" not in line
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")

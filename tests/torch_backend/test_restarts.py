@@ -1,7 +1,5 @@
 """torchrun starts ranks again after a loss, and they meet again: workers/restarts.py."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

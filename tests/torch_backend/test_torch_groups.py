@@ -1,7 +1,5 @@
 """How groups of torch.distributed begin over pycoll: again, in an old store, and where ranks do not mean the same."""
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

@@ -1,19 +1,25 @@
 """torchft's own tests of process groups, over pycoll's."""
 
-from __future__ import annotations
-
 import os
 import re
+import sys
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
-pytest.importorskip("torchft")
+# The Makefile puts torchft here. Its compiled module is for another Python, and only its Manager needs it.
+FOLDER = Path(sys.prefix) / "torchft"
+if not FOLDER.exists():
+    pytest.skip("no torchft", allow_module_level=True)
+sys.path.append(str(FOLDER))
+sys.modules["torchft._torchft"] = sys.modules["torchft.otel"] = MagicMock()
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-from torchft import process_group_test as theirs
+from torchft import process_group_test as theirs  # noqa: E402
 
-from pycoll.torchft import ProcessGroupPycoll
+from pycoll.torchft import ProcessGroupPycoll  # noqa: E402
 
 
 class OverPycoll(theirs.MultiPgBaseTest):

@@ -1,7 +1,5 @@
 """More than 16 ranks in one node's memory: what they take grows as they do, and all that few ranks can do works."""
 
-from __future__ import annotations
-
 import functools
 import os
 import resource

@@ -1,7 +1,5 @@
 """What a failed call or a closed group leaves under way reaches neither the caller's arrays nor a later group."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Over MPI, ranks end where others still wait: while groups are made, after the last operation, before the first."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Every rank prints one line: "RANK USED", USED being the bytes of shared memory t
 allreduce, then runs all collectives and sizes.
 """
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

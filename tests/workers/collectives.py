@@ -1,7 +1,5 @@
 """Every collective x algorithm x element type x operator x count against the oracle; see test_collectives.py."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What a communicator does beside single blocking collectives; see test_collectives.py. communicator.py CASE..."""
 
-from __future__ import annotations
-
 import array
 
 import numpy as np

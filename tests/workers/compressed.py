@@ -1,7 +1,5 @@
 """Allreduce with a codec over real ranks; on one node or several (run_cases.py); see test_compressed.py."""
 
-from __future__ import annotations
-
 import os
 
 import numpy as np

@@ -1,7 +1,5 @@
 """reduce_scatter and allgather with a codec, on one node or several (run_cases.py); see test_compressed.py."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

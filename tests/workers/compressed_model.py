@@ -1,7 +1,5 @@
 """A model whose gradients are given, trained with a codec by ranks, and without one by one process."""
 
-from __future__ import annotations
-
 import pickle
 
 import numpy as np

@@ -3,8 +3,6 @@
 As a script: death.py MODE SEED DEADLINE, under mpirun.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

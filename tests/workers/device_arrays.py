@@ -1,7 +1,5 @@
 """What is different where arrays are a CUDA device's: streams, their order, memory that peers reach, messages."""
 
-from __future__ import annotations
-
 import numpy as np
 from cuda_stand_in.arrays import DeviceArray, Stream
 from support.cases import NEXT, PREV, RANK, SIZE, Cases, comm, raises, ramp, total

@@ -1,7 +1,5 @@
 """DistributedOptimizer and the DDP hook with CUDA parameters over a network; see test_device_buckets.py."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -178,7 +176,7 @@ def error_reset_gives_the_cpus_bits_with_mixed_types_and_strides() -> None:
         return [each.detach().cpu() for each in (*weights, *optimizer.residuals())]
 
     for codec in (None, "sign"):
-        assert all(map(torch.equal, trained("cuda", codec), trained("cpu", codec)))
+        assert all(map(torch.equal, trained("cuda", codec), trained("cpu", codec), strict=True))
 
 
 @case

@@ -1,7 +1,5 @@
 """Collectives with a codec between the GPUs of one machine give the CPU's bits, in results and in residuals."""
 
-from __future__ import annotations
-
 import ctypes
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Collectives that are captured into a CUDA graph, and done again each time it is launched."""
 
-from __future__ import annotations
-
 import numpy as np
 from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.graphs import Graph, capture

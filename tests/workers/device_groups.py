@@ -1,7 +1,5 @@
 """DDP and its hooks with a model on a CUDA device, over pycoll; see test_device_training.py."""
 
-from __future__ import annotations
-
 import cuda_stand_in
 import torch
 import torch.distributed as dist

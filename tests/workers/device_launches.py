@@ -1,7 +1,5 @@
 """What collectives ask of the stand-in: how many calls, and how many time slices."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -28,7 +28,7 @@ def numbers(seed, *shape):
 @case
 def the_factors_of_the_last_product_have_the_bits_of_the_cpu():
     shorts = [numbers(0, 9, 300), numbers(1, 2, 64) * 1e-6, *(numbers(i, 1, 8) for i in range(32))]
-    assert all(map(np.array_equal, bases_of(shorts, *ON_GPU), bases_of(shorts)))
+    assert all(map(np.array_equal, bases_of(shorts, *ON_GPU), bases_of(shorts), strict=True))
     mean = numbers(2, 7, 700) * np.logspace(-30, 30, 700, dtype=np.float32)
     assert np.array_equal(rounded_long(mean, *ON_GPU), rounded_long(mean))
 

@@ -55,7 +55,7 @@ def slices_and_every_kind_of_codec_lose_nothing():
 def a_large_group_sends_messages_with_the_same_result():
     wanted = train(Tensors(1), default_hook("int8"), 2)
     with patch.object(transfers, "_MOST_CONNECTED", 1):
-        assert all(map(torch.equal, train(Tensors(1), default_hook("int8"), 2), wanted))
+        assert all(map(torch.equal, train(Tensors(1), default_hook("int8"), 2), wanted, strict=True))
 
 
 @case
@@ -99,7 +99,7 @@ def the_gpu_follows_the_loss_scale():
 
     for scales, overflows in ([8.0, 8.0, 32.0, 64.0], None), ([8.0, 8.0, 8.0, 4.0, 8.0], 2):
         came, wanted = (last_gradients(each, overflows) for each in (scales, [None] * len(scales)))
-        assert all(map(torch.equal, came, wanted)), scales
+        assert all(map(torch.equal, came, wanted, strict=True)), scales
         dist.all_reduce(kept := came[1].abs().sum())  # A rank has a residual only of what it encodes.
         assert kept > 0
 
@@ -128,7 +128,7 @@ def stays_dense(circumstance, codec, words):
     wanted = train(Tensors(1), None, 3)
     with circumstance, pretend_rate(3e3):
         with warnings_of_pycoll() as lines:
-            assert all(map(torch.allclose, train(Tensors(1), default_hook(codec), 3), wanted))
+            assert all(map(torch.allclose, train(Tensors(1), default_hook(codec), 3), wanted, strict=True))
         assert len(lines) == (RANK == 0) and all(words in line for line in lines), lines
 
 

@@ -1,7 +1,5 @@
 """Pickled CUDA tensors arrive on the receiver's current device; see test_device_training.py."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import cuda_stand_in

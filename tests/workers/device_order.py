@@ -1,7 +1,5 @@
 """What operations on a device's arrays promise beside their results: their place among the work of streams."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ranks on a GPU each: a wait holds up the current stream alone, and no thread goes to another rank's GPU."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

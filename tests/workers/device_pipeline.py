@@ -1,7 +1,5 @@
 """Ordinary arrays of a device that are longer than the inboxes through which they pass."""
 
-from __future__ import annotations
-
 import functools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Trainer starts no collective of another library while a fragment is in flight; see test_device_training.py."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Training on a CUDA device gives the parameters that training on the CPU gives; see test_device_training.py."""
 
-from __future__ import annotations
-
 import copy
 
 import cuda_stand_in

@@ -1,7 +1,5 @@
 """Either optimizer where a torch optimizer was: scalers, groups, schedulers, frozen parameters. Run by sharded.py."""
 
-from __future__ import annotations
-
 import contextlib
 import warnings
 

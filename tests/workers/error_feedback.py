@@ -1,7 +1,5 @@
 """What DistributedOptimizer keeps of what a codec left out, also over checkpoints; see test_optim_codec.py."""
 
-from __future__ import annotations
-
 import io
 
 import numpy as np

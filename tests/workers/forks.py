@@ -1,7 +1,5 @@
 """Ranks that fork: what their children may do, and that they end. Prints a line a child."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Gossip between processes; see test_gossip.py."""
 
-from __future__ import annotations
-
 import numpy as np
 from support.cases import RANK, SIZE, Cases, comm
 

@@ -1,7 +1,5 @@
 """A rank of two that call allreduce on 8 bytes, in place; rank 1 does so under callgrind. See test_instructions.py."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Two ranks, of which one acts after the other has given up: late_messages.py CASE."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -3,8 +3,6 @@
 As a script under a launcher: memory.py shared, or memory.py growth OPERATIONS.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import re

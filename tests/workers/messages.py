@@ -1,7 +1,5 @@
 """send, recv and sendrecv: alone, in flight together, beside collectives; see test_collectives.py."""
 
-from __future__ import annotations
-
 import warnings
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A rank ends where others wait for it, under mpirun: mpi_ends.py CASE [ARGUMENT]. Survivors say what they raised."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -80,7 +80,7 @@ def run(world, pids, trial, how):
     try:
         for step in range(1, 1 << 20):
             trial.call(comm, step, *arrays)
-    except (pycoll.PeerFailed, pycoll.Timeout):
+    except pycoll.PeerFailed, pycoll.Timeout:
         for array in arrays:
             assert not (array == POISON).any(), f"seed {trial.seed}: rank {world.rank} has taken a peer's later data"
             array[:] = POISON

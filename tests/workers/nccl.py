@@ -1,7 +1,5 @@
 """algo="nccl": the collectives that NCCL has, on ranks that have a device each."""
 
-from __future__ import annotations
-
 import numpy as np
 from support import devices
 from support.cases import RANK, SIZE, Cases, comm, raises, ramp, total

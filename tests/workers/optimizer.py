@@ -1,7 +1,5 @@
 """DistributedOptimizer over ranks arrives where one process does, most often at the same bits; see test_optim.py."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from support.cases import RANK, SIZE, Cases, comm

@@ -1,7 +1,5 @@
 """DistributedOptimizer with a codec: what is compressed, clipped and reported; see test_optim_codec.py."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from support.cases import RANK, SIZE, Cases, raises

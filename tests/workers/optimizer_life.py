@@ -1,7 +1,5 @@
 """DistributedOptimizer from its start to its end: agreement, checkpoints, schedules, misuse; see test_optim.py."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from functools import partial

@@ -5,8 +5,6 @@ the library); floats are small integers, whose sums, products (powers of two; po
 exact in every type and order; what is left of an average is one correctly rounded division.
 """
 
-from __future__ import annotations
-
 import functools
 
 import ml_dtypes

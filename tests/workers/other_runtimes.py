@@ -1,8 +1,6 @@
 """For each belief of bench/gpu/beliefs a runtime in which it is false: the stand-in with a setting, or with a call
 replaced. As a program, it runs each experiment on its runtime and prints what that says."""
 
-from __future__ import annotations
-
 import ctypes
 import dataclasses
 import functools

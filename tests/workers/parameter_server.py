@@ -1,7 +1,5 @@
 """A parameter server over processes: training as all-reduce does it, and a worker that is killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -4,8 +4,6 @@ At the first start one is killed in the middle: "rank", the last one; "node", th
 Prints how many ranks have come to the end, at which start.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """ShardedOptimizer over ranks, and what it shares with DistributedOptimizer (drop_in.py). sharded.py CASE..."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import weakref

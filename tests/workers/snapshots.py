@@ -1,7 +1,5 @@
 """Snapshots of all kinds of training, on the ranks that took them."""
 
-from __future__ import annotations
-
 import functools
 import json
 import logging

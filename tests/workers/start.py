@@ -3,8 +3,6 @@
 As a script, under a launcher or alone: start.py CASE prints "RANK of SIZE CASE ok TRANSPORT".
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

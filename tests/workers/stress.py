@@ -3,8 +3,6 @@
 All values are small integers, so every result is exact, and what it must be is computed on the spot.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

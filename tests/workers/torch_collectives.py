@@ -1,7 +1,5 @@
 """Every collective of torch.distributed over pycoll, against what it should give; see test_torch_backend.py."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -7,8 +7,6 @@ losses differ by rounding, and training makes that larger from step to step. How
 second run over Gloo each rank gets its neighbour's batches, which changes the order of sums and nothing else.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import math

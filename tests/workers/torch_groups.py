@@ -1,7 +1,5 @@
 """What torch does with a group over pycoll beside collectives that it waits for; see test_torch_backend.py."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Training over pycoll and over Gloo, from the same start, gives the same numbers; see test_torch_training.py."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import shutil

@@ -1,7 +1,5 @@
 """A model whose gradients are given, trained by ranks, and its twin, trained by one process."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from support.cases import SIZE, comm

@@ -3,8 +3,6 @@
 Drops need only tc. A reset or "port unreachable" needs nft, because iproute2 can send neither.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """Ranks on hosts in milliseconds: forks of this process, which has imported what they need."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Hosts on one machine, for tests and benchmarks: hosts.sh for Python, and how each MPI starts ranks on them."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import itertools

@@ -3,8 +3,6 @@
 A test is a list of steps that must all hold, so `+` joins two. Packets are Ethernet frames of IPv4 without options.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A process that tests and benchmarks can end with all its descendants."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

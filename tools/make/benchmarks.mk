@@ -3,7 +3,7 @@
 bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks jargon) ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
 	.venv/bin/python bench/run.py readme
 
-SYSTEMS ?= survivors survivors-mpi survivors-ulfm survivors-torchft survivors-server hosts-survivors hosts-survivors-8 \
+SYSTEMS ?= survivors survivors-mpi survivors-ulfm survivors-server hosts-survivors hosts-survivors-8 \
   outages endurance newcomer newcomer-busy continuation-cost continuation-cost-long-steps parameter-server snapshots \
   secure secure-aggregation trace-cost top-cost clocks culprits scale shared-core sum-order weights \
   lossless lossless-4-hosts lossless-fast lossless-coders keras-steps jax-collectives mapreduce \

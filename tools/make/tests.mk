@@ -140,7 +140,7 @@ endif
 	touch $@
 
 # conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
-OLDEST_TORCH := 2.8.0
+OLDEST_TORCH := 2.9.1
 .venvs/oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
 	rm -rf .venvs/oldest-torch
 ifneq ($(shell command -v micromamba),)

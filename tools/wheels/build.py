@@ -1,4 +1,4 @@
-"""`make wheels`: dist/ gets the sdist, and a manylinux_2_28 wheel for each CPython from 3.10 to 3.14 that is found.
+"""`make wheels`: dist/ gets the sdist, and a manylinux_2_28 wheel for each of CPython 3.14 and 3.15 that is found.
 
 Wheels are for this machine's kind of processor. Each is audited, then tried in a fresh environment outside the
 checkout. Arguments name interpreters instead.
@@ -33,7 +33,7 @@ def run(*words: object) -> str:
 def interpreters() -> Iterator[str]:
     """In PATH, or pyenv's."""
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
-    for name in (f"python3.{minor}" for minor in range(10, 15)):
+    for name in ("python3.14", "python3.15"):
         for python in filter(None, (*pyenv.glob(f"versions/*/bin/{name}"), shutil.which(name))):
             if not subprocess.run([python, "-c", ""], capture_output=True, timeout=60).returncode:
                 yield str(python)

@@ -1,7 +1,5 @@
 """Who takes part, and with which settings: each peer at its default, and at the settings that make it fastest."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

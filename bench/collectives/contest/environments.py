@@ -1,7 +1,5 @@
 """What contestants run in: a virtual environment each from PyPI, and programs compiled against it. Made once, kept."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

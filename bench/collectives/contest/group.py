@@ -1,7 +1,5 @@
 """A contestant's ranks: started once, ordered a block at a time, asleep in between, ended at last or when they fail."""
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

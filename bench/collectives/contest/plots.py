@@ -1,7 +1,5 @@
 """Pictures: time and bus bandwidth against size, near and far side by side, each line named at its end."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import log10, nan

@@ -1,7 +1,5 @@
 """How far apart the two cores are, asked between blocks: on virtual machines it changes while one measures."""
 
-from __future__ import annotations
-
 import select
 import subprocess
 from collections.abc import Sequence
@@ -44,7 +42,7 @@ class Probe:
             self._process.stdin.write("?\n")
             ready, _, _ = select.select([self._process.stdout], [], [], SECONDS)
             return float(self._process.stdout.readline()) if ready else self.close()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return self.close()
 
     def close(self) -> None:

@@ -1,7 +1,5 @@
 """One rank of a Python contestant: "rank.py mpi4py|gloo|pycoll". What bench/native/block.h does, from Python."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

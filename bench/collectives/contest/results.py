@@ -1,7 +1,5 @@
 """From blocks to figures: medians within one label, the fastest setting of each library, and how pycoll compares."""
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

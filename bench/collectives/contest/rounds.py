@@ -1,7 +1,5 @@
 """Measures: all contestants in turn, round after round, so that they meet the same moods of the machine."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence

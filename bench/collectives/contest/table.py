@@ -1,7 +1,5 @@
 """The table: a line a contestant, a column a size, and at the foot of each column how pycoll compares."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from .contestants import Contestant

@@ -1,7 +1,5 @@
 """All ratios in one picture: a row of panels for each setting or layout of hosts, a column for each peer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import log2, nan
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts the ranks of a setting under an MPI, and the busy process beside them, and collects what they measured."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What is measured: settings with their targets, peers, calls, kinds of arrays and sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Rank 0 writes the versions and then a line for each cell into FOLDER/answers.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

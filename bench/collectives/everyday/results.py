@@ -1,7 +1,5 @@
 """The file of a run, and its cells as ratios: a peer's time over pycoll's, so that above 1 pycoll is faster."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Sequence
@@ -133,7 +131,7 @@ def read(path: Path) -> dict[str, Any]:
         document = json.loads(path.read_text())
         schema, _, version = document["schema"].partition("/")
         number = int(version)
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise damaged("--show", path, f"it is no JSON with the schema {SCHEMA}/{VERSION}") from None
     if schema != SCHEMA:
         raise damaged("--show", path, f"its schema is {schema}, wanted {SCHEMA}")

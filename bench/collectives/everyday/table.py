@@ -1,7 +1,5 @@
 """Ratios and targets as text."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tabulate import tabulate

@@ -3,8 +3,6 @@
 It needs nvcc, and neither pycoll nor any package. This process never calls CUDA, so that it can fork.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import dataclasses

@@ -1,7 +1,5 @@
 """What may be done while a stream is captured into a graph."""
 
-from __future__ import annotations
-
 import ctypes
 
 from cuda_stand_in.runtime import call, get

@@ -1,7 +1,5 @@
 """A function in a forked process. The parent must not have used CUDA yet, or the child has no device."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time
@@ -51,7 +49,7 @@ class Child:
             raise Refuted(f"its process was not done after {self._seconds:.3g} s")
         try:
             message = self.pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self.kill()
             code = self._code or 0
             how = f"died of {signal.Signals(-code).name}" if code < 0 else f"returned {code}"

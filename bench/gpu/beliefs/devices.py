@@ -1,7 +1,5 @@
 """Which calls make a context, and which devices run pycoll's kernels."""
 
-from __future__ import annotations
-
 import ctypes
 
 from cuda_stand_in.runtime import call, get

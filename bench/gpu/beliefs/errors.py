@@ -1,7 +1,5 @@
 """What invalid calls return, and what is left of a context after a kernel's fault."""
 
-from __future__ import annotations
-
 import ctypes
 
 from cuda_stand_in import runtime

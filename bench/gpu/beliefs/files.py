@@ -1,7 +1,5 @@
 """Device memory that processes share through a file descriptor, as pycoll does where IPC is not permitted."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from multiprocessing.connection import Connection

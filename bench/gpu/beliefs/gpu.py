@@ -4,8 +4,6 @@ No experiment compares times to learn an order. A kernel holds up a stream until
 host looks at what has happened.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

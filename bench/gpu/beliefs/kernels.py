@@ -1,7 +1,5 @@
 """kernels.cu as a library. It is linked to no runtime, so the same file serves NVIDIA's and the stand-in's."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

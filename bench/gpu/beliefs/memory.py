@@ -1,7 +1,5 @@
 """When memory is read, written and freed, and at which address a kernel finds the host's."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 

@@ -1,7 +1,5 @@
 """What processes share: memory, also of one that has died, and a GPU, with and without MPS."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Which kernels of one process run together, and when a launch blocks."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import threading

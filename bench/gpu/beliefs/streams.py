@@ -1,7 +1,5 @@
 """What streams and events put in order."""
 
-from __future__ import annotations
-
 import ctypes
 
 from cuda_stand_in.runtime import call, get

@@ -5,8 +5,6 @@ returns, and is false if it raises Refuted or a call of CUDA fails: then the sta
 machines differ in and the stand-in imitates either way; its function returns what it found.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Digests of the Parquet files that a contestant wrote: python check.py FOLDER count|index|spark-index."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A corpus of any size with the word statistics of natural language: Zipf's law, and frequent words are short."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What counts and index of a corpus are: one process, plain Python, none of pycoll's code. Kept beside the corpus."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from array import array

@@ -1,7 +1,5 @@
 """pycoll's side, on each rank: rank.py TASK OUTPUT MEMORY FILE...; rank 0 prints one line of JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

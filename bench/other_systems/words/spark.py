@@ -4,8 +4,6 @@ DataFrames, so that all work is done in the JVM's generated code; word count by 
 times as long.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Who takes part: torch DDP over Gloo with its hooks, pycoll's optimizer with its codecs, and its local methods."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

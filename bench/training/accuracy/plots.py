@@ -1,7 +1,5 @@
 """The picture: test accuracy against time and against bytes, a line a contestant, a row a rate."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Time and bytes are taken from one evaluation to the next. Each interval begins a
 nor the wait for it counts. A local method is evaluated on the model of its last synchronization.
 """
 
-from __future__ import annotations
-
 import copy
 import statistics
 import time

@@ -1,7 +1,5 @@
 """From runs to figures, and the file that partial runs are merged into."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The table: a line a contestant."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

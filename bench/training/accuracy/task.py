@@ -4,8 +4,6 @@ All random choices depend on the seed alone, so that every contestant of a seed 
 same images in the same order, and is examined on the same test set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The plots of a fine-tuning's results, and their targets."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from pathlib import Path

@@ -9,8 +9,6 @@ If they come from another file, `curve_from` is the commit that measured them, a
 A method is one of the constants below, "powersgd:RANK", or a value of PYCOLL_CODEC.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

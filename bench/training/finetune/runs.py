@@ -1,7 +1,5 @@
 """Starts the script for each method, rate and seed, on emulated hosts that have one core each."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

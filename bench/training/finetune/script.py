@@ -4,8 +4,6 @@ Rank 0 prints JSON: the seconds of each step, pairs of step and held-out loss, t
 seconds of its own thread and of all others in each step, and its peak memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

@@ -1,7 +1,5 @@
 """What a second machine gains in tokens a second, and where the time of a step goes."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

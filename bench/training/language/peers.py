@@ -1,7 +1,5 @@
 """Learners made of torch's own wrappers: DDP over Gloo with its hooks, and FSDP2 without and with codecs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

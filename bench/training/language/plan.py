@@ -1,7 +1,5 @@
 """The runs of the benchmark, in parts."""
 
-from __future__ import annotations
-
 from .runs import Run
 
 DENSE, RECIPE = "dense", "sparseloco"  # the latter with its defaults

@@ -1,7 +1,5 @@
 """Tables, targets and pictures of whatever runs there are."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from pathlib import Path

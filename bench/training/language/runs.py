@@ -1,7 +1,5 @@
 """One training run on hosts of its own, a rank each."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from typing import Any

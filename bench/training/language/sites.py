@@ -1,7 +1,5 @@
 """One training run in two sites, each an emulated host with two ranks."""
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 from typing import Any
@@ -73,7 +71,7 @@ def _resumes(comm: pycoll.Communicator, trained: Learner, fresh: Learner, task: 
         snapshot.close()
         _steps(comm, learner, task, range(3, 12))
         learner.finish()
-    return all(map(torch.equal, *(_local_tensors(each.model.state_dict()) for each in (trained, fresh))))
+    return all(map(torch.equal, *(_local_tensors(each.model.state_dict()) for each in (trained, fresh)), strict=True))
 
 
 def _steps(comm: pycoll.Communicator, learner: Learner, task: Task, steps: range) -> None:

@@ -3,8 +3,6 @@
 Training examples are sorted by topic or class, so that consecutive shares are non-IID.
 """
 
-from __future__ import annotations
-
 import gzip
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The models of the training suite. Classifiers return logits, with the classes in the last dimension."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Muon with the defaults of torch's, but in float32. torch's takes seconds for a step on a CPU without bfloat16."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

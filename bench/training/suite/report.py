@@ -1,7 +1,5 @@
 """Summarizes the training suite, and checks its targets."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from statistics import mean

@@ -1,7 +1,5 @@
 """One run of the training suite, on emulated hosts."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The tasks of the training suite."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

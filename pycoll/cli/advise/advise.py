@@ -7,8 +7,6 @@
 docs/advise.md describes the measurements, the model and its accuracy.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

@@ -4,8 +4,6 @@ The core chooses the algorithm, and records what rank 0 would send, receive and 
 Nothing here communicates.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """What compression cost in the training benchmarks, as the table of `pycoll advise` shows it."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from ...codec import Codec, parse

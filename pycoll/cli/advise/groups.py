@@ -1,7 +1,5 @@
 """The groups that `pycoll advise` predicts for: the measured one, but for what the command line says."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from dataclasses import replace

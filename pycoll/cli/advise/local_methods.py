@@ -1,7 +1,5 @@
 """What a step costs where ranks agree only every so many steps: a round's cost, divided among them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

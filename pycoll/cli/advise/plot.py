@@ -1,7 +1,5 @@
 """The picture of `pycoll advise --plot`: predicted step time, efficiency and dense algorithms against ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

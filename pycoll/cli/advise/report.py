@@ -1,7 +1,5 @@
 """What `pycoll advise` says: a row for each codec and local method, and what to use."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """How a training job scales: the predictions for each number of ranks, and their tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Measures what `pycoll advise` predicts with: the link and the kernels, all ranks at work at once."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """Measures what `pycoll advise` predicted: the same buckets, with each codec."""
 
-from __future__ import annotations
-
 import importlib.util
 import statistics
 from collections.abc import Callable, Mapping, Sequence

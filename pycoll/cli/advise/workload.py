@@ -1,7 +1,5 @@
 """The gradients that `pycoll advise` is asked about: from a number, a list of buckets, or a torch model."""
 
-from __future__ import annotations
-
 import importlib.machinery
 import importlib.util
 import os

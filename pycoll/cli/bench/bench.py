@@ -4,8 +4,6 @@
 table of nccl-tests, whose options work too. Under a launcher it uses the launcher's ranks; otherwise it starts `-n`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

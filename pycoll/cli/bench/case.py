@@ -1,7 +1,5 @@
 """One measurement: what is called, on what input, and what must come out. The oracle does not communicate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any

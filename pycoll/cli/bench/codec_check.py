@@ -4,8 +4,6 @@ Many codecs have no error bound. But with error feedback every codec keeps what 
 result plus the residuals must be the exact result, apart from rounding. An uncompressed collective adds them up.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """What `pycoll bench` knows of each collective: how it is called here and in MPI, and what must come out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -27,8 +27,6 @@ The oracle does not communicate: every rank's input is a function of (rank, inde
                   "peer": null | {"name", "time_us", "p50_us", "p99_us", "wrong", "max_error", "ratio"}}]}
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The arrays of a measurement: private or symmetric, on the host or on a CUDA device, in place or not."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ A program's name or an option that only nccl-tests has makes the whole line one 
 program's table and defaults, and -n counts iterations instead of ranks.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import itertools

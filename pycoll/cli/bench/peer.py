@@ -1,7 +1,5 @@
 """Finds the library that pycoll is compared with, which is mpi4py."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 from typing import Any

@@ -1,7 +1,5 @@
 """The picture of `pycoll bench --plot`: time and bus bandwidth against size."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Latency and bandwidth between two ranks, defined as in osu_latency and osu_bw of the OSU Micro-Benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

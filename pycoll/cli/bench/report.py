@@ -33,7 +33,7 @@ def environment_of(bench: Any) -> dict[str, Any]:
         "mpi4py": None,
         "ranks": bench.comm.size,
         "transport": bench.comm.transport,
-        "time": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
+        "time": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
     }
     if bench.peer is not None:
         import mpi4py

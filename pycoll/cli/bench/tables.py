@@ -3,8 +3,6 @@
 A table is made on all ranks, and printed by the first. `rows` gets the results of one size, out of place first.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import statistics

@@ -4,8 +4,6 @@ A *sample* is the time of a batch of back-to-back calls, divided by their number
 batch through a barrier that is not timed. Batches are long enough for the clock not to count.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import time

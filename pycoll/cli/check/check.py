@@ -6,8 +6,6 @@
 The exit code is 1 if there is an outlier, else 0. docs/check.md describes the measurements and thresholds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

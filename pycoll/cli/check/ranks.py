@@ -1,7 +1,5 @@
 """What each rank of `pycoll check` measures of itself, while all others do the same, and who is odd."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

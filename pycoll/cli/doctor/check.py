@@ -1,7 +1,5 @@
 """One line of `pycoll doctor`."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

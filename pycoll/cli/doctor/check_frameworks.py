@@ -1,7 +1,5 @@
 """`pycoll doctor`: whether the adapters work with the installed JAX and Keras."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

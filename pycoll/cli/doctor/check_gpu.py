@@ -1,7 +1,5 @@
 """`pycoll doctor`: whether the GPUs run pycoll's kernels, and whether the ways between them pass their trials."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`pycoll doctor --hosts a,b`: whether ranks on these hosts find each other, and how fast the way between them is."""
 
-from __future__ import annotations
-
 import json
 import socket
 import statistics

@@ -1,7 +1,5 @@
 """`pycoll doctor`: memory that ranks can share, huge pages, cores, network interfaces."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

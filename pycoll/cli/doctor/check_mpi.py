@@ -1,7 +1,5 @@
 """`pycoll doctor`: the MPI here, the one pycoll was built with, what it can do, asked of real ranks."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

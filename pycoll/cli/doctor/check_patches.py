@@ -1,13 +1,10 @@
 """`pycoll doctor`: whether pycoll's patches work with the installed torch."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
 import sys
 
-from ...base.torch_versions import BACKEND, OLDEST, release_of
 from .check import Check, ok, warn
 from .check_machine import last_line
 from .check_software import PIP, installed
@@ -21,11 +18,11 @@ from pycoll.runtime.torch_internals.probes import PROBES, failure_of
 print(json.dumps({name: failure_of(name) for name in PROBES}), flush=True)
 os._exit(0)
 """
-FIX = f"{PIP} 'torch==2.13.*'  # a tested version; see docs/torch-patches.md"
+FIX = f"{PIP} 'torch==2.16.*'  # a tested version; see docs/torch-patches.md"
 
 
 def everything() -> list[Check]:
-    if release_of(installed("torch")) < OLDEST[BACKEND]:  # The check of torch's version reports this.
+    if not installed("torch"):
         return []
     # With these settings the probes' mock process groups could open connections or write files.
     env = {name: value for name, value in os.environ.items() if not name.startswith(("PYCOLL_", "TORCH_DIST"))}

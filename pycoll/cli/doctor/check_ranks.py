@@ -1,7 +1,5 @@
 """`pycoll doctor`: starts ranks as `pycoll run` does, so that it fails where that would."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`pycoll doctor`: whether a job that is started from this environment would use plaintext."""
 
-from __future__ import annotations
-
 import os
 
 from _pycoll_startup.state import allows_plaintext

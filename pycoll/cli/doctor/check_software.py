@@ -1,7 +1,5 @@
 """`pycoll doctor`: Python, the compiled core, torch, mpi4py."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import json
@@ -14,7 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from ... import _build_info
-from ...base.torch_versions import OLDEST, release_of
 from ...errors import InvalidArgument
 from ...runtime.environment.mpi_library import built_for
 from .. import machine
@@ -106,10 +103,6 @@ def torch() -> Check:
     version = installed("torch")
     if not version:
         return warn("torch", "not installed: the optimizers and the torch backend need it", f"{PIP} torch")
-    have = release_of(version)
-    if parts := [f"{part} needs {major}.{minor}" for part, (major, minor) in OLDEST.items() if have < (major, minor)]:
-        newest = ".".join(map(str, max(OLDEST.values())))
-        return warn("torch", f"{version}, but {', '.join(parts)}", f"{PIP} 'torch>={newest}'")
     return ok("torch", version)
 
 
@@ -125,7 +118,7 @@ def gpu() -> str:
     try:
         folder = next(Path("/proc/driver/nvidia/gpus").iterdir())
         lines = (folder / "information").read_text().splitlines()
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return ""
     return next((line.split(":", 1)[1].strip() for line in lines if line.startswith("Model")), "NVIDIA GPU")
 

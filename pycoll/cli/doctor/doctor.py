@@ -1,7 +1,5 @@
 """`pycoll doctor`: checks the installation and this machine, and suggests a fix for each problem."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -4,8 +4,6 @@ Rank 0 writes JSON to REPORT after each: {"direct" (whether the setting allows t
 with the warning of a failed trial, or "". There is no "nccl" where it cannot be tried.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

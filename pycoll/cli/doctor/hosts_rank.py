@@ -4,8 +4,6 @@ A list, by rank: {"host", "mtu", "buffers" (most bytes that a connection may hav
 one way), "offset" (of the clock against rank 0's, in seconds), "there", "back" (bits a second, from and to rank 0)}.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import socket
@@ -37,7 +35,7 @@ def mtu_towards(host: str) -> int | None:
                     continue
                 if found[20:24] == own:
                     return int(Path(f"/sys/class/net/{name}/mtu").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return None
 

@@ -3,8 +3,6 @@
 Each certificate names a party (its holder) and a role. See docs/certificates.md.
 """
 
-from __future__ import annotations
-
 import argparse
 
 from ...errors import Error

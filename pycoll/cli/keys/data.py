@@ -1,7 +1,5 @@
 """`pycoll keys data` and `pycoll keys rekey`: keys for encrypt=. See docs/encrypted-files.md."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from functools import partial

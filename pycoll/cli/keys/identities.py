@@ -1,7 +1,5 @@
 """The actions of `pycoll keys` for an authority and its certificates."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`pycoll run --elastic MIN:MAX`: how many ranks have to be left, and how lost ones are started again."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import time

@@ -4,8 +4,6 @@ Chunks count from 1. "input K" asks for chunk K once the rank has read all befor
 has ended after N bytes of chunk K. rank.sh runs this file under mpirun, so it imports nothing of pycoll.
 """
 
-from __future__ import annotations
-
 import base64
 import fcntl
 import os

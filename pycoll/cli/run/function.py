@@ -1,7 +1,5 @@
 """`pycoll.launch(function, n)`: `pycoll run` for a function. Run as a module, this is one of its ranks."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import os
@@ -14,7 +12,7 @@ from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 import cloudpickle
 
@@ -28,12 +26,11 @@ from . import history
 from .summary import causes_first, summary
 from .supervise import die_with_parent
 
-T = TypeVar("T")
 _GRACE = 3  # seconds that ranks get to end once one has failed
 _PARTS_OF_FUNCTIONS = cloudpickle.Pickler.dispatch_table  # how to pickle code, cells, modules and the like
 
 
-def launch(function: Callable[..., T], n: int, *arguments: Any, timeout: float | None = None) -> list[T]:
+def launch[T](function: Callable[..., T], n: int, *arguments: Any, timeout: float | None = None) -> list[T]:
     """Calls ``function(comm, *arguments)`` in `n` new processes of this machine, each a rank; from a notebook, too.
 
     What ranks print appears here, with their number in front. An interrupt ends them all. As under
@@ -145,7 +142,7 @@ def _be_rank(folder: Path) -> None:
         function, arguments = read_pickle(folder / "task")
         write_pickle(folder / f"draft.{rank}", cloudpickle.dumps(function(init(), *arguments)))
         (folder / f"draft.{rank}").rename(folder / f"result.{rank}")
-    except (SystemExit, KeyboardInterrupt):
+    except SystemExit, KeyboardInterrupt:
         raise
     except BaseException as error:  # pytest.skip() raises no Exception.
         with suppress(Exception):

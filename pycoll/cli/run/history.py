@@ -1,7 +1,5 @@
 """What becomes of a job's ranks, a JSON object a line: for `pycoll run --history FILE`, and for `pycoll status`."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

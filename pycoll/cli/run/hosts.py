@@ -1,7 +1,5 @@
 """Ranks on several hosts, by ssh or srun: each host runs its own `pycoll run`, which ends with the connection."""
 
-from __future__ import annotations
-
 import json
 import os
 import queue

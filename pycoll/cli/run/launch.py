@@ -1,7 +1,5 @@
 """`pycoll run -n 4 script.py`: starts ranks with the right flags for the installed MPI, or without MPI."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

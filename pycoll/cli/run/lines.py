@@ -6,8 +6,6 @@ interrupt it, and it is repeated from its start when it goes on. Nobody waits fo
 rank.sh runs this file for ranks that mpirun has started on other machines, so it imports nothing of pycoll.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

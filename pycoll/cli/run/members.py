@@ -3,8 +3,6 @@
 rank.sh runs this file after a rank that mpirun has started on another machine, so it imports nothing of pycoll.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

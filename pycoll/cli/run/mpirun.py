@@ -1,7 +1,5 @@
 """Which MPI is here, and how its mpirun is told what we mean."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

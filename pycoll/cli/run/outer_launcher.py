@@ -1,7 +1,5 @@
 """What `pycoll run` does if mpirun or srun has started a copy of it in each of several tasks."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a job leaves behind: logs, a timeline, flight records, where its time went."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import shlex

@@ -1,7 +1,5 @@
 """Starts the processes of a job on this machine: an mpirun, or the ranks themselves."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

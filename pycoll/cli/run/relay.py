@@ -1,7 +1,5 @@
 """The pipes by which the output of a job's processes comes to `pycoll run`, and the threads that pass it on."""
 
-from __future__ import annotations
-
 import fcntl
 import math
 import os

@@ -1,7 +1,5 @@
 """Who is in an elastic job, whether enough ranks are left, and with which exit code it ends."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass

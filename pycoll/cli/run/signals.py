@@ -1,7 +1,5 @@
 """Which processes of a job a signal to `pycoll run` is for."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

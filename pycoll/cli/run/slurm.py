@@ -1,7 +1,5 @@
 """What `pycoll run` takes from the Slurm job that it runs in: its nodes, and srun as the way to them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ All ranks on this machine share a terminal, so that any of them can stop in a de
 alone, wherever that runs.
 """
 
-from __future__ import annotations
-
 import base64
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Why a job has failed, in a line for each thing that ranks have said: the cause first, then what followed from it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...base.logger import named_ranks

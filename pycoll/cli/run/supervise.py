@@ -1,7 +1,5 @@
 """Waits for the ranks of a job: forwards signals, notices deaths, and leaves no process behind."""
 
-from __future__ import annotations
-
 import ctypes
 import queue
 import signal

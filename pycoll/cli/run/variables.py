@@ -1,7 +1,5 @@
 """What the ranks' environment has beyond ours, and what of ours travels to other hosts."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

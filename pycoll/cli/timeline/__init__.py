@@ -1,7 +1,5 @@
 """`pycoll timeline`: summarizes a trace from `pycoll run --timeline`, or splits it into one file per rank."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

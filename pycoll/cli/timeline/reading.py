@@ -1,7 +1,5 @@
 """Reads a timeline, and checks all that its summary and its split rely on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 The analyses of HTA and TraceLens look only at kernels on streams, and know communication by the name "nccl...Kernel".
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 from typing import Any

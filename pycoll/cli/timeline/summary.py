@@ -1,7 +1,5 @@
 """A timeline in numbers: overlap, exposed communication, the slowest rank of each step, bytes by codec."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterable

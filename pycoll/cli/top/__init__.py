@@ -4,8 +4,6 @@ Run it on any host of the job, as the job's user; it works with every launcher. 
 the job's key or a certificate.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from contextlib import closing, suppress

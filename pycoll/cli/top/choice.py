@@ -1,7 +1,5 @@
 """Which running job a command means: one that has a rank on this machine, or one at an address."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """A job that runs, from outside: a rank on this machine says where the others are, and how to be let in."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`pycoll top` in a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What `pycoll top` shows, as JSON: the terminal and the page only draw it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from operator import itemgetter

@@ -1,8 +1,6 @@
 """`pycoll top --web`: one page, which is sent every view as a server-sent event. Only who has the address's token gets
 either."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """A copy of parameters and optimizer state that is made while the next forward and backward passes run."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """What a newcomer's state lacks of the members': pieces are compared by checksum, and those that differ are sent."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

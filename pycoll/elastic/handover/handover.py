@@ -1,7 +1,5 @@
 """Newcomers to a training that is under way get all that they have to know, while the others go on."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any
@@ -273,7 +271,7 @@ class Handover:
             uncounted.add(self._inner)  # The members' count includes these steps.
             try:
                 fetch.follow(self._inner)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._close_fetch()
             finally:
                 uncounted.discard(self._inner)

@@ -1,7 +1,5 @@
 """What the members tell each other in every Handover.grow()."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

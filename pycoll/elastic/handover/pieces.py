@@ -1,7 +1,5 @@
 """Tensors as one row of bytes, cut into pieces that travel and are compared one by one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

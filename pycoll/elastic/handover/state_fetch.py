@@ -1,8 +1,6 @@
 """What a newcomer does before it is let in: it fetches the state from all members at once, and takes the steps that
 they have taken since."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

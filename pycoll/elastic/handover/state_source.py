@@ -3,8 +3,6 @@
 They call the "state" service of each member (control/requests.py). docs/wire.md has the replies.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import socket

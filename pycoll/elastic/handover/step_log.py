@@ -1,8 +1,6 @@
 """The steps that an optimizer takes, written down so that another one can take them later, as from a database's
 write-ahead log."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Measures links between ranks in rounds, as in a tournament: in each, every rank has one partner or none."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 

@@ -1,15 +1,11 @@
 """Which links are slow beside the others, and whether it is the link or one of its ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Mapping
 from itertools import chain
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from .links import Link, Pair
 from .outliers import usual_speed
-
-K = TypeVar("K", bound=Hashable)
 
 SHORT = 100e-6  # seconds: no latency below it is worth a word
 LATE = 3.0  # times the median
@@ -112,7 +108,7 @@ def slow_ways(speeds: Mapping[Pair, float], factor: float) -> Slow:
     return Slow(slow_senders, slow_receivers, below(rest, factor))
 
 
-def below(speeds: Mapping[K, float], factor: float) -> dict[K, tuple[float, float]]:
+def below[K: Hashable](speeds: Mapping[K, float], factor: float) -> dict[K, tuple[float, float]]:
     """Those that are odd, each with its speed and the median."""
     if not speeds:
         return {}

@@ -1,7 +1,5 @@
 """Which of several measurements of the same thing is odd: by median and MAD, and by a factor that matters."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ In synchronous training all ranks' steps take equally long. Who is slow is busy 
 Nothing here communicates: ranks that are shown the same come to the same.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

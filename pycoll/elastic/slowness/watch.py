@@ -1,7 +1,5 @@
 """Names a rank that has become slow, or a link, while training goes on."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterator

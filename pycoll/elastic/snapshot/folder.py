@@ -1,8 +1,6 @@
 """A folder of snapshots, on a disk or in a machine's memory. Each snapshot is a folder in it, which has its name only
 once it is complete."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os
@@ -176,7 +174,7 @@ def _take_lock(folder: Path, is_new: bool) -> IO[bytes] | None:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         taken = os.path.samestat(os.fstat(lock.fileno()), (folder / _LOCK).stat())
-    except (BlockingIOError, FileNotFoundError):
+    except BlockingIOError, FileNotFoundError:
         taken = False
     except OSError:
         taken = is_new or time.time() - changed > _ABANDONED_SECONDS

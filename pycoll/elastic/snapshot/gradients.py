@@ -1,7 +1,5 @@
 """Gradients that have been accumulated for a step to come, as a part of the state."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the last complete snapshot and opens its files, without changing anything where it looks."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import tempfile
@@ -179,7 +177,7 @@ def _manifest(comm: Communicator, path: Path, name: str, keys: Keys) -> Manifest
             mine.authenticate(path, keys)
             if mine.encryption and name not in (".", mine.encryption.name):
                 mine = f"{path} belongs to {mine.encryption.name}: snapshots were renamed or reordered"
-        except (NewerSnapshot, WrongKey):
+        except NewerSnapshot, WrongKey:
             raise
         except InvalidArgument as error:
             mine = str(error).removeprefix("Snapshot: ")

@@ -1,7 +1,5 @@
 """The manifest of a snapshot: its run, its step, its ranks, and what each of its files must be."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -116,7 +114,11 @@ class Manifest:
                 cause = f'"{key}" is {about.get(key)!r:.40}, wanted a whole number of at least {least}'
                 raise damaged("Snapshot", path, cause)
         files = about.get("files")
-        if not isinstance(files, dict) or METADATA not in files or not all(map(_is_file, files, files.values())):
+        if (
+            not isinstance(files, dict)
+            or METADATA not in files
+            or not all(map(_is_file, files, files.values(), strict=True))
+        ):
             cause = f'"files" is not a table of the bytes and sha256 of {METADATA} and the files beside it'
             raise damaged("Snapshot", path, cause)
         run = about.get("run") if version == FORMAT else ""

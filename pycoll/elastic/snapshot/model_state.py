@@ -1,7 +1,5 @@
 """A saved state for a model that is wrapped or sharded in another way than it was."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from typing import Any

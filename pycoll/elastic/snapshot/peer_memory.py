@@ -1,7 +1,5 @@
 """What ranks write is kept in the memory of another node as well, for the case that their own node is lost."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

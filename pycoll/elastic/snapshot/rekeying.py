@@ -1,7 +1,5 @@
 """Changes the key of snapshots. Only their manifests are written anew."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The training run that a snapshot belongs to. It begins with a first save(), and goes on wherever that is loaded."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Mapping, Sequence

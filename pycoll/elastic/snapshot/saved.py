@@ -1,7 +1,5 @@
 """A snapshot that is complete, and what each rank takes of it, also where there were more of them or fewer."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Snapshots of a training's state, taken while it goes on."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path
@@ -176,7 +174,7 @@ class Snapshot:
         run.share(self._comm)
         try:
             found = recover(self._comm, self._path, self._keys, run.damaged, is_quiet=is_joining, run=run.id)
-        except (NoneIntact, SeveralRuns):
+        except NoneIntact, SeveralRuns:
             if not is_joining:
                 raise
             found = None

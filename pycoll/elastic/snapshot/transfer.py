@@ -1,7 +1,5 @@
 """Files that go from one rank's folder to another's."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Sequence

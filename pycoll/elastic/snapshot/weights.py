@@ -1,7 +1,5 @@
 """Finds out whether a snapshot's weights are finite. One of a run that has diverged must not displace a good one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

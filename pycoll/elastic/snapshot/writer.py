@@ -1,7 +1,5 @@
 """Writes a Snapshot's copies in the background, on a communicator that follows the members of the job."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

@@ -4,8 +4,6 @@ Each rank writes its part and brings it to the disk. Only once all have, the sna
 that everywhere, older ones are removed. So one is complete at any moment, whoever ends when.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

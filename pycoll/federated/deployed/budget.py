@@ -1,7 +1,5 @@
 """A party's own privacy account and limits. Nothing that the server says enters them."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 

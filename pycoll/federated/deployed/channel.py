@@ -1,7 +1,5 @@
 """Arrays over a control connection in TLS, between a server and one party. docs/wire.md has the layout."""
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

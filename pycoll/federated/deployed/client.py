@@ -1,7 +1,5 @@
 """A party of a deployed federation: it dials the server again and again, and answers what its own method allows."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """STATE.frozen, which has a deployed server's frozen weights, so that they are not written again in every round."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How a deployed server reaches its parties: it admits those that dial its port, and knows who is there."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

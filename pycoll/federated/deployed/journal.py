@@ -4,8 +4,6 @@ A round counts once the state file has it. Its report is in that file, and a sec
 has seen last; so a server that dies between the two makes up for the call when it is started again.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from dataclasses import asdict
@@ -171,7 +169,7 @@ class Journal:
             self._stops = {(int(run), int(goal)): int(end) for run, goal, end in stops["runs"]}
         except InvalidArgument:
             raise
-        except (AttributeError, LookupError, TypeError, ValueError):
+        except AttributeError, LookupError, TypeError, ValueError:
             raise damaged("Server", self._path, "its entry 'server' is not what a server writes") from None
         if parties != list(self._settings.parties[: len(parties)]):
             raise InvalidArgument(

@@ -3,8 +3,6 @@
 The state holds the model and is written after a round. This file is small, and is written before the round.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -4,8 +4,6 @@ It learns only from the next request whether its last update has counted, so it 
 update and the one from after it.
 """
 
-from __future__ import annotations
-
 import weakref
 from pathlib import Path
 from typing import Any

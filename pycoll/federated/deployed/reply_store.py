@@ -1,7 +1,5 @@
 """Where replies wait for their turn. All parties send at once, and the server adds in the order of their numbers."""
 
-from __future__ import annotations
-
 import tempfile
 import threading
 import weakref

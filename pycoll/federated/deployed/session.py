@@ -1,7 +1,5 @@
 """The server's thread for one party's connection, so that a party which is slow or hangs delays no other."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

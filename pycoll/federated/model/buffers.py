@@ -1,7 +1,5 @@
 """A model's buffers in a federation: which are averaged, which are constant, and which stay with each client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from fnmatch import fnmatchcase

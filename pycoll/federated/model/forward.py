@@ -1,7 +1,5 @@
 """Calls a model with a batch, and finds the logits or the loss in what it returns."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from functools import partial

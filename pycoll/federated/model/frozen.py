@@ -1,7 +1,5 @@
 """The frozen weights that a model's flat array has, although they do not travel in a round."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

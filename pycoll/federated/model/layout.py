@@ -1,7 +1,5 @@
 """Which of a model's tensors make up the flat array that a federation exchanges, and digests of the others."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

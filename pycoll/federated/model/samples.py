@@ -1,7 +1,5 @@
 """One client's data as batches of inputs and targets, whether it is tensors, a tokenizer's output or a DataLoader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from numbers import Number

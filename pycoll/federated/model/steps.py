@@ -1,7 +1,5 @@
 """A client's gradient steps, with master weights and loss scaling for 16-bit parameters."""
 
-from __future__ import annotations
-
 import torch
 
 from .layout import Layout, real

@@ -1,7 +1,5 @@
 """The server's side of one round of secure aggregation: sums vectors, takes off the masks that did not cancel."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Numbers as integers modulo 2^32 or 2^64, whose sum is exact in any order."""
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import dataclass
@@ -85,5 +83,5 @@ class FixedPoint:
 
     def decode(self, total: np.ndarray) -> np.ndarray:
         """float64[count] of a sum of encoded numbers."""
-        signed = total.view(np.int32 if self.bits == 32 else np.int64)
+        signed: np.ndarray = total.view(np.int32 if self.bits == 32 else np.int64)
         return np.multiply(signed, math.ldexp(1.0, -self.fraction), dtype=np.float64)

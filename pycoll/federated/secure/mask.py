@@ -3,8 +3,6 @@
 The primitives are those of the package `cryptography`: X25519, HKDF-SHA256, AES-256-CTR, ChaCha20-Poly1305.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A client's side of one round of secure aggregation. Everything in it is new in every round."""
 
-from __future__ import annotations
-
 import math
 import os
 import struct

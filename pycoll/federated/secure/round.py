@@ -1,10 +1,7 @@
 """One round of secure aggregation in messages: both sides of what secure.Participant and secure.Collector say."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import TypeVar
 
 import numpy as np
 
@@ -13,8 +10,6 @@ from .. import secure
 from ..method import Secure
 from ..protocol import NOTHING, OUT_OF_RANGE, TOO_HEAVY, Kind, Reply, pack, unpack
 from . import TooFewShares, mask, shamir
-
-T = TypeVar("T")
 
 #: ask(kind, clients, common): the replies of those who answered in time, as they come.
 Ask = Callable[[Kind, dict[int, np.ndarray], np.ndarray], Iterable[Reply]]
@@ -69,7 +64,7 @@ class SecureClients:
         is_wide = boxes.pop(_WIDE, None) is not None
         try:
             participant.receive(boxes)
-        except (mask.InvalidTag, KeyError):
+        except mask.InvalidTag, KeyError:
             raise Unreadable(participant.lacks(boxes)[0]) from None
         fixed = secure.FixedPoint(self._settings.bits, self._settings.range, self._clients)
         if weight and not max(update.max(initial=0), -update.min(initial=0)) <= fixed.range:
@@ -106,7 +101,7 @@ def secure_sum(
     whether to use FixedPoint.widened(); without it, a client that needs that causes TooNarrow.
     """
 
-    def checked(replies: Iterable[Reply], read: Callable[[Reply], T]) -> Iterator[tuple[int, T]]:
+    def checked[T](replies: Iterable[Reply], read: Callable[[Reply], T]) -> Iterator[tuple[int, T]]:
         for reply in replies:
             try:
                 value = read(reply)

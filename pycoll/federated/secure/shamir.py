@@ -1,7 +1,5 @@
 """Shamir's secret sharing (1979): any `threshold` shares give the secret, fewer say nothing about it."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable, Mapping
 

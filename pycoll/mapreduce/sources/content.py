@@ -1,7 +1,5 @@
 """What the first bytes of a file tell: whether it is text at all, its encoding, and how its lines end."""
 
-from __future__ import annotations
-
 import codecs
 import functools
 import io
@@ -39,7 +37,7 @@ def is_utf8(encoding: str) -> bool:
 def check_encoding(kind: str, encoding: str) -> None:
     try:
         "\n".encode(encoding)
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         raise InvalidArgument(f"{kind}: unknown encoding: {encoding}") from None
 
 

@@ -1,7 +1,5 @@
 """The rows of a CSV file as spreadsheets and other programs save it."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import io
@@ -173,7 +171,8 @@ def find_delimiters(sample: list[str], options: dict[str, Any]) -> dict[str, int
     for delimiter in _DELIMITERS:
         counts, filled = [], []
         with contextlib.suppress(csv.Error, ValueError):  # the sample may end within a row
-            for row in csv.reader(sample, **options | {"delimiter": delimiter, "strict": False}):
+            dialect: dict[str, Any] = options | {"delimiter": delimiter, "strict": False}
+            for row in csv.reader(sample, **dialect):
                 if any(map(str.strip, map(str, row))):
                     counts.append(len(row))
                     filled.append(len(row) - (not row[-1]))  # without a trailing separator

@@ -1,10 +1,7 @@
 """Where records come from: splits of files that ranks share out, or what each rank has."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
-import importlib.util
 import io
 import lzma
 import os
@@ -12,6 +9,7 @@ import re
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
@@ -19,7 +17,6 @@ from posixpath import basename, dirname
 from typing import Any
 
 from ...errors import Error, InvalidArgument
-from .zstd import ZstdReader
 
 Urls = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 #: Ends of names, what fsspec calls them, and the package that has them where it is not Python's own.
@@ -30,7 +27,7 @@ _COMPRESSED = {
     ".xz": ("xz", ""),
     ".lzma": ("lzma", ""),
     ".zip": ("zip", ""),
-    ".zst": ("zstd", "zstandard"),
+    ".zst": ("zstd", ""),
     ".lz4": ("lz4", "lz4"),
 }
 #: Hidden names, and what Hadoop, Spark, Parquet's writers and Python put beside the data.
@@ -135,7 +132,7 @@ class Files:
         try:
             with self.open(split) as file, io.BufferedReader(_decompressed(file, split.url)) as plain:
                 yield plain
-        except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile) as error:
+        except (OSError, EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError, zipfile.BadZipFile) as error:
             raise Error(f"mapreduce: cannot read {split.url}: {error}") from error
 
     def check_outside(self, splits: list[Split], folder: str, options: dict[str, Any] | None) -> None:
@@ -231,8 +228,6 @@ def _decompressed(file: Any, url: str) -> Any:
 
     if codec == "zip":
         return _only_member(file, url)
-    if codec == "zstd" and importlib.util.find_spec("zstandard"):
-        return ZstdReader(file)
     return compr[codec](file, mode="rb")
 
 

@@ -1,7 +1,5 @@
 """Sources whose records are rows of tables."""
 
-from __future__ import annotations
-
 import contextlib
 import csv as standard
 import threading

@@ -1,7 +1,5 @@
 """Sources whose records are lines of text, and what is written in lines."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

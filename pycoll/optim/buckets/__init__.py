@@ -1,7 +1,5 @@
 """Gradients side by side, so that one collective averages many of them: how parameters are divided and placed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 
 import torch

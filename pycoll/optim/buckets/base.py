@@ -1,7 +1,5 @@
 """What all kinds of buckets share: how a gradient arrives, and how a change to it before the step is noticed."""
 
-from __future__ import annotations
-
 import warnings
 from abc import abstractmethod
 from collections.abc import Callable

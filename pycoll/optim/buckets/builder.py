@@ -1,7 +1,5 @@
 """Makes the buckets of a DistributedOptimizer, and makes them anew when their order, size or parameters change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The buckets of a DistributedOptimizer with a codec: which parameters each takes, and what they save."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Gradients side by side that travel encoded, with what error feedback keeps of each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 

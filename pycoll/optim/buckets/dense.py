@@ -1,7 +1,5 @@
 """Uncompressed gradients side by side in symmetric memory, so that one all-reduce averages many of them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

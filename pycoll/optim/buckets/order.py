@@ -4,8 +4,6 @@ Now and then the ranks compare what came in one round, in a message of 8 bytes a
 result depends on no clock, so a run that resumes from the saved entry changes its buckets in the same steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -1,9 +1,6 @@
 """Buckets of gradients, which every rank starts in the same order, whatever the order of its backward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
-from typing import Generic, TypeVar
 
 import torch
 
@@ -13,10 +10,8 @@ from ..checks.model_wrappers import advice_for_trainer
 from .base import BucketBase, Entry
 from .timing import BucketTiming
 
-AnyBucket = TypeVar("AnyBucket", bound=BucketBase)
 
-
-class BucketQueue(Generic[AnyBucket]):
+class BucketQueue[AnyBucket: BucketBase]:
     """The buckets, and how far the present round of averaging has come.
 
     reducer: runs their collectives. keeps: buckets remember what they change, so that a round can be repeated.

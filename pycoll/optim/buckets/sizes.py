@@ -1,7 +1,5 @@
 """The bucket size of a DistributedOptimizer with a codec. Checkpoints keep it, since a codec's results depend on it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

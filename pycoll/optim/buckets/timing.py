@@ -1,7 +1,5 @@
 """Shows an optimizer's buckets to codec="auto"."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Refuses a script that trains the model past its wrapper, so that the ranks never communicate."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Sequence
 

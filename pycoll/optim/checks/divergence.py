@@ -1,7 +1,5 @@
 """Notices an optimizer's options, learning rates above all, and weights that have come apart between ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Errors and warnings about torch's wrappers of a model, which trainers may add after its optimizer was built."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 import warnings
@@ -107,7 +105,7 @@ def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -
     for model in ddp_models_of(parameters):
         try:
             ranks = set(dist.get_process_group_ranks(model.process_group))
-        except (KeyError, ValueError):  # Its group was destroyed, or is not one of torch.distributed's.
+        except KeyError, ValueError:  # Its group was destroyed, or is not one of torch.distributed's.
             continue
         who = type(wrapper).__name__
         advice = (

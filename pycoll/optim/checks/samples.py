@@ -1,7 +1,5 @@
 """Samples of weights, which reveal a load at no cost in memory. Torch's version counter misses writes to ``.data``."""
 
-from __future__ import annotations
-
 import functools
 import math
 

@@ -4,8 +4,6 @@ The global generators are only read, because other threads draw from them too. I
 compare their results, and take rank 0's if they differ.
 """
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ A replacement, such as loaded weights, must not pass through the codec and the o
 training must: a clamp or a mask, which takes back at most the last step, and an edit of similar size after every step.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

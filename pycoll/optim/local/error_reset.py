@@ -4,8 +4,6 @@ What a rank has not sent stays in the weights at which it takes its next gradien
 would keep pushing in a direction in which it has already gone far enough, and the late sum would overshoot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Parameters side by side in one array."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import torch

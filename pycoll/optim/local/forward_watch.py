@@ -1,7 +1,5 @@
 """Finds the start of a training step, of which an optimizer is not told."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Parts of a model that ranks agree on together, after training alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

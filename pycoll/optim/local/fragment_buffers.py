@@ -1,7 +1,5 @@
 """The flat arrays that error reset exchanges, and the foreach operations between them and the weights."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What optimizers have in common that step on each rank alone, and average parameters over ranks afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

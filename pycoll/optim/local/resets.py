@@ -4,8 +4,6 @@ A rank resets its own global parameters at once, so that its next pseudo-gradien
 in the round's comparison of options. Only then do ranks compare hashes, and average the parameters that differ.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """The one small all-reduce of a round, which compares options and announces resets."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

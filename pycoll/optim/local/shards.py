@@ -1,7 +1,5 @@
 """Parameters that are DTensors: they are sharded inside a site, and each shard is averaged between sites."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -11,7 +9,6 @@ import torch
 import torch.distributed as dist
 
 from ...base.device_arrays import raise_version
-from ...base.torch_versions import CLIPPING, check_torch
 from ...comm import Communicator, init
 from ...errors import InvalidArgument
 
@@ -101,7 +98,6 @@ def move_state_to_own_mesh(optimizer: torch.optim.Optimizer) -> None:
 
 def clip_sharded_(parameters: Sequence[Any], most: float, norm_type: float, error_if_nonfinite: bool) -> torch.Tensor:
     """Clips by the norm over the whole site. Unlike torch's function, it takes plain tensors beside DTensors."""
-    check_torch(CLIPPING)
     by_mesh: dict[object, list[Any]] = {}
     for parameter in parameters:
         by_mesh.setdefault(getattr(parameter, "device_mesh", None), []).append(parameter)

@@ -5,8 +5,6 @@ ranks' steps is therefore shorter than a dense step at the same learning rate, b
 linear in the gradient, and needs no correction.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

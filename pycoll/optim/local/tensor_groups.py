@@ -1,7 +1,5 @@
 """Many tensors in a few flat arrays, so that the number of kernels does not grow with that of the tensors."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A model that holds either the weights that all ranks share, or this rank's own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

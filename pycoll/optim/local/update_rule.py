@@ -5,8 +5,6 @@ ranks' noise cancels, so there the mean is too short. An orthogonalized copy len
 too, because fine-tuning makes most of its progress in a few directions, which orthogonalization alone would shrink.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, nullcontext

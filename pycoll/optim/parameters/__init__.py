@@ -1,7 +1,5 @@
 """What an optimizer's parameters must be, and how errors call them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds out whether an optimizer may step parts of a model apart from each other, as shards and servers do."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable

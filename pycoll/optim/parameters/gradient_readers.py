@@ -6,8 +6,6 @@ clip_grad_value_ and GradScaler.unscale_ first tell the optimizers of their para
 what they always did.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """Routes a parameter's gradients, and torch's functions that read them, to the optimizer that averages them."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable
 from operator import is_not
@@ -77,7 +75,7 @@ class GradientHooks:
     def are_spent(self) -> bool:
         """Whether the gradients are still those of the last step, whose norm one rank alone may ask for."""
         (refs, versions), (spent_refs, spent_versions) = self._stamps(), self._spent
-        if versions != spent_versions or any(map(is_not, refs, spent_refs)):
+        if versions != spent_versions or any(map(is_not, refs, spent_refs, strict=True)):
             return False  # All weak references to one tensor are one object.
         return any(each.is_sparse or each.any() for each in self._gradients())  # Zeroing .data keeps the version.
 

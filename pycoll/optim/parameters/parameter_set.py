@@ -1,7 +1,5 @@
 """The parameters that a data-parallel optimizer owns, and their names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

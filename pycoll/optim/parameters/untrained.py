@@ -1,12 +1,10 @@
 """What a model has besides the parameters that its optimizer trains: buffers and frozen layers."""
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 
@@ -14,8 +12,6 @@ from ...training.state.modules import holders_of, members_of, outermost
 
 #: A module's list of the names that DistributedDataParallel leaves to each rank.
 IGNORED = "_ddp_params_and_buffers_to_ignore"
-
-Value = TypeVar("Value")
 
 
 @dataclass(frozen=True)
@@ -119,7 +115,7 @@ def find_untrained(
     return _by_key(found), _by_key(layers)
 
 
-def _by_key(found: list[tuple[str, str, Value]]) -> dict[str, Value]:
+def _by_key[Value](found: list[tuple[str, str, Value]]) -> dict[str, Value]:
     """found: keys, each with a name in the model and a value."""
     counts = Counter(key for key, _, _ in found)  # Layers with a tied weight differ only in their paths.
     keyed = [(key if counts[key] == 1 else f"{key} {name}", value) for key, name, value in found]

@@ -1,7 +1,5 @@
 """Parameters side by side in symmetric memory, of which every rank updates its own chunk."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping, Sequence

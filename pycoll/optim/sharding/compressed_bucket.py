@@ -1,7 +1,5 @@
 """A sharded bucket whose gradients, or whose parameters' changes, travel encoded."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any

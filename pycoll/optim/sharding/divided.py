@@ -1,7 +1,5 @@
 """What ShardedOptimizer divides over ranks: parameters, means of gradients, and state. Anew when ranks are lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The norm of sharded gradients for PYCOLL_INVARIANT=1, whose bits do not depend on where the shards are cut."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

@@ -3,8 +3,6 @@
 The entry has the layout of a DistributedOptimizer's, so that each loads the other's residuals, and the lags beside it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -105,7 +103,11 @@ def _lags_in(part: Entries) -> Mapping[int, Lag]:
         return {}
     lags = part.part("lags")
     for number, lag in lags.state.items():
-        is_pair = isinstance(lag, (tuple, list)) and len(lag) == 2 and all(map(isinstance, lag, (int, torch.Tensor)))
+        is_pair = (
+            isinstance(lag, (tuple, list))
+            and len(lag) == 2
+            and all(map(isinstance, lag, (int, torch.Tensor), strict=True))
+        )
         if not is_pair or lag[1].dim() != 1:
             raise lags.wrong(number, "the first element of a shard, and a flat tensor")
     return lags.state

@@ -1,7 +1,5 @@
 """An optimizer over pieces of parameters: its state of them, cut, saved and loaded."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -139,7 +137,11 @@ def _check_layout(saved: Entries, sharded: bool) -> None:
             raise saved.damaged(f"it has state of parameter {i!r}, but only {count} parameters")
         if not sharded:
             parts.part(i)
-        elif not isinstance(part, (tuple, list)) or len(part) != 3 or not all(map(isinstance, part, (int, int, dict))):
+        elif (
+            not isinstance(part, (tuple, list))
+            or len(part) != 3
+            or not all(map(isinstance, part, (int, int, dict), strict=True))
+        ):
             raise parts.wrong(i, "the first element, the end and the state of a shard")
 
 

@@ -1,7 +1,5 @@
 """Optimizer state of whole parameters and of parts of them, each made from the other."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from typing import Any, Protocol

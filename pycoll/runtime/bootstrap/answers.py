@@ -1,7 +1,5 @@
 """What goes to rank 0 in a round of a rendezvous, and what it answers. See docs/wire.md."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ Unsure ones count only if no sign of a second job appears within a few seconds, 
 by rank in a way that two jobs cannot explain, or if they were launched together. See docs/networks.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Ranks that MPI's launcher has started, before MPI can tell anything: who has come to init(), and a deadline."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os
@@ -11,7 +9,6 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from ... import _core
 from ...base.logger import log
@@ -20,7 +17,6 @@ from ...errors import PeerFailed, Timeout
 from ..control.sockets import bind_local
 from ..environment import launcher
 
-T = TypeVar("T")
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _LOOK = 0.25  # seconds between two looks at who has died
 
@@ -52,7 +48,7 @@ class Arrivals:
             return None
         try:
             return Arrivals(int(rank), int(size), int(here), job)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None  # no such sockets, or out of descriptors: a deadline without names
 
     def _show(self, word: str) -> None:
@@ -91,7 +87,7 @@ class Arrivals:
         return next(filter(None, (word.partition(" without ")[2] for word in self._words())), "")
 
 
-def meet(start: Callable[[], T], timeout: float) -> T:
+def meet[T](start: Callable[[], T], timeout: float) -> T:
     """What `start` returns, which waits for all ranks.
 
     Raises PeerFailed if one of this host dies meanwhile, and Timeout after `timeout` seconds; `start` is then left to

@@ -1,7 +1,5 @@
 """How many threads a rank's codecs use: one for each core that is its own."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction

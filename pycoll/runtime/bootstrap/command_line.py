@@ -1,7 +1,5 @@
 """What a process's command line says of its job, once the numbers that stand for its rank are set aside."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """Makes a communicator out of processes: who is on which node, shared memory among them, MPI or TCP between them."""
 
-from __future__ import annotations
-
 import math
 import os
 import re
@@ -87,7 +85,7 @@ def node_key() -> str:
 def _if_shown(read: Callable[[], object]) -> str:
     try:
         return str(read()).strip()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return "hidden"
 
 
@@ -124,7 +122,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
             warn_of_unnamed([fact["host"] for fact in facts], [fact["site"] for fact in facts])
         if not facts[0]["first_group"]:  # A later group may have only some of the job's hosts.
             warn_of_unmatched(settings.sites, set(map(str, numbers)).union(*(fact["site_entries"] for fact in facts)))
-    peers = list(map(_peer, numbers, facts, processes, sites))
+    peers = list(map(_peer, numbers, facts, processes, sites, strict=True))
     if link and not all(fact["mpi_threads"] for fact in facts):
         link.forbid_threads()
     avoids_mpi = bool(guard) or settings.avoids_mpi

@@ -1,7 +1,5 @@
 """How the ranks of a new group come to one key, if neither the user nor a launcher has given them one."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import socket

@@ -3,8 +3,6 @@
 A rank announces its certificate. Its neighbours verify it by TLS at once, and other ranks when they first connect.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

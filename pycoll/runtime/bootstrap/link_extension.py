@@ -1,7 +1,5 @@
 """How an admission numbers its newcomers in the members' link. See docs/membership-protocol.md."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Lets MPI carry the data of ranks that have found each other without it."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

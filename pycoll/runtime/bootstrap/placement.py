@@ -4,8 +4,6 @@ So all that have come can be told of an error at any time. The first rank of a n
 another node, and a round's answer reaches each node once.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict, deque
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Whether processes of this host were launched as one job, as by `server.py & worker.py & wait`."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress
@@ -28,7 +26,7 @@ def have_one_launcher(pids: set[int]) -> bool:
             ancestor = parents[ancestor]
         # The launcher may have started more processes between the scan and its wait.
         return found == pids and _launched_by(ancestor, pids, _parents()) == pids
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return False
 
 

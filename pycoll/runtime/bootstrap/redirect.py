@@ -1,7 +1,5 @@
 """What a job that is under way tells ranks that come to its rendezvous address."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

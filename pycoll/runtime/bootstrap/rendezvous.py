@@ -1,7 +1,5 @@
 """How ranks that have no communicator yet tell each other a few bytes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

@@ -1,7 +1,5 @@
 """What the ranks of a group know of each other. Groups made from it inherit this instead of exchanging it again."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Memory that the ranks of a node share: one of them creates it, the others open it."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

@@ -12,8 +12,6 @@ More than 16 ranks form a tree. A parent answers its children, and writes their 
 of all under one key, so a rank reads a few keys in a round, however many ranks there are.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time
@@ -24,7 +22,6 @@ from functools import partial
 from typing import Any, NoReturn
 
 from ...base.logger import log
-from ...base.torch_versions import STORE, check_torch
 from ...errors import Error, Timeout, TransportError
 from ..environment.rank_state import State, note
 from .answers import in_order, pack_all, pack_record, unpack_all
@@ -55,8 +52,6 @@ class StoreRendezvous(Rendezvous):
         look: Callable[[], None] | None = None,
         session: str = "",
     ) -> None:
-        if not hasattr(store, "check"):
-            check_torch(STORE)
         self.rank, self.size = rank, size
         self._store, self._timeout, self._round = store, timeout, 0
         self._world_ranks, self._look = world_ranks or range(size), look
@@ -295,7 +290,7 @@ def rendezvous_for(store: Any) -> type[StoreRendezvous]:
         return StoreRendezvous
     try:
         store.check(["check"])
-    except (RuntimeError, AttributeError):  # NotImplementedError is one, and so is a call of a pure virtual function.
+    except RuntimeError, AttributeError:  # NotImplementedError is one, and so is a call of a pure virtual function.
         return BlockingStoreRendezvous
     return StoreRendezvous
 

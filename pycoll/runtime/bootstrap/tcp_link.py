@@ -1,7 +1,5 @@
 """TCP between the processes of a job: the link that all their groups share."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json
@@ -284,7 +282,7 @@ def network_namespace() -> str:
     """
     try:
         facts = [boot_id(), os.readlink("/proc/thread-self/ns/net"), _core.own_hosts("")]  # noqa: PTH115
-    except (OSError, errors.Error):
+    except OSError, errors.Error:
         return ""
     return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
 

@@ -7,8 +7,6 @@ In a job of more than 16 ranks, rank 0 keeps a few. It takes the first round's b
 parent (placement.py), and hangs up when the rank is there. All else goes by that tree (tree.py).
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import queue

@@ -3,8 +3,6 @@
 In a round the bytes of a subtree go up in one message, and those of all ranks come down. An error goes both ways.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 import secrets

@@ -10,8 +10,6 @@ is its length, an HMAC and its payload. That HMAC also covers the session, the d
 It is not encrypted, so it serves within a machine, and for keys that do not encrypt. Others use tls_connection.py.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import socket

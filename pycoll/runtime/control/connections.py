@@ -1,7 +1,5 @@
 """Chooses the kind of a control connection. A key with a guard has none in clear."""
 
-from __future__ import annotations
-
 import socket
 
 from ..security.key import Key

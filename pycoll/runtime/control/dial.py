@@ -1,7 +1,5 @@
 """Calls control ports, several at once, so that one which is down or stopped delays nobody."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random
@@ -109,7 +107,7 @@ def _key_of_callee(connected: socket.socket, inner: str) -> Key | None:
         return None
     try:
         local = call_local(key_socket_of(connected.getpeername()[1], inner), _KEY_SECONDS)
-    except (ConnectionRefusedError, BlockingIOError):
+    except ConnectionRefusedError, BlockingIOError:
         return None
     with local:
         kind, _, secret = local.recv(256).decode().partition(" ")

@@ -1,7 +1,5 @@
 """Dials a server through the proxy that the environment names. TLS runs inside the tunnel, from end to end."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

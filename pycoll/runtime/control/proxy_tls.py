@@ -1,7 +1,5 @@
 """TLS to an https:// proxy. The core's own TLS needs a descriptor, so a thread relays to a socket pair."""
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl
@@ -57,5 +55,5 @@ def _rest(sink: socket.socket, data: bytes) -> bytes:
     """What a send leaves. A sink that has ended drops all, since its last bytes may still be there to read."""
     try:
         return data[sink.send(data) :]
-    except (ConnectionError, ssl.SSLEOFError):
+    except ConnectionError, ssl.SSLEOFError:
         return b""

@@ -1,7 +1,5 @@
 """Reads the URL of a proxy."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, field
@@ -36,7 +34,7 @@ def parse_proxy(url: str) -> ProxyUrl | None:
     try:
         parts = urlsplit(url if re.match(r"\w+:/", url) else f"http://{url}")
         port = DEFAULT_PORTS[parts.scheme] if parts.port is None else parts.port
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     scheme, host = parts.scheme, (parts.hostname or "").replace("%25", "%")
     user, password = (unquote_to_bytes(os.fsencode(each or "")) for each in (parts.username, parts.password))

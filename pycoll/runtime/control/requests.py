@@ -1,7 +1,5 @@
 """Every request that a control port takes. On the wire it is its name, a space and its body. See docs/wire.md."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 MOST_BYTES = 1 << 28  # of any message

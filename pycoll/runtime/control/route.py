@@ -1,7 +1,5 @@
 """The address that this machine has on the way to another."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A control connection whose ends show certificates. This is the one place that asks the guard what a caller may do."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from contextlib import suppress

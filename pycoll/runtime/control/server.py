@@ -4,8 +4,6 @@ Until it has proven itself, a caller has a descriptor, a few seconds, and less t
 TLS what OpenSSL needs for a handshake.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os
@@ -307,7 +305,7 @@ class _Server:
                     finally:
                         if not kept:
                             connected.close()
-        except (BlockingIOError, ConnectionError):  # Nobody else is there, or the caller has gone.
+        except BlockingIOError, ConnectionError:  # Nobody else is there, or the caller has gone.
             return
         except OSError as error:  # No descriptor is left, and the caller stays in the backlog.
             self._note_lack(error)

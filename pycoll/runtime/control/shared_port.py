@@ -4,8 +4,6 @@ Those processes all have the listening socket, so none depends on another. Which
 and passes the descriptor to the Unix socket of the inner listener that the prefix names. No bytes are relayed.
 """
 
-from __future__ import annotations
-
 import errno
 import secrets
 import socket

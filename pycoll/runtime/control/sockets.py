@@ -1,7 +1,5 @@
 """Addresses and sockets of control ports."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -7,8 +7,6 @@
 A message is its length and its payload. If the length's highest bit is set, the payload says why the caller is refused.
 """
 
-from __future__ import annotations
-
 import hashlib
 import socket
 import struct

@@ -1,16 +1,12 @@
 """The core's TLS over a socket, with the socket's own methods and timeout."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ... import _core
-
-T = TypeVar("T")
 
 _PIECE = 256 << 10  # bytes of one call, which holds the GIL
 
@@ -73,7 +69,7 @@ class TlsStream:
         if not waiting.poll(None if seconds is None else min(1e3 * seconds, 2**31 - 1)):
             raise TimeoutError("timed out")
 
-    def _explained(self, call: Callable[..., T], *given: Any) -> T:
+    def _explained[T](self, call: Callable[..., T], *given: Any) -> T:
         try:
             return call(*given)
         except TimeoutError as error:

@@ -1,7 +1,5 @@
 """Asks a proxy for a tunnel, with python-socks or http.client."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import os

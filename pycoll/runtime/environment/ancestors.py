@@ -3,8 +3,6 @@
 Where /proc is hidden, only multiprocessing's own state counts.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

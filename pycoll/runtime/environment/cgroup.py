@@ -1,7 +1,5 @@
 """The CPU and memory limits of this process's cgroup and its ancestors, in cgroup v1 and v2."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections import defaultdict

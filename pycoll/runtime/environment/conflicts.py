@@ -1,7 +1,5 @@
 """Says which ranks were chosen where launchers, or a launcher and torch's default group, disagree."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 

@@ -3,8 +3,6 @@
 docs/launching.md has the forms and the limits.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 import math

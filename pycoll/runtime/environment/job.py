@@ -1,7 +1,5 @@
 """What a launcher says of this process: its rank, how many ranks there are, and where rank 0 waits for the others."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

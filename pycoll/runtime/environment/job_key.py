@@ -1,7 +1,5 @@
 """The job's key as the environment gives it, and whether the job is secure. See docs/security.md."""
 
-from __future__ import annotations
-
 import functools
 import os
 

@@ -1,7 +1,5 @@
 """Finds out how this process was started, and by whose MPI."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

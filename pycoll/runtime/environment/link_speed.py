@@ -1,7 +1,5 @@
 """The rate and the round trip of a job's slowest link, by which it chooses algorithms (docs/algorithms.md)."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A job that leaves a fast network unused, for this reason or another, says why.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from contextlib import suppress

@@ -3,8 +3,6 @@
 These modules are linked to no library, so one installation serves Open MPI, MPICH, or a machine without either.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import os

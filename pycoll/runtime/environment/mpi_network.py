@@ -3,8 +3,6 @@
 MPI has no call for that. What a library does not reveal is left out, never guessed.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -4,8 +4,6 @@ A task can do so only once: a second attempt may hang, under any MPI. Scripts fo
 a fork leaves a file, by which later processes of its task know to do without MPI.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Where an installed NCCL is."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 

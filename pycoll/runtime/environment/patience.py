@@ -1,7 +1,5 @@
 """How long a rank may be unresponsive. docs/failure-detection.md lists and explains the defaults."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .settings import Settings

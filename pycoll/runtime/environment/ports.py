@@ -1,7 +1,5 @@
 """At which ports a process listens, and which address it announces. See docs/networks.md."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Each rank writes down how far it is, in a file of the folder that `pycoll run` has named. Other launchers name none.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress

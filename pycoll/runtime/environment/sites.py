@@ -1,7 +1,5 @@
 """The sites that a user names, by PYCOLL_SITE on each host or by PYCOLL_SITES for all (docs/sums.md)."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections import Counter

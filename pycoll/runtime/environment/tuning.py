@@ -1,7 +1,5 @@
 """The table that `pycoll tune` measured: which algorithm is the fastest from how many bytes on."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

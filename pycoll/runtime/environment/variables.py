@@ -3,8 +3,6 @@
 Each function raises InvalidArgument with the variable's name.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -72,10 +70,10 @@ def checked_seconds(what: str, given: Any) -> float:
     """A number above 0, which may be infinite, or a duration as text; also for the argument in a variable's place."""
     try:
         number = parse_seconds(given) if isinstance(given, str) else float(given)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         try:
             number = float(given)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             wanted = "a number above 0, a duration such as 500ms, 5s or 2min, or inf"
             raise InvalidArgument(f"init: {what}, in seconds, is {given!r}, wanted {wanted}") from None
     return check_number("init", f"{what}, in seconds,", number, above=0)

@@ -1,7 +1,5 @@
 """Keeps newcomers whose meeting has failed from holding up the members again and again."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Copies of arrays that an operation may leave half changed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """What this package needs of a communicator. comm/ has the class, and imports this package."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Protocol
 

@@ -5,8 +5,6 @@ Those who are interrupted in either ask each other whether any of them knows. Th
 all other ranks give up before they wait for survivors: so these need not answer, whatever they have gone on to.
 """
 
-from __future__ import annotations
-
 import time
 import weakref
 from contextlib import suppress

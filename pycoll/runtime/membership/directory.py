@@ -1,8 +1,6 @@
 """What a member knows of the others, so that lost ranks find their way back: their join addresses, and which of the
 job's first ranks they are."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Mapping, Sequence

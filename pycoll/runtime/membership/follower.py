@@ -1,7 +1,5 @@
 """The interface through which a Handover moves objects to new members. See docs/membership-protocol.md."""
 
-from __future__ import annotations
-
 from functools import singledispatch
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 With it that process finds the job while nobody serves the rendezvous address. It holds no key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -62,7 +60,7 @@ def find(job: Job, key: Key, seconds: float) -> Directions | None:
                 directions, failures = Directions.unpack(member.receive(_REACH)), 0
             if directions and directions.are_for(job.rank):
                 return directions
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if (failures := failures + 1) == 2:  # The first time, one member may have ended just then.
                 forget(job)
                 break

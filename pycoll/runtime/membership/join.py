@@ -1,7 +1,5 @@
 """How members and newcomers form a larger group: admit() is the members' side, and join() a newcomer's."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The other side of join_server.py: a process that asks a job under way to let it in."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import socket
@@ -58,7 +56,7 @@ def knock(
     while client.seconds_left > 0:
         try:
             return client.join(learn)
-        except (InvalidArgument, JobEnded):
+        except InvalidArgument, JobEnded:
             raise
         except Denied as denial:
             raise TransportError(f"init: the join was refused at {places}: {denial}") from None

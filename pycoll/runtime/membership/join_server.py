@@ -4,8 +4,6 @@ They knock, and get an Invitation once they reach all members (reachability.py).
 members serve their state, and take their time to fetch it. join_client.py is their side.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 import secrets

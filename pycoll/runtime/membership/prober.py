@@ -1,7 +1,5 @@
 """Finds out, on a thread of its own, which hosts this process can dial: one connection a host, with heartbeats."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import selectors

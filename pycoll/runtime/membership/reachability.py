@@ -4,8 +4,6 @@ Two hosts reach each other if either can dial the other, as for the TCP transpor
 reachability_client.py is a newcomer's side, and reachability_server.py a member's.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A newcomer probes its future peers for as long as it waits, and reports to the member that it waits at."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A member tells its newcomers whom to probe, keeps their reports, and dials newcomers that cannot dial its host."""
 
-from __future__ import annotations
-
 import json
 import math
 import threading

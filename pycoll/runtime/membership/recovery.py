@@ -1,9 +1,7 @@
 """The one loop in which survivors finish work that a loss has interrupted. See docs/membership-protocol.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -11,8 +9,6 @@ from ...base.logger import log
 from ...errors import Error, Timeout
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm
-
-Result = TypeVar("Result")
 
 _ATTEMPTS = 3  # Work that is interrupted this often, although no rank is lost, raises Timeout.
 
@@ -30,7 +26,7 @@ class Recovery:
         self._on_members = on_members
         self._rounds = 0  # How much confirmed work this rank knows to be over.
 
-    def run(
+    def run[Result](
         self,
         work: Callable[[], Result],
         undo: Callable[[Error], object] | None = None,
@@ -106,7 +102,9 @@ class Recovery:
                 self._on_members(comm.members)
 
 
-def repeat(who: str, comm: Communicator, work: Callable[[Any], Result], losses: tuple[type[Error], ...]) -> Result:
+def repeat[Result](
+    who: str, comm: Communicator, work: Callable[[Any], Result], losses: tuple[type[Error], ...]
+) -> Result:
     """Returns ``work(comm)``, and shrinks after each of `losses`. For membership's own work, which confirms itself."""
     attempts = 0
     while True:

@@ -4,8 +4,6 @@ Rank 0 listens there and answers callers; while it is away, another member on th
 started again may get the port first, and then listens there itself, so the members call it.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Who keeps a copy of what a rank alone has, for the case that the rank is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """The survivors of a failure, while they form the next group. See docs/membership-protocol.md."""
 
-from __future__ import annotations
-
 import time
 
 from ... import _core

@@ -3,8 +3,6 @@
 One allreduce of 32 bytes tells whether all is well; only where it is not do texts travel.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Sequence

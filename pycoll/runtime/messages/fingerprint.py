@@ -1,7 +1,5 @@
 """What something is made of, as a short text that ranks can compare."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

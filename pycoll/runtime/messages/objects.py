@@ -1,7 +1,5 @@
 """Collectives of Python objects: sizes first, then the objects as messages of bytes (pickling.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Python objects as one array of bytes: pickled, but for the memory of arrays and tensors in them, copied as it is."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import sys

@@ -4,8 +4,6 @@ The core watches who may send: a wait ends with PeerFailed when that rank dies, 
 no last words. Only between nodes must ranks that take long show that they live.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 torch restores the sender's device index, which would create a context on another rank's GPU.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import pickle

@@ -1,11 +1,8 @@
 """Ranks that each do work of their own for as long as it takes: a watchdog notices when one of them fails."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 
@@ -13,8 +10,6 @@ from ...base.threads import start_thread
 from ...errors import Error
 from .agreement import describe
 from .communicator import Communicator
-
-T = TypeVar("T")
 
 _PERIOD = 0.05  # seconds between two looks at the others
 
@@ -47,7 +42,7 @@ class Watchdog:
         if self.error:
             raise self.error
 
-    def run(
+    def run[T](
         self,
         what: str,
         work: Callable[[], T],

@@ -1,7 +1,5 @@
 """Where a job's time went, in five lines."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any

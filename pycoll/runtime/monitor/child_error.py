@@ -1,7 +1,5 @@
 """The exception that ends a child of multiprocessing, which keeps it from sys.excepthook and sys.last_value."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,8 +17,8 @@ def call_at_childs_end(function: Callable[[], None], priority: int) -> None:
 
 
 def childs_error() -> Exception | None:
-    """For those functions. Older Pythons call them while the exception is being handled, and newer ones after that."""
-    return _being_handled() or _seen
+    """For those functions. They run after the exception has been handled."""
+    return _seen
 
 
 def _being_handled() -> Exception | None:
@@ -32,9 +30,9 @@ def _being_handled() -> Exception | None:
 
 def _watch() -> None:
     """Follows only the lines of the function that handles the exception, so the program runs at its usual speed."""
-    monitoring = getattr(sys, "monitoring", None)
+    monitoring = sys.monitoring
     handler = getattr(sys.modules["multiprocessing.process"].BaseProcess, "_bootstrap", None)
-    if monitoring is None or handler is None or "pycoll" in map(monitoring.get_tool, _TOOLS):
+    if handler is None or "pycoll" in map(monitoring.get_tool, _TOOLS):
         return
     for tool in _TOOLS:
         with suppress(ValueError):  # Another tool has this id.

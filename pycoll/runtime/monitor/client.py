@@ -1,7 +1,5 @@
 """Asks the monitors of many ranks at once, on one thread: a rank that is stopped or cut off holds up no other."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

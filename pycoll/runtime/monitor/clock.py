@@ -4,8 +4,6 @@ An answer that was read off the other clock between `sent` and `back` bounds the
 two ways take (Cristian's method). Of many exchanges the tightest bounds are kept: those of the quickest ways.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Sequence

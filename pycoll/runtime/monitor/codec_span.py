@@ -1,19 +1,16 @@
 """Times what Python does for a codec outside the core's operations, such as PowerSGD's products."""
 
-from __future__ import annotations
-
 import functools
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from . import clock
 from .events import Span
 from .group import traced_groups
 from .journal import journal
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 Phase = Literal["encode", "decode"]
 _open = threading.local()
 
@@ -44,7 +41,7 @@ class CodecSpan:
             journal().add_span(Span(self._phase, self._codec, group, thread, self._begin, clock.now(), processor))
 
 
-def in_codec_span(phase: Phase) -> Callable[[Function], Function]:
+def in_codec_span[Function: Callable[..., Any]](phase: Phase) -> Callable[[Function], Function]:
     """A decorator: each call is a CodecSpan."""
 
     def decorate(function: Function) -> Function:

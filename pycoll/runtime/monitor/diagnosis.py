@@ -1,7 +1,5 @@
 """From the reports of ranks to one verdict. No rule needs aligned clocks: ranks compare durations and counts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from .failures import failure_of

@@ -8,8 +8,6 @@ A rank that was stopped or cut off cannot know whether another one has collected
 files decide: none is replaced by one of the same job that has fewer ranks.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

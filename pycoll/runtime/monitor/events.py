@@ -1,7 +1,5 @@
 """The records of csrc/trace/ as NumPy has them. Times are nanoseconds of clock.now(); ranks are numbers in the job."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

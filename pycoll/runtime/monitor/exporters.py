@@ -1,7 +1,5 @@
 """Where metrics go: Prometheus, OpenTelemetry, TensorBoard. Names and labels follow NCCL's Inspector."""
 
-from __future__ import annotations
-
 import importlib
 import socket
 from collections import defaultdict

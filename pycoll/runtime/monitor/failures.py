@@ -1,7 +1,5 @@
 """Verdicts on what was raised: ranks that disagreed, died, or ended with an exception. Timeouts are stalls.py's."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ The pickle has what torch's fr_trace reads, and under "pycoll" the rank's whole 
 version of that part, and from version 2 on a checksum.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import pickletools

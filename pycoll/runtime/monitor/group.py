@@ -1,7 +1,5 @@
 """The trace of one communicator, and what its events leave unsaid: who the members are."""
 
-from __future__ import annotations
-
 import struct
 import weakref
 from collections import Counter

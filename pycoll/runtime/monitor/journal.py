@@ -1,7 +1,5 @@
 """All that one rank knows of its own past: the traces of its communicators, its steps, the program's values."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket
@@ -200,7 +198,7 @@ def record(**values: Any) -> None:
     for name, value in values.items():
         try:
             journal().values[name] = float(value.item() if hasattr(value, "item") else value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise InvalidArgument(f"record: rank {journal().rank} got {name}={value!r}, wanted one number") from None
 
 

@@ -1,7 +1,5 @@
 """A rank's numbers, from the totals of its events. docs/metrics.md says what each means."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

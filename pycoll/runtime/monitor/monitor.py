@@ -4,8 +4,6 @@ On its machine it has an abstract Unix socket, for processes of the same user an
 machines it has a TCP port too, for who knows its key.
 """
 
-from __future__ import annotations
-
 import queue
 import re
 import secrets

@@ -3,8 +3,6 @@
 None of this may fail a job: where the system gives no socket, thread or file, less is seen.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -3,8 +3,6 @@
 Flight records of version 1 have no checksum, so only impossible values show that they are damaged.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

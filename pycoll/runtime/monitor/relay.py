@@ -3,8 +3,6 @@
 The tree is made anew for each question, of ranks that have just answered, so a rank that is stopped hides no other.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """What a rank says of itself at one moment: to `pycoll top`, in a flight record, for a timeline."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -111,6 +109,7 @@ class Report:
                     at += group[name].nbytes
             if at != len(packed):
                 raise ValueError(f"a report of {len(packed)} bytes whose events end at {at}")
-            return Report(**fields | {"groups": [GroupReport(**group) for group in fields["groups"]]})
+            fields["groups"] = [GroupReport(**group) for group in fields["groups"]]
+            return Report(**fields)
         except (AttributeError, KeyError, OverflowError, TypeError) as error:
             raise ValueError(f"a report with other fields than a rank writes ({error})") from None

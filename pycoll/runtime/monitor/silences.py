@@ -1,7 +1,5 @@
 """Ranks on other machines that give no sign of life: what a rank logs of them, and the verdict of all who miss them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each rule says how much time its suspect has cost beyond what the median rank or
 worst operation is left out of a cost unless it is long, since any rank loses its core now and then.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator, Sequence
 

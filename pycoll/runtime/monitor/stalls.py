@@ -1,7 +1,5 @@
 """Verdicts on ranks that wait and wait: follows who waits for whom, over all communicators, to who waits for nobody."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A rank is a process. Its rows: steps, compute, torch's threads, Python's work fo
 communicator communication and codec. Operations that overlap take further rows.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import zlib

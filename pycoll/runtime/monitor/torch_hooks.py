@@ -1,7 +1,5 @@
 """What is learned from torch, if the program uses it: when steps end, and what its profiler has seen."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Numbers as sentences and tables have them."""
 
-from __future__ import annotations
-
 
 def duration(nanoseconds: float) -> str:
     """ "1.52 s", "31.4 ms", "12 µs"."""

@@ -1,7 +1,5 @@
 """Who is late or wrong, and in what."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Times the link between two ranks, for init(), SlownessWatch, `pycoll check` and the doctor."""
 
-from __future__ import annotations
-
 import math
 import os
 import statistics
@@ -85,7 +83,7 @@ class _End:
     def follow(self) -> None:
         asked = np.zeros(2, np.int64)
         while self.comm.recv(asked, self.peer)[0] != _END:
-            what, x = asked[0], self._bytes(asked[1])
+            what, x = asked[0], self._bytes(int(asked[1]))
             if what == _TAKE:
                 self.comm.recv(x, self.peer)
             self.comm.send(x if what == _GIVE else x[:1], self.peer)

@@ -5,8 +5,6 @@ the long links. Noise makes a pair look far or slow. One good measurement theref
 several bad ones to keep them apart.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

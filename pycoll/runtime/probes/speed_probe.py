@@ -1,7 +1,5 @@
 """Finds the speed of a new group's link: from the search for sites, or else by timing one pair of hosts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A schedule for timing links, in which no rank is in two transfers at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 Pair = tuple[int, int]  # the lower rank first

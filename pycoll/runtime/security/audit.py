@@ -1,7 +1,5 @@
 """Writes the audit log. The processes of a machine share one file, and each appends events with a signed checkpoint."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json
@@ -141,7 +139,7 @@ class AuditLog:
         while True:
             try:
                 return fcntl.lockf(self._fd, kind | fcntl.LOCK_NB, 1, byte)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 if time.monotonic() >= until:
                     raise BlockingIOError(errno.EAGAIN, "another process keeps it locked") from None
                 time.sleep(0.001)

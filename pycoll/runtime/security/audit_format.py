@@ -1,7 +1,5 @@
 """The lines of an audit log, and its head file. docs/audit.md has the format."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -48,7 +46,7 @@ def is_signed(public_key: Any, context: bytes, signed_body: bytes) -> bool:
     body, _, signature = signed_body.rpartition(SIGNATURE_FIELD)
     try:
         public_key.verify(base64.b64decode(signature[:-1], validate=True), context + body, *_scheme_of(public_key))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

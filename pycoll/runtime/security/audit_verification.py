@@ -1,7 +1,5 @@
 """Finds out whether an audit log is as its writers have left it, and if not, where it differs."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

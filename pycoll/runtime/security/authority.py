@@ -1,13 +1,11 @@
 """A certificate authority: it signs certificates that name a party and a role, and lists those that are revoked."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from cryptography import x509
@@ -24,7 +22,7 @@ from .revocations import is_removal
 #: In every certificate in place of a host's name, for clients that insist on one.
 SERVER_NAME = "pycoll"
 _SALT = b"pycoll authority"
-_EVER = datetime(2000, 1, 1, tzinfo=timezone.utc), datetime(9999, 12, 31, tzinfo=timezone.utc)
+_EVER = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
 _SKEW = timedelta(days=1)  # by which another machine's clock may be behind
 _SECOND = timedelta(seconds=1)
 _USAGES = (

@@ -1,7 +1,5 @@
 """An authority that is kept in a folder, with its key, its revocation list and every certificate that it has signed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any

@@ -1,16 +1,14 @@
 """Certificates and keys as files, and the identity that a certificate gives."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -20,8 +18,6 @@ from cryptography.x509.oid import NameOID, PublicKeyAlgorithmOID
 from ...base.files import read_text, replacing, trimmed
 from ...errors import InvalidArgument
 from . import der
-
-T = TypeVar("T")
 
 ROLES = ("member", "client", "observer", "admin")
 DER, PEM = serialization.Encoding.DER, serialization.Encoding.PEM
@@ -89,7 +85,7 @@ def extension(signed: Any, kind: type) -> Any:
 
 
 def now() -> datetime:
-    return datetime.now(timezone.utc)
+    return datetime.now(UTC)
 
 
 def moment(when: datetime) -> str:
@@ -175,7 +171,7 @@ def _revocations(pem: bytes) -> Any:
     return revocations
 
 
-def _read(operation: str, path: Path, label: str, parse: Callable[[bytes], T], wanted: str) -> list[T]:
+def _read[T](operation: str, path: Path, label: str, parse: Callable[[bytes], T], wanted: str) -> list[T]:
     """Every PEM block whose label ends so. A damaged one is an error, since it may be the one that revokes."""
     text, found = read_text(operation, path), []
     # An end without a beginning matches too, and fails to parse.

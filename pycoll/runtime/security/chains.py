@@ -1,7 +1,5 @@
 """Has OpenSSL verify a certificate chain outside a handshake, by the same rules as within one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 

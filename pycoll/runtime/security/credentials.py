@@ -1,7 +1,5 @@
 """What a process proves itself with, and whom it believes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The keys that `encrypt=` takes, and the random data keys that they wrap. See docs/encrypted-files.md."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The little of ASN.1's DER that `cryptography` does not expose."""
 
-from __future__ import annotations
-
 SEQUENCE = 0x30
 _LONG = 0x80  # In the first byte of a length, this bit says that the others count the length's bytes.
 

@@ -1,7 +1,5 @@
 """Files that carry their own wrapped data key: a header, then an encrypted stream. See docs/encrypted-files.md."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The library decrypts a message only from its start, so each MiB is a message of 
 number and the stream's name. The last segment is shorter than the others, and may be empty: so a cut is found.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from typing import IO, Any

@@ -1,7 +1,5 @@
 """The secrets that pycoll generates. A prefix tells them from those that a person may have chosen."""
 
-from __future__ import annotations
-
 import re
 import secrets
 

@@ -1,7 +1,5 @@
 """Decides who may do what in a secure process, and keeps that current while files and verdicts change."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Loads the OpenSSL that the core uses."""
 
-from __future__ import annotations
-
 import _ssl
 
 from ... import _core

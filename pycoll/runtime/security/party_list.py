@@ -1,7 +1,5 @@
 """Reads a typed list of parties: names between commas, spaces or line ends, and comments after #."""
 
-from __future__ import annotations
-
 import re
 
 from ...base.logger import log

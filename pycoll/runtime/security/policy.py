@@ -1,7 +1,5 @@
 """Which roles and parties may do what."""
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

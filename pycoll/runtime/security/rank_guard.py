@@ -1,7 +1,5 @@
 """The guard of a rank: one for a process, with an audit log and a thread that follows its files."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -1,7 +1,5 @@
 """Gossip of renewed certificates. Without it, revoking a rank's old one would expel it where it is not connected."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Revocation lists that come while a process runs. Each takes effect and is passed on, or the log says why not."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

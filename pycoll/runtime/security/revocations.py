@@ -5,8 +5,6 @@ belongs to the key that has signed it, and the latest date wins. Where OpenSSL p
 or by the clock, all of them count here, so that a revocation is never lost.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from datetime import datetime

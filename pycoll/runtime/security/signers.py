@@ -1,7 +1,5 @@
 """Finds the CA that has signed a certificate or a revocation list. A name is not enough: a CA may have two keys."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -83,6 +81,6 @@ def _has_signed(key: Any, signed: Any) -> bool:
         key.verify(signed.signature, content, *scheme)
     except UnsupportedAlgorithm:  # OpenSSL may know it, and checks the signature in each handshake.
         return True
-    except (InvalidSignature, TypeError, ValueError):
+    except InvalidSignature, TypeError, ValueError:
         return False
     return True

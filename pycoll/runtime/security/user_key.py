@@ -1,7 +1,5 @@
 """The key that a user's jobs have where no launcher and no variable gives them one: a file, made on first use."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ A patch checks what it finds. If torch differs, it leaves torch as it is, and ra
 without it, or else warns. probes.py tests each one for `pycoll doctor`. Importing this package does not import torch.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 

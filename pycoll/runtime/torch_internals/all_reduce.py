@@ -4,8 +4,6 @@ torch wraps that function to log exceptions. The fast path takes the wrapped fun
 so dist.all_reduce stays the object that programs have imported and that torch.compile knows.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Recognizes the calls that torch's get_state_dict() and set_state_dict() make to an optimizer."""
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 from typing import Any

@@ -4,8 +4,6 @@ Its planners keep one rank's copy of each plain tensor, and load only the keys t
 dict is saved as one object under its rank's number, and is given the keys that the checkpoint has before it is loaded.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect

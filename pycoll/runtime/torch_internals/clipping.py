@@ -4,8 +4,6 @@ Programs import these functions by name, so the patch replaces the body inside t
 module's attribute.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -27,9 +25,8 @@ def watch_clipping(prepare: Prepare) -> None:
 
 
 def watch_clipping_by_norm(prepare: Prepare) -> None:
-    """From now on `prepare` precedes a program's own call of clip_grads_with_norm_, which older torch lacks."""
-    if hasattr(torch.nn.utils, "clip_grads_with_norm_"):
-        _watch("clip_grads_with_norm_", prepare)
+    """From now on `prepare` precedes a program's own call of clip_grads_with_norm_."""
+    _watch("clip_grads_with_norm_", prepare)
 
 
 def _watch(name: str, prepare: Prepare) -> None:

@@ -1,7 +1,5 @@
 """PYCOLL_CODEC in a script that knows nothing of pycoll: what its user is told of it."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

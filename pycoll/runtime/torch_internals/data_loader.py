@@ -1,7 +1,5 @@
 """Finds the DataLoader that iterates over a sampler. Does not import torch."""
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 from typing import Any

@@ -4,8 +4,6 @@ torch keeps no list of them. A search of the heap would miss those that gc.freez
 constructor would miss copies and those that were built before pycoll was imported.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable
@@ -35,7 +33,7 @@ def _patch() -> None:
     if plain is None:
         _warn()
         return
-    is_compiling = getattr(torch.compiler, "is_dynamo_compiling", bool)
+    is_compiling = torch.compiler.is_dynamo_compiling
 
     @functools.wraps(plain)
     def pre_forward(self: Any, /, *inputs: Any, **named: Any) -> Any:

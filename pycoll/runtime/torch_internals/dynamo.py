@@ -3,19 +3,14 @@
 torch.compiler.disable does the same, but it takes seconds to import, and its wrapper costs as much as a short call.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from . import warn_unsupported
-
-Function = TypeVar("Function", bound=Callable[..., Any])
-Class = TypeVar("Class", bound=type)
 
 
 @functools.cache
@@ -25,12 +20,12 @@ def frame_skipper(callees: str = "SKIP") -> Callable[[Any], object] | None:
         frames = torch._C._dynamo.eval_frame
         skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, getattr(frames._FrameAction, callees))
         set_strategy = frames.set_code_exec_strategy
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return None
     return lambda code: set_strategy(code, skip)
 
 
-def not_compiled(function: Function) -> Function:
+def not_compiled[Function: Callable[..., Any]](function: Function) -> Function:
     """Neither the function nor what it calls starts a compilation. Dynamo may still inline it into its caller."""
     if skip := frame_skipper():
         skip(function.__code__)
@@ -39,13 +34,13 @@ def not_compiled(function: Function) -> Function:
     return function
 
 
-def not_traced(function: Function) -> Function:
+def not_traced[Function: Callable[..., Any]](function: Function) -> Function:
     """As not_compiled, and a call of the function is a graph break, as that of a method in C++ is."""
     vars(function)["_torchdynamo_disable"] = True
     return not_compiled(function)
 
 
-def compiles_callees(function: Function) -> Function:
+def compiles_callees[Function: Callable[..., Any]](function: Function) -> Function:
     """As not_traced, but torch.compile still compiles what the function calls, unless that is marked too."""
     vars(function)["_torchdynamo_disable"] = True
     if skip := frame_skipper("DEFAULT"):
@@ -53,7 +48,7 @@ def compiles_callees(function: Function) -> Function:
     return function
 
 
-def on_methods(mark: Callable[[Any], object]) -> Callable[[Class], Class]:
+def on_methods[Class: type](mark: Callable[[Any], object]) -> Callable[[Class], Class]:
     """A class decorator that applies one of the two above to the class's own methods and properties."""
 
     def decorate(kind: Class) -> Class:

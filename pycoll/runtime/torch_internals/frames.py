@@ -1,7 +1,5 @@
 """What torch does not tell a backend, read from its stack frames."""
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 

@@ -1,7 +1,5 @@
 """What FSDP2 does not tell its custom collectives or an optimizer."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 
@@ -55,7 +53,7 @@ def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
         modules = [module for module in known if hasattr(type(module), "_get_fsdp_state")]
         groups = {group: module for module in modules for group in param_groups_of(module._get_fsdp_state())}
         return [(module, p.sharded_param, p._orig_size) for group, module in groups.items() for p in group.fsdp_params]
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         warn_unsupported(
             "detect fully_shard", "optimizers will neither warn if it replaces their parameters, nor reshard modules"
         )

@@ -1,7 +1,5 @@
 """PYCOLL_CODEC: finds the models of FSDP2 without importing it, which would add seconds to `import torch`."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import weakref

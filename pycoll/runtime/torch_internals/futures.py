@@ -3,8 +3,6 @@
 Failing such futures at the fork would run their callbacks a second time, in each worker of a DataLoader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What group._get_backend() returns. torch and frameworks look for a timeout only in NCCL's and Gloo's classes."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -4,8 +4,6 @@ scale() marks the backward passes of its results, unscale_() runs a hook, step()
 ends an iteration. Their results do not change.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 import weakref
@@ -52,13 +50,9 @@ def scale_on_gpu(scaler: Any) -> torch.Tensor | None:
     return scale if isinstance(scale, torch.Tensor) and scale.is_cuda else None
 
 
-def _scaler_class() -> Any:
-    return getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # It moved in torch 2.3.
-
-
 def watch_unscaling(prepare: Callable[[list[torch.Tensor]], None]) -> None:
     """From now on `prepare` is called with the parameters whose gradients unscale_() or step() is about to check."""
-    kind = _scaler_class()
+    kind = torch.amp.GradScaler
     plain = getattr(kind, "unscale_", None)
     if plain is None:
         raise unsupported("patch GradScaler.unscale_", "ranks would skip different steps")
@@ -75,7 +69,7 @@ def watch_unscaling(prepare: Callable[[list[torch.Tensor]], None]) -> None:
 @once
 def watch_scalers() -> None:
     """Patches scale(), step() and update()."""
-    kind, engine = _scaler_class(), torch.autograd.Variable._execution_engine
+    kind, engine = torch.amp.GradScaler, torch.autograd.Variable._execution_engine
     has_methods = all(hasattr(kind, name) for name in ("scale", "step", "update"))
     if not (has_methods and hasattr(engine, "queue_callback") and hasattr(torch._C, "_current_graph_task_id")):
         raise unsupported("patch GradScaler", "residuals would miss changes of the loss scale")

@@ -1,7 +1,5 @@
 """Searches the heap for modules and optimizers, of which torch keeps no list."""
 
-from __future__ import annotations
-
 import gc
 import threading
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ hang or raise. torch does not tell who holds an object, so its reference count i
 on the layout of pybind11's and c10's objects, and is done only in the releases of torch that were tested.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import functools
@@ -24,7 +22,7 @@ from ...base.threads import start_thread
 from ...errors import TransportError
 from .dynamo import not_compiled
 
-_TESTED = ("2.8.0", "2.13.0")  # Try a further release with tests/torch_backend/test_group_life.py.
+_TESTED = ("2.13.0", "2.16.0")  # Try a further release with tests/torch_backend/test_group_life.py.
 _PAUSE = 0.02  # seconds between two looks at what is kept
 _LAST_SECONDS = 10.0  # that the exit waits for something to be freed
 

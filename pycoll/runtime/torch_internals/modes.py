@@ -1,7 +1,5 @@
 """Whether a call has to pass through torch's dispatcher, and how the backend's own tensor operations stay unseen."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Scripts copy, pickle and export a model between steps. With a hook of register_f
 torch.jit.script would fail. torch calls the items() of a module's hooks, whereas TorchScript compiles their values().
 """
 
-from __future__ import annotations
-
 import functools
 from collections import OrderedDict
 from collections.abc import Callable

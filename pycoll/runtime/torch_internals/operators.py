@@ -4,8 +4,6 @@ torch's own kernels want a backend in C++. Ours run just before them, and pass o
 groups a call of Python, so the kernels are registered only when one of our groups first enters the dispatcher.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import threading
@@ -169,7 +167,7 @@ def _is_recording_graph() -> bool:
 def _unbox(boxed: Any) -> dist.ReduceOp:
     with suppress(KeyError):
         return _unboxed_ops[hash(boxed)]
-    kind = dist.ReduceOp.RedOpType(boxed.op()) if hasattr(boxed, "op") else None  # torch 2.8 does not tell.
+    kind = dist.ReduceOp.RedOpType(boxed.op()) if hasattr(boxed, "op") else None  # Older releases do not tell.
     if kind is None or kind == dist.ReduceOp.PREMUL_SUM:
         what = "the operator or factor of this ReduceOp" if kind is None else "the factor of this PREMUL_SUM"
         raise Error(f"torch.ops.c10d: {what} is unknown; call torch.distributed's function")

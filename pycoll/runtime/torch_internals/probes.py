@@ -5,8 +5,6 @@ Dynamo, FSDP2 and ShardedTensor take seconds to import, so their probes read byt
 imports the module that it tests, since that import may be what fails.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterator

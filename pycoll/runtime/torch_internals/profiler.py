@@ -1,7 +1,5 @@
 """A hook on the end of every profile. torch has none for a profile that other code has started."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ new_group() cannot: it takes its name from a count of the script's calls, or of 
 may differ in both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """A hook of Module.zero_grad(), which leaves no trace on a parameter without a gradient."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

@@ -2,8 +2,6 @@
 once, and DDP waits for all of them at the end of that pass.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

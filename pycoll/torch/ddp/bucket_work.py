@@ -1,7 +1,5 @@
 """What compress_hook gives DDP for a bucket that is under way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

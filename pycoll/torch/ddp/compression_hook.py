@@ -222,7 +222,7 @@ class HookState(ModelFeedback):
         layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
         self._layout.load(layout if reducer.compression else {}, saved[0]["passes"])
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "HookState":
+    def __deepcopy__(self, memo: dict[int, Any]) -> HookState:
         """Itself: the copy of a model (AveragedModel makes one) does not train by it."""
         return self
 

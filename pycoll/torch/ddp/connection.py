@@ -1,7 +1,5 @@
 """Connects the ranks of the DDP hook: by a communicator of pycoll's own, or by the process group itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """What PYCOLL_CODEC gives to a DistributedDataParallel: its hook, buckets and broadcasts."""
 
-from __future__ import annotations
-
 import functools
 import math
 import time
@@ -13,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ...base.torch_versions import release_of
+from ...base.versions import release_of
 from ...codec import parse
 from ...errors import InvalidArgument
 from ...runtime.environment.link_speed import LinkSpeed

@@ -1,7 +1,5 @@
 """The DDP hook's buckets where the process group itself, such as NCCL's, carries the payloads."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import torch

@@ -1,7 +1,5 @@
 """The average that DDP takes by itself. Once it has a hook, it leaves the division to that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

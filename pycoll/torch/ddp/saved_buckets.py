@@ -1,8 +1,6 @@
 """DDP rebuilds its buckets after its first pass, or its second with a static graph. What a codec sends depends on the
 buckets, so a resumed run cuts these passes as the saved run would have cut its next ones."""
 
-from __future__ import annotations
-
 import weakref
 import zlib
 from collections.abc import Callable, Sequence

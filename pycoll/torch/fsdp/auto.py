@@ -1,7 +1,5 @@
 """Shows FSDP2's reductions to codec="auto"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

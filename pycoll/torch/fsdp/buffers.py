@@ -1,7 +1,5 @@
 """FSDP2's flat buffers, which have a row for each rank: what of them is encoded, and their memory."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Container, Sequence
 from dataclasses import dataclass

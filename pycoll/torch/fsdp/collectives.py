@@ -1,7 +1,5 @@
 """The all-gather and the reduce-scatter of one of FSDP2's parameter groups, as torch's AllGather and ReduceScatter."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container, Sequence
 from contextlib import nullcontext

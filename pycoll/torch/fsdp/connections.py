@@ -1,7 +1,5 @@
 """The communicators over FSDP2's process groups, and the choices of "auto" on them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What PYCOLL_CODEC gives to a model of FSDP2: compressed gradients between hosts, and nothing else."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Iterable, MutableMapping
@@ -26,7 +24,7 @@ from .connections import Connections
 from .state import FSDPState, groups_of, process_groups_of
 
 Shared = MutableMapping[Any, Connections]  # These are the connections of the script's models, by their meshes.
-_Default: Any = getattr(_fsdp_collectives, "DefaultReduceScatter", object)  # It is new in torch 2.9.
+_Default: Any = _fsdp_collectives.DefaultReduceScatter
 _REPLACED = "stays as it is, since the script has replaced its collectives"
 
 

@@ -1,7 +1,5 @@
 """HSDP's all-reduce of a parameter group's gradient shards between replicas, with a codec."""
 
-from __future__ import annotations
-
 import copy
 from contextlib import nullcontext
 from typing import Any

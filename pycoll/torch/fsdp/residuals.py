@@ -1,7 +1,5 @@
 """Error feedback for one of FSDP2's parameter groups, whose buffer has only the parameters that got a gradient."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the saved residuals that are of this rank's model and shards, on the same mesh or on another."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

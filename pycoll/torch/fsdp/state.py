@@ -4,8 +4,6 @@ fully_shard(model)
 state = pycoll.torch.compress_fsdp(model)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -230,8 +228,6 @@ def groups_of(model: Any) -> list[tuple[Any, Any]]:
     for module in modules:
         if not hasattr(module, "_get_fsdp_state"):
             continue
-        if not hasattr(module, "set_custom_all_gather"):
-            raise Error(f"{_WHO} needs a torch whose FSDP2 has set_custom_all_gather, got {torch.__version__}")
         found.update(dict.fromkeys(param_groups_of(module._get_fsdp_state()), module))  # Modules may share one.
     if not found:
         rank = dist.get_rank() if dist.is_initialized() else 0

@@ -5,8 +5,6 @@ the GPU has caught up. The host runs far ahead of that, so temporary buffers wou
 These are reused at once instead. That is safe on one stream, which waits for each exchange.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 

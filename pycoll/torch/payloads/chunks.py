@@ -1,7 +1,5 @@
 """Which rank owns which chunk of a bucket, and which rank of each host speaks for that host about it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate

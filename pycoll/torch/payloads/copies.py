@@ -10,8 +10,6 @@ Independent models that start from one seed on the same data look like copies to
 layers that have matched are compared again, at growing intervals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

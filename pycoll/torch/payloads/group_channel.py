@@ -3,8 +3,6 @@
 Payloads are made, and read, where the gradients are: on a GPU nothing but payloads leaves it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Whether all ranks of a model can encode on their GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What the ranks of a process group find out together, by that group's own collectives."""
 
-from __future__ import annotations
-
 import hashlib
 import weakref
 from collections.abc import Iterable, Sequence

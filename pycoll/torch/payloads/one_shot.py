@@ -1,7 +1,5 @@
 """The compressed all-reduce of one slice between two ranks, which exchange their whole payloads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

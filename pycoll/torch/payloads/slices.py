@@ -1,11 +1,9 @@
 """A quantizer's mean by a process group's own collectives, in slices that bound the memory of its payloads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import accumulate, pairwise, starmap
 from typing import Any
 
 import torch
@@ -52,7 +50,7 @@ class Slices:
         #: The elements of each slice that this rank encodes.
         self.spans = [slice(part.start + own.span.start, part.start + own.span.stop) for part, own in self._slices]
         ends = list(accumulate((span.stop - span.start for span in self.spans), initial=0))
-        self._packed = list(map(slice, ends, ends[1:]))  # This is where they lie in a residual that has no others.
+        self._packed = list(starmap(slice, pairwise(ends)))  # This is where they lie in a residual that has no others.
 
     def average(
         self, codec: Codec, whole: torch.Tensor, residual: torch.Tensor | None, step: int, rule: tuple[float, float]

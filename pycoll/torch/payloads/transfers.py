@@ -4,8 +4,6 @@ NCCL runs them on the stream of the group's other calls, and a wait makes only t
 calls may run at once, which is safe as long as all ranks start them in one order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The compressed all-reduce of one slice of a bucket, by a process group's own collectives."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from functools import cached_property
 from itertools import accumulate

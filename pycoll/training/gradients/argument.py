@@ -1,7 +1,5 @@
 """What the argument `codec` means to each front end. All functions raise InvalidArgument for what it cannot use."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from ...codec import Codec

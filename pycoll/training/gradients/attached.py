@@ -1,7 +1,5 @@
 """Error feedback that belongs to a model rather than to its optimizer: of compress_fsdp, and of the DDP hook."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 from itertools import chain

@@ -3,8 +3,6 @@
 Small ones start to travel early in the backward pass, and little is left to send after it.
 """
 
-from __future__ import annotations
-
 from ...runtime.environment.link_speed import LinkSpeed
 
 MIB = 1 << 20

@@ -4,8 +4,6 @@ A hook cannot see that the script skips, clips or discards a gradient. So a quan
 is much longer than the new gradient, which can only be the error of a far larger one.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from ...codec import Codec, Elias

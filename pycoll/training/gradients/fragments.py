@@ -1,7 +1,5 @@
 """What error reset sends in a step, for torch and for Keras."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Where each parameter's gradient or residual lies in the array that a collective takes."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Protocol

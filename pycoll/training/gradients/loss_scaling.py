@@ -1,7 +1,5 @@
 """Error feedback under torch.amp.GradScaler, whose gradients change their unit and whose steps may be skipped."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable, Sequence
 from typing import Any

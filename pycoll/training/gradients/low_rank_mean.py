@@ -1,7 +1,5 @@
 """Means of gradients by PowerSGD with a budget of bits, whose two all-reduces overlap the backward pass."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any

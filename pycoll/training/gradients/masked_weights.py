@@ -1,7 +1,5 @@
 """Lets ranks agree on the zeros that none of them changes, so that masked weights stay zero. It needs no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

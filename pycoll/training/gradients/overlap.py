@@ -6,8 +6,6 @@ long factors of a low-rank codec, which each rank then starts whenever it has th
 the communicator, since each call names its step and its feedback.
 """
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

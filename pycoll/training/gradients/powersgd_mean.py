@@ -1,7 +1,5 @@
 """Means of gradients by PowerSGD with a fixed rank, whose factors travel in float32."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

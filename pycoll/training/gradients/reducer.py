@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ...codec import Codec
 from ...comm import Communicator
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from .rotated_mean import RotatedMean
 
 VERSION = 3  # It is that of the entry "feedback" in a state dict.
-Mean = TypeVar("Mean", "LowRankMean", "RotatedMean")
 
 
 class Reducer:
@@ -134,7 +133,7 @@ class Reducer:
     def _rotates(self, codec: Codec) -> bool:
         return codec.wants_rotation and not self._is_numpy
 
-    def _mean(self, kind: type[Mean], view: View) -> Mean:
+    def _mean[Mean: (LowRankMean, RotatedMean)](self, kind: type[Mean], view: View) -> Mean:
         if view not in self._means:
             self._means[view] = kind(view.layout)
         mean: Mean = self._means[view]

@@ -1,7 +1,5 @@
 """Means of gradients that are rotated before they are encoded. The ranks learn the rotations from those means."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ The other elements are then small, so the same bits buy a finer step. Every rank
 processor, since nothing but the compiled kernels adds or multiplies. docs/codec-internals.md has the method.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Checkpoints of error feedback: saving, checking, and loading on the same or on other ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 

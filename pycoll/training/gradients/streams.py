@@ -1,7 +1,5 @@
 """Keeps a bucket's work on one CUDA stream."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Warnings about a codec that does not suit the model."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Checkpoints of several ranks: one that has all their states, checks of what is loaded, and warnings of losses."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Spares a slow link the tensors of a broadcast that all ranks have already, such as a pretrained model."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

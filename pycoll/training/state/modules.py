@@ -1,7 +1,5 @@
 """Finds the modules that hold given parameters, and with them a model's buffers and frozen layers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Names of parameters in a checkpoint, matched with those of a model that is wrapped differently."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 _WRAPPERS = ("module", "_orig_mod")  # what DistributedDataParallel and torch.compile add, at any depth

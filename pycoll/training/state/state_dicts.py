@@ -1,7 +1,5 @@
 """Entries of state dicts that need no torch: checked when they are loaded, and saved so that torch.load takes them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from numbers import Integral, Real
@@ -90,7 +88,7 @@ class Entries:
         got = self.get(key)
         try:
             array = np.array(got.detach().cpu().numpy() if hasattr(got, "detach") else got)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             array = np.array(None)
         if array.dtype.kind != "f" or array.ndim != 1 or size not in (None, array.size):
             raise self.wrong(key, f"a flat array of {'' if size is None else f'{size} '}floats")

@@ -3,8 +3,6 @@
 The other entries travel as an option of the first group, in a tuple so that torch does not flatten them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tensors that share memory: tied weights, overlapping views, shared mappings. Tensors are named by their positions."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect
 from collections.abc import Iterable, Sequence

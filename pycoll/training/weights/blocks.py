@@ -1,7 +1,5 @@
 """Tensors cut into blocks, each of which has its own digest and patch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial

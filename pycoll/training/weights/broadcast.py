@@ -1,7 +1,5 @@
 """The public call: ranks compare their arguments, transfer the weights, and report what a failure has left."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

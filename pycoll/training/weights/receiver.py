@@ -1,7 +1,5 @@
 """A receiver's blocks. Updates are written as they arrive, and an undo log restores the old weights after a failure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The root's copy of the weights that it sent last, and the patches from there to the current ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The tensors of a model or state dict, checked and viewed as plain bits."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The root broadcasts every block's digests and patch while it encodes later block
 still lack. If there are any, they get those whole and say it again, which confirms the result.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Iterator, Sequence

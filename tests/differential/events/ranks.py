@@ -74,7 +74,7 @@ class Job:
                 try:
                     if error := pipe.recv():
                         return f"raises {error}, rank {rank}"
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     code = os.waitstatus_to_exitcode(os.waitpid(self.pids.pop(rank), 0)[1])
                     if code != exit_codes[rank]:
                         return f"ends with code {code} instead of {exit_codes[rank]}, rank {rank}"

@@ -1,7 +1,5 @@
 """The command line: python -m faults.lagging --help."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import sys

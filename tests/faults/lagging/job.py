@@ -1,7 +1,5 @@
 """A rank through the steps of a job, with its GPU behind its host."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

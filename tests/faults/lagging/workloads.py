@@ -1,7 +1,5 @@
 """What jobs do in a step. Each result must be that of the members before the step, or of those after it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

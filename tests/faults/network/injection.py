@@ -1,7 +1,5 @@
 """One fault in a job: its kind and the job's layout, drawn by a seed and an index."""
 
-from __future__ import annotations
-
 import functools
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A job that has some hosts to itself: what can be done to it, and what it has to do then."""
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import gc

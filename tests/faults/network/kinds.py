@@ -1,7 +1,5 @@
 """What can happen to a job, as a table. A kind draws the same faults for the same seed, whatever the job does."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from functools import partial

@@ -1,7 +1,5 @@
 """One round of point-to-point messages, which the driver holds back until its fault is in place."""
 
-from __future__ import annotations
-
 import mmap
 import time
 from collections.abc import Mapping

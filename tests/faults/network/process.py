@@ -1,7 +1,5 @@
 """A process that sums at every step. In a fault-tolerant job it also admits newcomers, and rejoins when removed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, NoReturn

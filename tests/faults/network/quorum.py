@@ -1,7 +1,5 @@
 """Which ranks must continue, by docs/failure-detection.md. It shares no code with pycoll."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import combinations, permutations

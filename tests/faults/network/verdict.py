@@ -1,7 +1,5 @@
 """What went wrong in a job, by what was done to it and what its processes wrote down."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from support.namespaces import Hosts

@@ -1,7 +1,5 @@
 """Ranks of one host that may not open each other's memory count as different nodes."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 

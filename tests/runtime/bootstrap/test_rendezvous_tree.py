@@ -1,7 +1,5 @@
 """More than 16 ranks meet by a tree. Most of them are threads here, and the tree is deep, with two children a rank."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

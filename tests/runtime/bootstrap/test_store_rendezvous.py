@@ -1,7 +1,5 @@
 """Ranks that meet at a store in which others have been before them: threads, each with a rank's part."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """Two jobs that meet at one port never mix, and a rank 0 without descriptors says so."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import os

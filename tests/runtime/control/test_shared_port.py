@@ -1,7 +1,5 @@
 """PYCOLL_PORT and PYCOLL_ADDRESS: all listeners of a machine's ranks behind one TCP port."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """CPU quotas, memory limits and freezers, in cgroups that the tests create below their own."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

@@ -1,7 +1,5 @@
 """Work that times out while all ranks are alive is repeated, and after three attempts every rank raises Timeout."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

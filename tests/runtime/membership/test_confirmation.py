@@ -1,7 +1,5 @@
 """A rank is lost at the very end of an operation: one survivor is through with it, and another one is not."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """A newcomer whose meeting fails costs the members one short wait, and keeps no other newcomer out."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Processes join a group that is under way, and lost ranks are started again."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

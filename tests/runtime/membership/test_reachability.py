@@ -1,7 +1,5 @@
 """Members invite only newcomers that reach them all, whichever end dials."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

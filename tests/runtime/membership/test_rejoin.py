@@ -1,7 +1,5 @@
 """Lost ranks find their way back without PYCOLL_JOIN: by the members they knew, or by the rendezvous address."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

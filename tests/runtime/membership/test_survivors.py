@@ -1,7 +1,5 @@
 """Ranks are lost at random moments; the others go on: by hand with shrink(), or by themselves."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import itertools

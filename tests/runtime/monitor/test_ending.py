@@ -1,7 +1,5 @@
 """At a job's end, no order of replies, closes and timeouts puts a part of the timeline in the place of the whole."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The monitors of many ranks are asked, and hand in their reports, by a tree. One fork has them all."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Keys, encrypted streams, federated state and MapReduce spills: docs/encrypted-files.md."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import pickle

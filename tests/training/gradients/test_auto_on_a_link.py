@@ -144,7 +144,7 @@ def test_until_it_takes_a_codec_four_hosts_have_the_bits_of_dense_training():
             loss_of(net, rank, 0).backward()
             optimizer.synchronize()
             gradients.append([each.grad.clone() for each in net.parameters()])
-        assert all(map(torch.equal, *gradients))
+        assert all(map(torch.equal, *gradients, strict=True))
 
     run_on_hosts(range(4), body)
 

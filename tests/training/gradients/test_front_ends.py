@@ -9,7 +9,7 @@ import pytest
 from support.launch import run_group
 from support.sum_order import regrouped
 
-torch = pytest.importorskip("torch", "2.9")
+torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 pytest.importorskip("torch.distributed.fsdp")
 from support.front_ends import DTYPES, FRONT_ENDS, LOOPS, LOW_RANK, TOLERANCES, check_cell  # noqa: E402

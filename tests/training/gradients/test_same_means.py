@@ -11,7 +11,7 @@ import pytest
 from support.launch import run_group
 from support.sum_order import regrouped
 
-torch = pytest.importorskip("torch", "2.9")
+torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
 pytest.importorskip("torch.distributed.fsdp")
 from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
@@ -129,8 +129,12 @@ def test_front_ends_agree(tmp_path, codec):
         exact = [comm.allreduce(gradient, "avg") for gradient in gradients(comm)]
         for collective, those in front_ends.items():
             wanted = direct(comm, compression, collective)
-            assert not any(map(torch.equal, wanted, exact))
-            differing = [each.__name__ for each in those if not all(map(torch.equal, each(comm, compression), wanted))]
+            assert not any(map(torch.equal, wanted, exact, strict=True))
+            differing = [
+                each.__name__
+                for each in those
+                if not all(map(torch.equal, each(comm, compression), wanted, strict=True))
+            ]
             assert not differing
 
     run_group(RANKS, body, 120, backend="gloo")

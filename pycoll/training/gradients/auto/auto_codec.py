@@ -1,7 +1,5 @@
 """codec="auto": when it measures and decides, how it checks a choice, and what it tells the user."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

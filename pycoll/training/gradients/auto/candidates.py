@@ -1,7 +1,5 @@
 """The codecs among which "auto" and `pycoll advise` choose, and their rule: the shortest time to the dense loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple

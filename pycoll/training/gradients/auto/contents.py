@@ -1,7 +1,5 @@
 """What "auto" needs to know of the buckets that a step sends."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Times the work that a codec takes from a GPU's backward pass, or from a processor's."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

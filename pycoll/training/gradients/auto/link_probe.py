@@ -3,8 +3,6 @@
 That is what the codecs which are not in use would take, and whether a bucket has waited for the link or for a peer.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, cast

@@ -1,7 +1,5 @@
 """Predicts the step with each codec by replaying real ones, and chooses by that."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple

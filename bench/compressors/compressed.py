@@ -12,8 +12,6 @@ Contestants take turns, round after round. Columns:
 exchange differs), all gather all (u32 index, f32 value) pairs, everybody adds up.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

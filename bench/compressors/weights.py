@@ -11,8 +11,6 @@ JSON: {"schema": "pycoll-weights/1", "environment", "settings", "results": [{"ca
 "pycoll" and "gloo": {"seconds", "bytes"}, "memory": [each rank's peak growth so far, in copies of the weights]}]}
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any
@@ -36,7 +34,7 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=5, help="timed calls for each case and library")
     args = parser.parse_args()
     require_hosts()
-    command = rank_command("compression/weights_rank.py", cached_cases(args.model), args.turns)
+    command = rank_command("compressors/weights_rank.py", cached_cases(args.model), args.turns)
     variables = {"GLOO_SOCKET_IFNAME": "eth0", **ONE_THREAD}
     with Hosts(args.hosts, args.rate) as hosts:
         printed = output_of("a rank", run_on_each(hosts, as_ranks(hosts, [command] * args.hosts), 3600, variables))

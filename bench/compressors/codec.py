@@ -18,8 +18,6 @@ Then int8 beside plain torch operations (absmax of blocks, divide, round, to int
 "torch": [{"elements", "pycoll_ms", "torch_ms", "ratio"}]}.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """Mocks that count pycoll's calls while it runs on torch's meta tensors, which have a shape but no data."""
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -16,8 +16,6 @@ JSON: {"schema": "pycoll-lossless/1", "environment", "settings", "results": [{"m
 "stride", "rounds", "seconds": {backend: s}, "bytes": {backend: bytes at the interface}}]}
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from typing import Any
@@ -62,7 +60,7 @@ def parse() -> argparse.Namespace:
 
 
 def measure(rate: str, args: argparse.Namespace) -> list[dict[str, Any]]:
-    command = rank_command("compression/lossless_rank.py", args.model, args.stride, args.rounds, *args.cases)
+    command = rank_command("compressors/lossless_rank.py", args.model, args.stride, args.rounds, *args.cases)
     variables = ONE_THREAD | {"GLOO_SOCKET_IFNAME": "eth0", "HF_HUB_OFFLINE": "1", "PYCOLL_LOSSLESS": "auto"}
     with Hosts(args.hosts, rate) as hosts:
         output = output_of("the ranks", run_on_each(hosts, as_ranks(hosts, [command] * args.hosts), 7200, variables))

@@ -9,8 +9,6 @@ JSON: {"schema": "pycoll-lossless-coders/1", "environment", "settings", "results
 "compress", "decompress"}]}
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A rank of bench/run.py lossless: lossless_rank.py MODEL STRIDE ROUNDS CASE..."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -5,8 +5,6 @@
 Memory is the growth of the peak resident size over the matrix and its gradient, in bytes per parameter.
 """
 
-from __future__ import annotations
-
 import ctypes
 import statistics
 import time

@@ -10,8 +10,6 @@ is 1 if a target is missed.
  "threads": {codec: [seconds with one, with two]}}
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -14,8 +14,6 @@ traffic reaches (e += g; a sum of g); and the share of that.
 torch runs in this process, pycoll in a native one, one after the other.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

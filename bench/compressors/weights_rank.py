@@ -3,8 +3,6 @@
 weights_rank.py FILE TURNS
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import sys

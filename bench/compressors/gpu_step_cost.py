@@ -7,8 +7,6 @@ kernels are mocks that count their calls. The host's time is arithmetic, from th
 never measured. DDP's own copies and the optimizer are left out. The exit code is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple
