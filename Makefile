@@ -18,7 +18,7 @@ unexport PYCOLL_CUDA
 # cmake is taken from PyPI where the machine has none, or one too old.
 CMAKE_IS_THERE := $(shell cmake --version 2>/dev/null | awk 'NR == 1 {split($$3, v, "."); print (v[1] > 3 || v[2] >= 22) ? "yes" : ""}')
 CMAKE := $(if $(CMAKE_IS_THERE),cmake,.venv/bin/cmake)
-CTEST := $(if $(CMAKE_IS_THERE),ctest,../../.venv/bin/ctest)
+CTEST := $(if $(CMAKE_IS_THERE),ctest,$(CURDIR)/.venv/bin/ctest)
 
 # An editable installation finds what is in a Python file at once, but must be told of new ones.
 SOURCES := $(shell find csrc cmake pycoll _pycoll_startup -type f -not -name '*.py' -not -name '*.pyc' 2>/dev/null) \
@@ -218,7 +218,7 @@ wheel-test: build/core site ## a newcomer installs a wheel in a fresh environmen
 	rm -rf build/wheel
 	$(call PIP,.venv) wheel . --no-deps --no-build-isolation -w build/wheel -C build-dir=build/plain \
 	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" -C cmake.define.PYCOLL_CUDA=OFF -C cmake.define.CMAKE_CXX_FLAGS_RELEASE=-O0
-	cd tests && ../.venv/bin/python -m newcomer ../build/wheel
+	cd tests && $(CURDIR)/.venv/bin/python -m newcomer ../build/wheel
 
 wheels: $(OPENMPI)/wheels ## dist/: the sdist, and a tried manylinux wheel for each Python that is here; PYTHONS="..." names them
 	.venv/bin/python tools/wheels/build.py $(PYTHONS)

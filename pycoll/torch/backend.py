@@ -84,7 +84,7 @@ class RoutedGroup(ProcessGroup):
         self._unposted = 0  # So many messages of a batch_isend_irecv() are still to come.
 
     def _pass_on(self, other: Any, name: str, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """torch batches messages only in its own class of groups, and NCCL's single ones would wait for each other.
+        """Older torch batches messages only in its own class of groups, and NCCL's single ones would deadlock.
 
         So the first message of a batch_isend_irecv() opens a batch, and the last one returns the Work of all.
         """

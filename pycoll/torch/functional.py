@@ -24,10 +24,12 @@ def _over_pycoll(group: Any) -> ProcessGroup | None:
 
 
 @not_compiled
-def _all_gather_into_tensor_out(x: torch.Tensor, size: int, group: Any, *, out: torch.Tensor) -> torch.Tensor:
+def _all_gather_into_tensor_out(
+    x: torch.Tensor, size: int, group: Any, *config: Any, out: torch.Tensor
+) -> torch.Tensor:
     ours = _over_pycoll(group)
     if ours is None:
-        return _by_torch("all_gather_into_tensor_out", x, size, group, out=out)
+        return _by_torch("all_gather_into_tensor_out", x, size, group, *config, out=out)
     register_work(out, ours.all_gather_single(out, x))
     return out
 

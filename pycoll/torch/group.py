@@ -22,7 +22,12 @@ from ..runtime.bootstrap.store_rendezvous import rendezvous_for
 from ..runtime.environment import variables
 from ..runtime.environment.settings import Settings
 from ..runtime.torch_internals.dynamo import not_compiled, on_methods
-from ..runtime.torch_internals.frames import called_by_destroy, called_by_sharded_tensor, destroy_interrupts_call
+from ..runtime.torch_internals.frames import (
+    called_by_destroy,
+    called_by_flight_recorder,
+    called_by_sharded_tensor,
+    destroy_interrupts_call,
+)
 from ..runtime.torch_internals.gloo_backend import BackendView
 from ..runtime.torch_internals.held_by_cpp import can_count, keep
 from .monitored_barrier import monitored_barrier
@@ -82,6 +87,8 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
 
     @property
     def _device_types(self) -> list[torch.device]:
+        if called_by_flight_recorder():  # It needs a backend in C++, and skips a group without devices.
+            return []
         return [torch.device(kind) for kind in dist.Backend.backend_capability["pycoll"]]
 
     def _get_backend(self, device: Any) -> Any:

@@ -56,7 +56,7 @@ pycoll_compile_together(nccl_stand_in 0)
 target_link_libraries(nccl_stand_in PRIVATE pycoll pycoll_flags cuda_stand_in)
 add_dependencies(cuda_module nccl_stand_in belief_bodies)
 
-# torch's CUDA tensors, for a torch that was built without CUDA.
+# torch's CUDA tensors. libtorch brings torch's own, if it has any, and loads first so that these replace them.
 execute_process(
   COMMAND "${Python_EXECUTABLE}" -c "import importlib.util as u; print(u.find_spec('torch').submodule_search_locations[0])"
   OUTPUT_VARIABLE torch OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
@@ -67,6 +67,6 @@ if(torch)
   target_include_directories(cuda_tensors SYSTEM PRIVATE "${torch}/include" ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
   target_compile_definitions(cuda_tensors PRIVATE AT_PER_OPERATOR_HEADERS)
   target_compile_options(cuda_tensors PRIVATE -fvisibility=default ${seldom})
-  target_link_libraries(cuda_tensors PRIVATE pycoll_flags cuda_stand_in "${torch}/lib/libtorch_cpu.so" "${torch}/lib/libc10.so")
+  target_link_libraries(cuda_tensors PRIVATE pycoll_flags cuda_stand_in -Wl,--no-as-needed "${torch}/lib/libtorch.so" "${torch}/lib/libtorch_cpu.so" "${torch}/lib/libc10.so")
   add_dependencies(cuda_module cuda_tensors)
 endif()

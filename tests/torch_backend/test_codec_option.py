@@ -47,7 +47,8 @@ def run(places, body, *lines, backend="gloo", rate="20mbit", **variables):
         with contextlib.redirect_stderr(io.StringIO()) as text:
             body(rank)
         said = [line for line in text.getvalue().splitlines() if line.startswith("pycoll: ")]
-        assert len(said) == len(lines) * (rank == 0) and all(map(str.__contains__, said, lines, strict=True)), said
+        wanted = lines if rank == 0 else []
+        assert len(said) == len(wanted) and all(map(str.__contains__, said, wanted, strict=True)), said
         dist.barrier()
 
     run_on_hosts(places, rank_main, rate)

@@ -33,7 +33,7 @@ def test_every_argument_and_method_of_torch_is_drawn_or_has_a_reason():
     for script in map(draws.draw, range(300)):
         for part in "arguments", "methods", "join", "precision", "accumulation":
             drawn.update(getattr(script, part, None) or ())
-    assert not public - drawn - set(chain(*draws.NOT_DRAWN.values()))
+    assert public - drawn - set(chain(*draws.NOT_DRAWN.values())) == set()
 
 
 @pytest.mark.parametrize(

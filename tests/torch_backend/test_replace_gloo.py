@@ -248,6 +248,7 @@ def make(monkeypatch):
     monkeypatch.setattr(c10d, "_new_process_group_helper", factory)
     monkeypatch.setattr(c10d, "is_gloo_available", lambda: False)
     monkeypatch.setattr(torch._C, "_get_accelerator", lambda: torch.device("cuda"))
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device("cuda"))
     replace_gloo.install(lambda: None)
     return call
 

@@ -26,15 +26,16 @@ def test_the_other_backend_gets_whole_batches():
             other.reset_mock(side_effect=True)
             return names
 
-        other.send.side_effect = ValueError
-        with pytest.raises(ValueError):
-            batch_isend_irecv(messages)
-        assert calls() == ["_start_coalescing", "recv", "send", "_end_coalescing"]
         for _ in range(2):
             assert batch_isend_irecv(messages) == [other._end_coalescing.return_value] and calls() == BATCH
-        with dist._coalescing_manager(group, x.device, async_ops=True):
-            batch_isend_irecv(messages)
-        assert calls() == BATCH
+        if torch.__version__ < "2.16":  # Later releases open the batch themselves.
+            other.send.side_effect = ValueError
+            with pytest.raises(ValueError):
+                batch_isend_irecv(messages)
+            assert calls() == ["_start_coalescing", "recv", "send", "_end_coalescing"]
+            with dist._coalescing_manager(group, x.device, async_ops=True):
+                batch_isend_irecv(messages)
+            assert calls() == BATCH
         assert dist.isend(x, 1 - comm.rank, group) is other.send.return_value and calls() == ["send"]
         other._get_backend.return_value.supports_coalescing = False
         assert len(batch_isend_irecv(messages)) == 3 and calls() == BATCH[1:-1]

@@ -4,7 +4,7 @@ release-checks: ## the whole of each stage that .ci/run shortens, and the random
 	@tools/run_stages.sh build/release-checks slow-test "keras-test PYCOLL_TEST_QUICK=1" asan tsan message-programs slurm-test
 
 message-programs: $(OPENMPI)/build $(OPENMPI)/test ## 2,000 random programs of messages, none of which may stall; root
-	cd tests && ../.venv/bin/python -m message_programs
+	cd tests && $(CURDIR)/.venv/bin/python -m message_programs
 
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
 	PYCOLL_TEST_QUICK=0 $(MAKE) test MARKERS=
@@ -12,7 +12,7 @@ campaigns: ## every test, with more seeds, ranks and sizes, and the long experim
 
 DEVICE_DIFFERENTIAL ?=
 device-differential: $(addprefix $(OPENMPI)/,demo test cupy) stand-in ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
-	cd tests && ../.venv/bin/python -m device_differential $(DEVICE_DIFFERENTIAL)
+	cd tests && $(CURDIR)/.venv/bin/python -m device_differential $(DEVICE_DIFFERENTIAL)
 
 # Which test misses each wait and event of the code for CUDA; for developers.
 mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in ## mutation tests of the CUDA code; ONLY="staging lead" for some
@@ -101,22 +101,22 @@ LOOPBACK_ONLY = $(if $(shell unshare --net ip link set lo up 2>/dev/null && echo
 
 DIFFERENTIAL ?=
 differential: $(OPENMPI)/build $(OPENMPI)/test ## 30,000 random torch.distributed programs over pycoll and Gloo
-	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) ../.venv/bin/python -m differential $(DIFFERENTIAL)
+	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) $(CURDIR)/.venv/bin/python -m differential $(DIFFERENTIAL)
 
 option-differential: $(OPENMPI)/build $(OPENMPI)/test ## 300 random scripts of DDP and FSDP2, on plain Gloo and under --codec; root
-	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m option_differential $(DIFFERENTIAL)
+	cd tests && OMP_NUM_THREADS=1 $(CURDIR)/.venv/bin/python -m option_differential $(DIFFERENTIAL)
 
 optimizer-differential: $(OPENMPI)/build $(OPENMPI)/test ## 300 random training scripts, under pycoll's optimizers and in one process
-	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m optimizer_differential $(DIFFERENTIAL)
+	cd tests && OMP_NUM_THREADS=1 $(CURDIR)/.venv/bin/python -m optimizer_differential $(DIFFERENTIAL)
 
 APPS ?=
 apps-test: $(OPENMPI)/build .venvs/apps/.stamps/setup .venvs/oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
-	cd tests && ../.venvs/apps/bin/python -m applications --oldest ../.venvs/oldest-torch/bin/python $(APPS)
+	cd tests && $(CURDIR)/.venvs/apps/bin/python -m applications --oldest $(CURDIR)/.venvs/oldest-torch/bin/python $(APPS)
 	$(if $(APPS),,$(MAKE) ignite-suite)
 
 IGNITE ?=
 ignite-suite: $(addprefix $(OPENMPI)/,build demo test frameworks) build/applications/ignite/.stamp ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
-	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m applications.ignite_suite $(IGNITE)
+	cd tests && $(LOOPBACK_ONLY) $(CURDIR)/.venv/bin/python -m applications.ignite_suite $(IGNITE)
 
 build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
 	rm -rf $(@D)
@@ -165,7 +165,7 @@ model-check: ## the membership protocol, checked by Spin
 
 FAULTS ?= --transport shm network 2x4-tcp 2x4-mpi
 preemption: $(addprefix $(OPENMPI)/,demo test) ## 100 random fault sequences of a job on preemptible hosts; root; PREEMPTION="--help" lists the options
-	cd tests && ../.venv/bin/python -m faults.preemption $(PREEMPTION)
+	cd tests && $(CURDIR)/.venv/bin/python -m faults.preemption $(PREEMPTION)
 
 faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, chosen by a seed; FAULTS="--help" lists the options
-	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
+	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 $(CURDIR)/.venv/bin/python -m faults $(FAULTS)

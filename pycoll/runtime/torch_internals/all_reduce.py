@@ -29,7 +29,7 @@ def _is_known(function: Any) -> bool:
     if getattr(function, "__globals__", None) is not vars(c10d) or function.__defaults__ != (_SUM, None, False):
         return False
     code = function.__code__
-    return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] == ("tensor", "op", "group", "async_op")
+    return code.co_varnames[: code.co_argcount] == ("tensor", "op", "group", "async_op")
 
 
 def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any, str]) -> None:
@@ -49,8 +49,8 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
 
     @not_compiled
     @functools.wraps(original)
-    def all_reduce(tensor: Any, op: Any = _SUM, group: Any = None, async_op: bool = False) -> Any:
-        if not (is_compiling() or coalescing):
+    def all_reduce(tensor: Any, op: Any = _SUM, group: Any = None, async_op: bool = False, **named: Any) -> Any:
+        if not (is_compiling() or coalescing or named):
             own = world._default_pg if group is None else group
             if (
                 type(own) is kind
@@ -71,6 +71,6 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
                     if name == "avg":
                         own._increment_versions((tensor,))
                     return own._started(begun, [tensor])
-        return original(tensor, op, group, async_op)
+        return original(tensor, op, group, async_op, **named)
 
     cells[0].cell_contents = all_reduce

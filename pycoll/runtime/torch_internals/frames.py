@@ -45,6 +45,11 @@ def called_by_sharded_tensor() -> bool:
     return frame is not None and frame.f_globals.get("__name__", "").startswith("torch.distributed._shard.")
 
 
+def called_by_flight_recorder() -> bool:
+    """Whether the caller was called by torch, to decide if a new group gets torch's flight recorder."""
+    return torch_caller(2) == "_maybe_attach_flight_recorder"
+
+
 def messages_in_batch() -> int:
     """The length of the list that torch's batch_isend_irecv() is posting on this thread, or 0 outside that call."""
     frame = sys._getframe().f_back

@@ -107,6 +107,7 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
     if "reduce_op" in values:
         options["reduceOp"] = _unbox(values.pop("reduce_op"))
     values.pop("sparse_indices", None)
+    values.pop("config", None)
     work = group._run_operator(name, [] if name == "barrier" else list(values.values()), options)
     if _caller.works is None:
         work = owned_by_cpp(work)

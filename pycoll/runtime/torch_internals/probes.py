@@ -127,11 +127,11 @@ def _fsdp() -> None:
     _require_names(f"{folder}/_fsdp_param_group.py", "reduce_grads", "all_reduce_grads", "_partial_reduce_output")
     _require_names(f"{folder}/_fsdp_param.py", "unsharded_accumulated_grad", "_unsharded_param")
     _require_names(f"{folder}/_fsdp_param.py", "_orig_size", "sharded_param", "_sharded_local_tensor", "_module_info")
-    if _uses(f"{folder}/_fully_shard.py", "set_custom_reduce_scatter"):  # Otherwise compress_fsdp refuses this torch.
-        variables = [code.co_varnames + code.co_cellvars for code in _code_in(f"{folder}/_fsdp_collectives.py")]
-        callers = [names for names in variables if "reduce_scatter_comm" in names]
-        _require(callers and all("fsdp_params" in names for names in callers), "the reduce-scatter has no fsdp_params")
-        _require_names(f"{folder}/_fsdp_param_group.py", "mesh_info", "replicate_process_group")
+    _require_names(f"{folder}/_fully_shard.py", "set_custom_reduce_scatter")
+    variables = [code.co_varnames + code.co_cellvars for code in _code_in(f"{folder}/_fsdp_collectives.py")]
+    callers = [names for names in variables if "reduce_scatter_comm" in names]
+    _require(callers and all("fsdp_params" in names for names in callers), "the reduce-scatter has no fsdp_params")
+    _require_names(f"{folder}/_fsdp_param_group.py", "mesh_info", "replicate_process_group")
 
 
 def _planners() -> None:
@@ -204,11 +204,13 @@ def _all_reduce() -> None:
 
 
 def _gloo_backend() -> None:
+    from .frames import called_by_flight_recorder
     from .gloo_backend import BackendView
 
     seen: list[Any] = []
     view, timeout = BackendView(SimpleNamespace(set_timeout=seen.append)), timedelta(seconds=1)
-    methods = {"_device_types": [torch.device("cpu")], "_get_backend": lambda *_: view}
+    devices = property(lambda _: [] if called_by_flight_recorder() else [torch.device("cpu")])
+    methods = {"_device_types": devices, "_get_backend": lambda *_: view}
     # From 2.14 on, torch calls the group itself.
     with _mock_world(**methods, set_timeout=lambda _, given: seen.append(given)) as group:
         (getattr(dist, "set_timeout", None) or c10d._set_pg_timeout)(timeout, group)
@@ -256,7 +258,8 @@ def _functional() -> None:
     for name, count in (("all_gather_into_tensor_out", 4), ("batch_p2p_ops", 5)):
         if operator := getattr(torch.ops._c10d_functional, name, None):
             has_kernel = operator.default.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeExplicitAutograd)
-            _require(has_kernel and len(operator.default._schema.arguments) == count, f"{name} has changed")
+            arguments = [each for each in operator.default._schema.arguments if each.name != "config"]
+            _require(has_kernel and len(arguments) == count, f"{name} has changed")
 
 
 def _registration() -> None:

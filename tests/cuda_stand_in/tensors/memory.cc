@@ -159,7 +159,7 @@ struct CUDAHooks final : at::CUDAHooksInterface {
 };
 
 namespace at {
-REGISTER_CUDA_HOOKS(CUDAHooks)
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, CUDAHooks)
 }
 static const bool allocator_is_set = [] {
   c10::SetAllocator(c10::kCUDA, &stand_in_tensors::on_device);

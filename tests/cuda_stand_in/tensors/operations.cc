@@ -240,7 +240,32 @@ TORCH_LIBRARY(stand_in, m) {
   m.def("resize_storage(Tensor x, int bytes) -> ()", resize_storage);
 }
 
+struct Silence final : c10::WarningHandler {
+  void process(const c10::Warning&) override {}
+};
+
+// Replaces the kernels of a build with CUDA, too. Operations without a kernel for either device are made of others.
+const std::vector<c10::RegistrationHandleRAII> by_the_cpu = [] {
+  Silence silence;
+  const c10::WarningUtils::WarningHandlerGuard guard(&silence);  // torch warns of the first kernel that is replaced.
+  auto& dispatcher = c10::Dispatcher::singleton();
+  std::vector<c10::RegistrationHandleRAII> kept;
+  for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
+    const auto operation = dispatcher.findOp(name);
+    if (name.getNamespace() != "aten" || !operation ||
+        !(operation->hasKernelForDispatchKey(c10::DispatchKey::CPU) ||
+          operation->hasKernelForDispatchKey(c10::DispatchKey::CUDA)))
+      continue;
+    auto kernel = c10::KernelFunction::makeFromBoxedFunction<&by_the_host>();
+    kept.push_back(
+        dispatcher.registerImpl(name, c10::DispatchKey::CUDA, std::move(kernel), std::nullopt, nullptr, "stand-in"));
+  }
+  return kept;
+}();
+
 TORCH_LIBRARY_IMPL(aten, CUDA, m) {
+  Silence silence;
+  const c10::WarningUtils::WarningHandlerGuard guard(&silence);
   m.impl("empty.memory_format", empty);
   m.impl("empty_strided", empty_with_strides);
   m.impl("as_strided", at::native::as_strided_tensorimpl);
@@ -251,22 +276,6 @@ TORCH_LIBRARY_IMPL(aten, CUDA, m) {
   m.impl("copy_", copy);
   m.impl("record_stream", record_stream);
 }
-
-// All others that have a kernel for the CPU; those without are made of these.
-const std::vector<c10::RegistrationHandleRAII> others = [] {
-  auto& dispatcher = c10::Dispatcher::singleton();
-  std::vector<c10::RegistrationHandleRAII> kept;
-  for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
-    const auto operation = dispatcher.findOp(name);
-    if (name.getNamespace() != "aten" || !operation || !operation->hasKernelForDispatchKey(c10::DispatchKey::CPU) ||
-        operation->hasKernelForDispatchKey(c10::DispatchKey::CUDA))
-      continue;
-    auto kernel = c10::KernelFunction::makeFromBoxedFunction<&by_the_host>();
-    kept.push_back(
-        dispatcher.registerImpl(name, c10::DispatchKey::CUDA, std::move(kernel), std::nullopt, nullptr, "stand-in"));
-  }
-  return kept;
-}();
 
 }  // namespace
 }  // namespace stand_in_tensors

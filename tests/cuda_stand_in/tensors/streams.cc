@@ -73,7 +73,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
 
   void record(void** event, const Stream& stream, const c10::DeviceIndex, const c10::EventFlag flag) const override {
     const OnDevice on(stream.device_index());
-    const bool timed = flag == c10::EventFlag::BACKEND_DEFAULT;
+    const bool timed = flag != c10::EventFlag::PYTORCH_DEFAULT;
     if (!*event)
       CUDA_CALL(cudaEventCreateWithFlags(reinterpret_cast<cudaEvent_t*>(event),
                                          timed ? cudaEventDefault : cudaEventDisableTiming));

@@ -12,6 +12,6 @@ class DeviceTimer final : public Timer {
     return from && to && *to >= *from ? std::optional(*to - *from) : std::nullopt;
   }
 };
-C10_REGISTER_TYPED_CLASS(TimerRegistry, c10::kCUDA, DeviceTimer)
+C10_REGISTER_TYPED_CLASS_WITH_PRIORITY(TimerRegistry, c10::kCUDA, c10::REGISTRY_PREFERRED, DeviceTimer)
 
 }  // namespace c10d
