@@ -58,7 +58,10 @@ def _errors(script, pairs, largest, norm, is_unchanged):
     precisions = script.precision.values() if "mp_policy" in script.arguments else ()
     if script.methods.get("register_comm_hook") == "fp16_compress":
         precisions = [torch.float16]
-    unit = ranks * max(torch.finfo(each).eps for each in [script.dtype, *filter(None, precisions)])
+    unit = ranks * max(
+        torch.finfo(each).eps
+        for each in [script.dtype, *(each for each in precisions if isinstance(each, torch.dtype))]
+    )
     for name, (theirs, ours) in pairs.items():
         step = 0 if is_unchanged or theirs.ndim < 2 else STEPS.get(script.codec)
         error = (ours - theirs).abs().max()

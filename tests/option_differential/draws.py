@@ -26,9 +26,15 @@ DDP_ARGUMENTS = {
     "static_graph": (True,),
     "skip_all_reduce_unused_params": (True,),
     "batched_grad_copy": (True,),
+    "lazy_bucket_allocation": (True,),
     "delay_all_reduce_named_params": (True,),
 }
-DDP_METHODS = {"no_sync": (True,), "register_comm_hook": ("allreduce", "fp16_compress"), "train": (False,)}
+DDP_METHODS = {
+    "no_sync": (True,),
+    "register_comm_hook": ("allreduce", "fp16_compress"),
+    "train": (False,),
+    "require_manual_backward_finalization": (True,),
+}
 JOIN_ARGUMENTS = {"divide_by_initial_world_size": (False,), "enable": FLAG, "throw_on_early_termination": FLAG}
 FSDP_ARGUMENTS = {
     "reshard_after_forward": (True, False, 2),
@@ -43,6 +49,7 @@ PRECISIONS = {
     "reduce_dtype": (torch.float32, torch.bfloat16, torch.float64),
     "output_dtype": (torch.float32,),
     "cast_forward_inputs": (False,),
+    "param_dtype_override_fn": ("vectors",),
 }
 #: Each is called once, before a drawn step.
 FSDP_METHODS = {
@@ -55,6 +62,11 @@ FSDP_METHODS = {
     "set_modules_to_backward_prefetch": ("blocks",),
     "set_custom_all_gather": ("gather",),
     "set_custom_reduce_scatter": ("scatter",),
+    "set_custom_all_reduce": ("all-reduce",),
+    "set_reduce_scatter_input_fn": ("copy-in",),
+    "set_keep_unsharded_storage": FLAG,
+    "set_unshard_in_current_stream": FLAG,
+    "set_manual_backward_finalization": (True,),
     "set_all_reduce_hook": ("hook",),
     "set_post_optim_event": ("event",),
     "set_gradient_divide_factor": (1.0, 8.0),
@@ -69,12 +81,27 @@ FSDP_METHODS = {
 #: Each is switched off for all micro-batches of a step but the last.
 ACCUMULATION = ("set_requires_gradient_sync", "set_requires_all_reduce", "set_is_last_backward")
 #: draw() and the scripts choose these without a table.
-ALSO_DRAWN = {"module", "mesh", "param_to_hook_all_reduce", "forward", "join", "joinables", "state", "hook", "mode"}
+ALSO_DRAWN = {
+    "module",
+    "mesh",
+    "param_to_hook_all_reduce",
+    "forward",
+    "join",
+    "joinables",
+    "state",
+    "hook",
+    "mode",
+    "finalize_backward",
+}
 NOT_DRAWN = {
     "It needs an accelerator.": {"device_ids", "output_device", "mixed_precision", "set_symm_mem_for_comm", "stream"},
     "It moves tensors between a rank's GPUs.": {"scatter", "gather", "to_kwargs"},
     "Join calls it.": {"join_hook", "join_device", "join_process_group", "notify_join_context"},
-    "It only reads a setting.": {"will_sync_module_buffers"},
+    "It only reads a setting.": {
+        "will_sync_module_buffers",
+        "should_finalize_after_backward",
+        "get_all_gather_copy_in_stream",
+    },
     "A call on one block has the same effect, and is drawn.": {"recurse"},
 }
 PARAMETERS = ("complex", "float64", "frozen", "tied", "channels_last", "embedding", "sparse", "unused", "large", "tiny")
@@ -138,6 +165,8 @@ def _draw_ddp(script, dice, ranks):
             arguments.pop(name, None)
     if script.join is not None or script.micro_batches[0] > 1 or script.dtype != torch.float32 or script.is_copied:
         arguments.pop("delay_all_reduce_named_params", None)
+    if script.join is not None:
+        methods.pop("require_manual_backward_finalization", None)
     if "static_graph" in arguments:
         methods.pop("no_sync", None)
     if "register_comm_hook" in methods:
@@ -158,6 +187,10 @@ def _draw_fsdp(script, dice, ranks):
     script.methods = {name: (value, dice.choice([0, 0, 2]), dice.choice(FLAG)) for name, value in called.items()}
     if "reset_iter_state" in called:  # It raises before the first forward pass.
         script.methods["reset_iter_state"] = None, 2, False
+    if len(script.shape) == 1:  # There are no replicas.
+        script.methods.pop("set_custom_all_reduce", None)
+    if "set_manual_backward_finalization" in called:  # Only a root takes it.
+        script.methods["set_manual_backward_finalization"] = True, 0, False
     if {"set_custom_all_gather", "set_custom_reduce_scatter"} & called.keys():
         script.methods.pop("set_allocate_memory_from_process_group_for_comm", None)
     script.accumulation = [name for name in ACCUMULATION if dice.random() < 0.5]

@@ -10,6 +10,7 @@ from torch.distributed import fsdp
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.algorithms.join import Join
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import experimental
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import Shard, distribute_module
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
@@ -91,6 +92,8 @@ class DdpRun(Run):
         self.toggle("hook", model)
         if name := script.methods.get("register_comm_hook"):
             model.register_comm_hook(model.process_group, getattr(default_hooks, f"{name}_hook"))
+        if "require_manual_backward_finalization" in script.methods:
+            model.require_manual_backward_finalization = True
         return model
 
     def train(self):
@@ -128,6 +131,9 @@ class DdpRun(Run):
                 for model in models if remaining and "no_sync" in script.methods else ():
                     stack.enter_context(model.no_sync())
                 self.backward(may_vary and (step + self.mesh.get_local_rank()) % 3 == 0)
+                for model in models if "require_manual_backward_finalization" in script.methods else ():
+                    if model.require_backward_grad_sync:
+                        model.finalize_backward()
         for model in models if "delay_all_reduce_named_params" in script.arguments else ():
             dist.barrier(model.process_group)  # Gloo's barrier waits for the delayed all-reduce.
         self.end_step(step, optimizer)
@@ -154,11 +160,14 @@ class FsdpRun(Run):
             distribute_module(self.net, self.mesh)
             for block in self.blocks[::2]:
                 block.seen = block.seen.to_local()
+        precision = dict(script.precision)
+        if "param_dtype_override_fn" in precision:
+            precision["param_dtype_override_fn"] = lambda p: p.dtype if p.ndim == 1 else None
         made = {
             "shard_placement_fn": lambda: (
                 lambda p: Shard(1) if type(p.data) is torch.Tensor and p.ndim == 2 and shards > 1 else None
             ),
-            "mp_policy": lambda: fsdp.MixedPrecisionPolicy(**script.precision),
+            "mp_policy": lambda: fsdp.MixedPrecisionPolicy(**precision),
             "offload_policy": lambda: fsdp.CPUOffloadPolicy(pin_memory=False),
             "ignored_params": lambda: {self.blocks[0].first.weight},
             "dp_mesh_dims": lambda: fsdp.DataParallelMeshDims(*reversed(self.mesh.mesh_dim_names)),
@@ -174,6 +183,8 @@ class FsdpRun(Run):
             "blocks": [self.blocks[0]] * (self.script.roots == "nested"),
             "gather": Custom(dist.all_gather_into_tensor),
             "scatter": Custom(dist.reduce_scatter_tensor),
+            "all-reduce": lambda tensor, group, op: dist.all_reduce(tensor, op, group),
+            "copy-in": experimental.reduce_scatter_input_fn_with_native_copy,
             "hook": lambda shards: shards.neg_(),
             "event": torch.cpu.Event(),
         }
@@ -196,6 +207,8 @@ class FsdpRun(Run):
                     for root in roots:
                         getattr(root, name)(not remaining)
                 self.backward(step % 3 == 1)
+            for root in roots if "set_manual_backward_finalization" in script.methods else ():
+                root.finalize_backward()
             for module in self.net.modules():
                 if isinstance(module, fsdp.FSDPModule):
                     module.reshard()

@@ -5,7 +5,7 @@ from itertools import chain
 
 import pytest
 
-torch = pytest.importorskip("torch", "2.13")
+torch = pytest.importorskip("torch", "2.16")
 from option_differential import draws  # noqa: E402
 from option_differential.compare import differences, differences_of_backends  # noqa: E402
 from option_differential.trial import try_script  # noqa: E402

@@ -92,6 +92,8 @@ def test_functional_operators():
             "reduce_scatter_tensor_out": ((every, "sum", 2, name), total * 2 * rank),
             "reduce_scatter_tensor_coalesced": (([every], "sum", 2, name), [total * 2 * rank]),
             "all_to_all_single": ((mine, [1, 1], [1, 1], name), torch.tensor([0.0, 1])),
+            "gather": ((mine, 1, name), every if rank else None),
+            "scatter": ((every, 1, name), mine),
             "reduce": ((mine, 1, "sum", name), total if rank else None),
             "broadcast": ((mine, 1, name), total),
             "broadcast_": ((mine.clone(), 1, name), total),
@@ -107,9 +109,9 @@ def test_functional_operators():
             for text in schemas
             if text.startswith("_c10d_functional::")
         }
-        for newer in {"batch_p2p_ops", "reduce", "reduce_scatter_tensor_out"} - known:
+        for newer in {"batch_p2p_ops", "gather", "scatter", "reduce", "reduce_scatter_tensor_out"} - known:
             del calls[newer]
-        assert known - {"_wrap_tensor_autograd", "wait_tensor", "isend", "irecv"} == set(calls)
+        assert known - {"_wrap_tensor_autograd", "wait_tensor", "wait_tensors", "isend", "irecv"} == set(calls)
         for operator, (given, wanted) in calls.items():
             named = {"out": out[operator]} if operator in out else {}
             got = getattr(torch.ops._c10d_functional, operator)(*given, **named)
