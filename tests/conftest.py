@@ -36,6 +36,8 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))
 # In place of a GPU: from here on pycoll finds one, but ranks that a test starts do so only where the test says it.
 if not cuda_stand_in.why_not():
     cuda_stand_in.install()
+if not cuda_stand_in.has_gpu():
+    sys.modules["triton"] = None  # As in site/sitecustomize.py.
 
 
 def renew_thread_pool() -> None:

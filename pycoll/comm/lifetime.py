@@ -7,7 +7,6 @@ import ctypes
 import functools
 import os
 import sys
-import threading
 import time
 import weakref
 from contextlib import suppress
@@ -40,7 +39,7 @@ _pid_with_groups = 0  # of the process that made the last of torch's process gro
 
 
 def register(comm: Any) -> None:
-    """A child of multiprocessing that was forked runs nothing of atexit's, so it gets a finalizer instead."""
+    """A forked child of multiprocessing drops the exit handlers of its parent, so it gets a finalizer."""
     global _pid
     if _pid != os.getpid():
         _pid = os.getpid()
@@ -143,14 +142,13 @@ def _await_idle(comm: Any) -> bool:
 
 
 def _close_in_child() -> None:
-    """Older Pythons run finalizers before the child's threads are joined, and those may still communicate."""
     error = childs_error()
     is_spawned = sys.modules["multiprocessing"].get_start_method(True) == "spawn"
     if _pid_with_groups == os.getpid() and is_spawned and not _joins_children():
         _Exit.childs_error = error  # Such a child goes on to run its exit handlers.
         if watching := observer():
             watching.ends_at_exit = True
-    elif all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
+    else:
         healthy, failed = close_all(error)
         if ancestors.is_fork():
             launcher.finalize_in_fork(healthy, failed)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from multiprocessing import get_context
+from unittest import mock
 
 import pycoll.torch  # noqa: F401 (Ranks are forked, and are thus spared the import.)
 
@@ -42,7 +43,8 @@ class Campaign:
     def run_events(self, seed: int, indices: Sequence[int], workers: int) -> None:
         """These programs spend much of their time waiting, so several settings run at once."""
         shares = {setting: [i for i in indices if setting_of(i) == setting] for setting in SETTINGS}
-        with ProcessPoolExecutor(workers, get_context("fork"), end_with_parent) as pool:
+        # The workers' own forks end as whole programs do, and need the exit handlers that multiprocessing would drop.
+        with mock.patch("atexit._clear"), ProcessPoolExecutor(workers, get_context("fork"), end_with_parent) as pool:
             parts = [
                 pool.submit(Campaign(self.hang_seconds, verbose=self.verbose)._run_events, seed, share, setting)
                 for setting, share in sorted(shares.items(), reverse=True)

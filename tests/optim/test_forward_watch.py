@@ -118,8 +118,9 @@ def test_copies_and_exports_between_steps_have_only_the_scripts_hooks():
             assert b"pycoll" not in pickle.dumps(model)
             for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
                 assert [hook for _, hook in other._forward_pre_hooks.items()] == [ignore]
-        with torch.no_grad():
-            assert torch.equal(torch.jit.script(model)(x), other(x))
+        if hasattr(torch.jit, "script"):  # It is gone in torch 2.16.
+            with torch.no_grad():
+                assert torch.equal(torch.jit.script(model)(x), other(x))
         train(optimizer, [model] * 2, model.zero_grad)
         assert_same_as_told(comm, model, optimizer, lambda model: [model] * 4)
 

@@ -52,6 +52,8 @@ class Finder:
 
 
 sys.meta_path.insert(0, Finder)
+if not os.path.exists("/dev/nvidiactl"):
+    sys.modules["triton"] = None  # It serves only GPUs, and at exit reports each frozen object of its own as a leak.
 
 # The machine may have a sitecustomize of its own, which this one hides.
 _ours = sys.modules.pop(__name__)

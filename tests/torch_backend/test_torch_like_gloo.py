@@ -151,8 +151,9 @@ def test_a_traced_graph_runs_its_collectives(backend):
             got = make_fx(largest, **settings)(torch.zeros(2))(torch.full((2,), group.rank() + 1.0))
             dist.barrier()  # The graph has no wait.
             assert got.tolist() == [2, 2], settings
-        with pytest.raises(RuntimeError):
-            torch.jit.trace(largest, torch.ones(2))
+        if hasattr(torch.jit, "trace"):  # It is gone in torch 2.16.
+            with pytest.raises(RuntimeError):
+                torch.jit.trace(largest, torch.ones(2))
 
     run(2, body, backend=backend)
 

@@ -7,6 +7,7 @@ import functools
 
 import torch
 import torch.distributed as dist
+from cuda_stand_in import has_gpu
 from support.cases import RANK, SIZE
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -24,7 +25,7 @@ def other_backend():
         return make_group(options.store, options.group_rank, options.group_size, 60, options.group_id)
 
     torch.cuda.set_device(RANK % torch.cuda.device_count())
-    if dist.is_nccl_available() and torch.cuda.device_count() >= SIZE:
+    if has_gpu() and dist.is_nccl_available() and torch.cuda.device_count() >= SIZE:
         return dist.new_group(backend="nccl")
     dist.Backend.register_backend("another", create, extended_api=True, devices=["cuda"])
     return dist.new_group(backend="cpu:pycoll,cuda:another")

@@ -11,7 +11,7 @@ define check_prerequisites
 	@is_missing=; \
 	$(call need,echo 'template <class T> concept c = true; int main() {}' | $${CXX:-c++} -std=c++20 -include bit -include span -include barrier -fsyntax-only -xc++ -, \
 	  a C++20 compiler such as GCC 11 or newer,g++); \
-	$(call need,"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3$(comma) 14))',Python 3.14 or newer,python3 python3-venv python3-dev); \
+	$(call need,"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3$(comma) 14))',Python 3.14 or newer,python3.14-venv python3.14-dev); \
 	if test -n "$(PYTHON)"; then \
 	  $(call need,"$(PYTHON)" -c 'import ensurepip$(comma) venv',the venv module of $(PYTHON),$(DEBIANS_PYTHON)-venv); \
 	  $(call need,"$(PYTHON)" -c 'import sysconfig; open(sysconfig.get_path("include") + "/Python.h")',the headers of $(PYTHON),$(DEBIANS_PYTHON)-dev); \

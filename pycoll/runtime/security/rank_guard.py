@@ -2,7 +2,6 @@
 
 import atexit
 import os
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -99,8 +98,6 @@ def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> N
             f"{operation}: PYCOLL_AUDIT is {path}, wanted a file that can be written: {error.strerror}"
         ) from None
     atexit.register(audit.close)
-    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
-        sys.modules["multiprocessing.util"].Finalize(None, audit.close, exitpriority=0)  # A fork skips atexit.
     audit.record("open", **facts_of(guard.identity), authority=guard.authority, policy=guard.policy.facts())
 
 

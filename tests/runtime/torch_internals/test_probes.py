@@ -30,6 +30,9 @@ from pycoll.runtime.torch_internals import (  # noqa: E402
 )
 
 DDP = "torch.nn.parallel.DistributedDataParallel"
+SET_TIMEOUT = "torch.distributed." + (
+    "set_timeout" if hasattr(c10d, "set_timeout") else "distributed_c10d._set_pg_timeout"
+)
 
 
 def nothing(*_, **__):
@@ -70,7 +73,7 @@ CHANGES = {
     "all_reduce": ("torch.distributed.distributed_c10d.all_reduce", nothing),
     "checkpoint callers": renamed("_init_optim_state"),
     "stack frames": ("torch.distributed.send", lambda x, peer: c10d.isend(x, peer)),
-    "timeouts": ("torch.distributed.distributed_c10d._set_pg_timeout", nothing),
+    "timeouts": (SET_TIMEOUT, nothing),
     "Dynamo": ("torch._C._dynamo.eval_frame._FrameAction", None),
     "dispatch modes": ("torch.utils._python_dispatch.TorchDispatchMode", torch.no_grad),
     "c10d operators": ("torch.distributed.ProcessGroup.unbox", nothing),
