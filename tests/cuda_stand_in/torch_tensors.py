@@ -1,9 +1,9 @@
-"""CUDA tensors for a torch that was built without CUDA, on the devices of the stand-in.
+"""torch's CUDA tensors, on the devices of the stand-in.
 
     run_ranks(script, 2, env=cuda_stand_in.environment({"torch": 1}))
     x = torch.ones(3, device="cuda")  # and .cuda(), .to("cuda"), streams, events, autograd, optimizers, futures
 
-They are torch's own, with memory of the stand-in; tensors/ has what a build with CUDA would bring. Random numbers are
+They are torch's own, with memory of the stand-in; tensors/ has all that a build with CUDA brings. Random numbers are
 those of the CPU's generator. There are no graphs, no NCCL, and no operations that torch has for CUDA alone.
 """
 
@@ -101,4 +101,7 @@ def give_cuda() -> None:
     cuda.Stream = cuda.streams.Stream = Stream
     cuda.Event = cuda.streams.Event = Event
     cuda._initialized = True
+    for kernel in "flash", "mem_efficient", "cudnn":  # A build with CUDA would ask the real driver about them.
+        getattr(torch.backends.cuda, f"enable_{kernel}_sdp")(False)
+    torch.backends.cudnn.enabled = False
     cuda.default_generators = tuple(torch.Generator() for _ in range(cuda.device_count()))

@@ -31,6 +31,21 @@ def renamed(state: Any, own: Mapping[str, Any]) -> Any:
     return result
 
 
+def move_to_live_meshes(states: Any, model: Any) -> None:
+    """Gives each DTensor the model's DeviceMesh of the same ranks, since another torch's pickle of it may not work."""
+
+    def key(mesh: Any) -> str:
+        return repr((mesh.mesh.tolist(), mesh.mesh_dim_names))
+
+    saved = list(filter(is_dtensor, tree_flatten(states)[0]))
+    if not saved or model is None:
+        return
+    meshes = {each.device_mesh for each in tree_flatten(model.state_dict())[0] if is_dtensor(each)}
+    live = {key(mesh): mesh for mesh in meshes}
+    for tensor in saved:
+        tensor._spec.mesh = live.get(key(tensor.device_mesh), tensor.device_mesh)
+
+
 def check_shards(what: str, state: Any, thing: Any, rank: int, size: int, saved_ranks: int) -> None:
     """Raises InvalidArgument unless DTensors are sharded as they were: a rank reads only the shard that it saved."""
     advice = "torch.distributed.checkpoint can reshard"

@@ -24,6 +24,7 @@ from ..training_state import TrainingState
 from . import gradients
 from .loading import NoneIntact, recover
 from .run import SeveralRuns
+from .model_state import move_to_live_meshes
 from .saved import Saved, check_replicated, state_for
 from .weights import infinite_weights, weights_among
 from .writer import Writer
@@ -196,6 +197,7 @@ class Snapshot:
                     return None
                 raise
         with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
+            move_to_live_meshes(states, self._state.model)
             for name, stateful in objects.items():
                 stateful.load_state_dict(states.pop(name))
         if not found.has_diverged:

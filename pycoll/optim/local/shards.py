@@ -19,7 +19,7 @@ def is_dtensor(thing: Any) -> bool:
 
 
 def is_mesh(thing: Any) -> bool:
-    """Asks without importing DeviceMesh, which older versions of torch lack."""
+    """Asks without importing DeviceMesh."""
     return isinstance(thing, getattr(sys.modules.get("torch.distributed.device_mesh"), "DeviceMesh", ()))
 
 
