@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # What `make pythons-test` runs. It needs micromamba, but not root. The arguments choose among these parts:
-#   oldest  `make test` on Python 3.10 with the oldest compiler, CMake and packages that pycoll declares
-#   newest  `make test` on Python 3.14 with conda-forge's newest GCC and torch
+#   oldest  `make test` on Python 3.14 with the oldest compiler, CMake and packages that pycoll declares
+#   newest  `make test` on Python 3.15 with conda-forge's newest GCC
 #   clang   uv installs pycoll from a git URL with clang, and the README's three uses run outside the checkout
 # Each part gets its own clone of the tracked files, in build/pythons. Optional packages are left out, so their tests
 # must be skipped.
@@ -39,18 +39,16 @@ make_test() {
 }
 
 oldest() {
-  local torch
-  torch=$(grep -oPm1 '"torch>=\K[\d.]+' pyproject.toml)
-  activate oldest python=3.10 pip gcc=11 gxx=11 "pytorch=$torch.0=cpu_generic*"
-  pip_install 'cmake==3.22.*' # conda-forge's build of this version conflicts with its torch.
+  activate oldest python=3.14 pip gcc=11 gxx=11
   grep -oP '"\K[\w-]+>=[\d.]+' pyproject.toml | sed 's/>=/==/' | sort -u >"$tools/minimums.txt"
   export PIP_CONSTRAINT=$tools/minimums.txt
+  pip_install 'cmake==3.22.*' torch
   enter_clone oldest
   make_test
 }
 
 newest() {
-  activate newest python=3.14 pip gcc gxx 'pytorch=*=cpu_generic*'
+  activate newest python=3.15 pip gcc gxx
   enter_clone newest
   make_test
 }

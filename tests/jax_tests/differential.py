@@ -19,7 +19,7 @@ FLOAT16 = "listed: XLA refuses float16"
 ACCEPTED = {"same", FLOAT16}
 # Compiling takes most of the time.
 FLAGS = "--xla_backend_optimization_level=0 --xla_llvm_disable_expensive_passes=true"
-FLAGS += " --xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1"
+FLAGS += " --xla_cpu_parallel_codegen_split_count=1"
 
 
 def results(ranks: int, count: int, seed: int, *switch: str) -> list[list]:

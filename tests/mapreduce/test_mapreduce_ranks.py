@@ -27,8 +27,8 @@ def write_corpus(folder, words):
 @pytest.mark.cold  # A fork has the pages of its server.
 def test_memory_stays_within_its_budget(tmp_path):
     write_corpus(tmp_path, 1_200_000)
-    # A rank has about 68 MB before the second job, which wants 16 MiB more at least. Certificates take 20 MB more.
-    run = run_ranks(WORKER, 2, "mpi", [str(tmp_path), "109MB" if is_secure() else "89MB"], timeout=120)
+    # A rank has about 74 MB before the second job, which wants 16 MiB more at least. Certificates take 20 MB more.
+    run = run_ranks(WORKER, 2, "mpi", [str(tmp_path), "115MB" if is_secure() else "95MB"], timeout=120)
     assert run.ok and run.stdout.count(": right") == 2, run
 
 

@@ -57,7 +57,7 @@ $(OPENMPI)/slurm: | $(OPENMPI)/setup
 	touch $@
 
 PARTS ?=
-pythons-test: ## Python 3.10 with the oldest dependencies, 3.14 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
+pythons-test: ## Python 3.14 with the oldest dependencies, 3.15 with a new GCC, and clang with uv; needs micromamba; PARTS="oldest" for one
 	PYTEST_ARGS="$(PYTEST_ARGS)" tools/test_pythons.sh $(PARTS)
 
 # Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
@@ -139,17 +139,11 @@ endif
 	$(call INSTALL,.venv-keras) --no-deps --upgrade --target .venv-keras/oldest keras==3.10.0
 	touch $@
 
-# conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
 OLDEST_TORCH := 2.9.1
 .venvs/oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
 	rm -rf .venvs/oldest-torch
-ifneq ($(shell command -v micromamba),)
-	micromamba create -qy -p "$(CURDIR)/.venvs/oldest-torch" --override-channels -c conda-forge 'pytorch=$(OLDEST_TORCH)=cpu_generic*' \
-	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
-else
 	.venv/bin/python -m venv .venvs/oldest-torch
 	$(call INSTALL,.venvs/oldest-torch) torch==$(OLDEST_TORCH)
-endif
 	$(call layer_on_venv,.venvs/oldest-torch)
 	mkdir -p $(@D) && touch $@
 

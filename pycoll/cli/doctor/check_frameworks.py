@@ -30,7 +30,7 @@ _DROPPED = ("PYCOLL_", "RANK", "LOCAL_", "MASTER_", "OMPI_", "PMI", "SLURM_", "M
 def everything() -> list[Check]:
     checks = []
     if version := installed("jax"):
-        fix = f"{PIP} 'jax==0.10.*'  # a tested version"
+        fix = f"{PIP} 'jax==0.12.*'  # a tested version"
         checks.append(probe("JAX", version, JAX, fix, PYCOLL_REPLACE_JAX="1"))
     if version := installed("keras"):
         fix = f"{PIP} 'keras>=3.10'  # and set KERAS_BACKEND to an installed one of tensorflow, jax and torch"
