@@ -34,7 +34,7 @@ def run(
     format: str = "tsv",
     overwrite: bool = False,
     storage_options: dict[str, Any] | None = None,
-    memory: int | str = "1GiB",
+    memory: int | str | None = None,
     folder: str | None = None,
     comm: Communicator | None = None,
     progress: Callable[[str, int, int], None] | None = None,
@@ -63,6 +63,7 @@ def run(
         overwrite: replaces existing shards in `output` once the job has succeeded on all ranks.
         storage_options: fsspec options for the file system of `output`.
         memory: the limit for this rank's process, including memory already in use; bytes, or text such as "256MB".
+            By default, 1 GiB more than the process has.
         folder: where records that do not fit spill to unnamed files; by default the system's temporary directory.
         comm: the communicator, by default ``pycoll.init()``.
         progress: called as progress(phase, done, all) about 20 times a second, in a thread, phase being "map" (bytes)

@@ -9,6 +9,7 @@ from .._records import Segments
 from ..base import quantities
 from ..errors import InvalidArgument
 
+_DEFAULT = 1 << 30  # bytes that a job gets beside what the process has
 _LEAST = 16 << 20  # bytes that a job must be left
 _LEAST_BUFFER = 4 << 10
 
@@ -36,7 +37,9 @@ class Memory:
     left: int
 
     @staticmethod
-    def of(budget: int | str, rank: int) -> Memory:
+    def of(budget: int | str | None, rank: int) -> Memory:
+        if budget is None:
+            return Memory(_DEFAULT)
         wanted, taken = parse_bytes(budget), resident()
         if wanted - taken < _LEAST:
             raise InvalidArgument(

@@ -37,7 +37,7 @@ class Phases:
         fold: str,
         order: str,
         output: Output | None,
-        memory: int | str,
+        memory: int | str | None,
         folder: Folder,
         progress: Any,
         continues: bool,

@@ -111,6 +111,7 @@ def test_names_of_codecs():
 
 
 SCRIPT = """
+from __future__ import annotations
 import argparse, dataclasses, torch
 {imports}
 argparse.ArgumentParser().parse_args()

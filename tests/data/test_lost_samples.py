@@ -20,6 +20,11 @@ import pycoll  # noqa: E402
 COUNT, BATCH = 120, 12  # an epoch has 10 batches
 
 
+def workers(count):
+    """Each epoch starts them anew, and those of a fork server would import torch each time."""
+    return {"num_workers": count, "multiprocessing_context": "fork" if count else None}
+
+
 @dataclass
 class Loop:
     """deaths: by rank, the pass before which it dies, from 1 on. grows: passes from one grow() to the next."""
@@ -39,7 +44,7 @@ class Loop:
         going, model = pycoll.ContinuingCommunicator(comm), torch.nn.ParameterList([torch.zeros(COUNT)])
         optimizer = self.kind(torch.optim.SGD(model, 1.0), comm=going, on_failure="continue")
         batches = pycoll.data.Batches(COUNT, BATCH, going)
-        loader = DataLoader(torch.arange(COUNT), batch_sampler=batches, num_workers=self.workers[me])
+        loader = DataLoader(torch.arange(COUNT), batch_sampler=batches, **workers(self.workers[me]))
         handover = pycoll.Handover(model, optimizer, batches, going) if self.handover else None
         size = self.ranks + self.newcomers - len(self.deaths)
 
@@ -138,7 +143,7 @@ def test_set_epoch_keeps_a_position_that_was_just_loaded() -> None:
 def test_a_loader_out_of_order_has_a_position_only_between_epochs() -> None:
     def body(comm: pycoll.Communicator) -> None:
         batches = pycoll.data.Batches(8, 2, comm)
-        loader = iter(torch.utils.data.DataLoader(range(8), batch_sampler=batches, num_workers=1, in_order=False))
+        loader = iter(torch.utils.data.DataLoader(range(8), batch_sampler=batches, in_order=False, **workers(1)))
         next(loader)
         with pytest.raises(pycoll.InvalidArgument, match="pass in_order=True"):
             batches.state_dict()

@@ -304,7 +304,7 @@ def test_csv_of_all_kinds(tmp_path):
     assert csv.field_size_limit() == 131_072
     wrong("a.csv: two columns have the same name", b"a,a\n1,2\n")
     wrong("csv: unknown encoding: utf-17", b"", encoding="utf-17")
-    wrong("csv: 'fields' is an invalid keyword", b"", fields=1)
+    wrong("unexpected keyword argument 'fields'", b"", fields=1)
 
 
 def test_csv_errors_name_the_line(tmp_path):

@@ -10,6 +10,9 @@ from support.launch import available, run_ranks
 from pycoll.runtime.environment.job_key import is_secure
 
 DOCS = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+from pycoll import mapreduce
+from pycoll.mapreduce import memory
+
 WORKER = Path(__file__).parents[1] / "workers" / "mapreduce_ranks.py"
 
 
@@ -19,6 +22,11 @@ def write_corpus(folder, words):
         frequent, rare = rng.geometric(0.02, words // 6), rng.integers(0, 2_000_000, words // 6)
         text = " ".join(f"often{a} w{b}" for a, b in zip(frequent.tolist(), rare.tolist(), strict=True))
         (folder / f"{number}.txt").write_text(text.replace("often1 ", "often1\n"))
+
+
+def test_the_default_budget_suits_a_large_process(monkeypatch):
+    monkeypatch.setattr(memory, "resident", lambda: 8 << 30)
+    assert dict(mapreduce.run(range(4), lambda i: [(i % 2, 1)], "sum")) == {0: 2, 1: 2}
 
 
 @pytest.mark.slow

@@ -61,8 +61,8 @@ def train(path: Path, steps: int, options: dict[str, Any] | None, passes: int) -
     [
         (1, None, 1),
         (2, {}, 3),
-        (1, {"num_workers": 1}, 1),
-        (1, {"num_workers": 2, "persistent_workers": True}, 1),
+        (1, {"num_workers": 1, "multiprocessing_context": "fork"}, 1),
+        (1, {"num_workers": 2, "persistent_workers": True, "multiprocessing_context": "fork"}, 1),
     ],
 )
 def test_a_run_resumes_to_the_bit(tmp_path: Path, ranks: int, options: dict[str, Any] | None, passes: int) -> None:

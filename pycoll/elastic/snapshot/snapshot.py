@@ -23,8 +23,8 @@ from ..staging import Staging
 from ..training_state import TrainingState
 from . import gradients
 from .loading import NoneIntact, recover
-from .run import SeveralRuns
 from .model_state import move_to_live_meshes
+from .run import SeveralRuns
 from .saved import Saved, check_replicated, state_for
 from .weights import infinite_weights, weights_among
 from .writer import Writer

@@ -44,6 +44,7 @@ class Call:
             family, place = shortcut(family, place)
         self._family, self._place = family, place
         self._callee_wants_tls = False
+        self.awaits_handshake = False  # A post-quantum key exchange fills whole packets.
         self._connect(key)
 
     def _connect(self, key: Key) -> None:
@@ -74,6 +75,7 @@ class Call:
             opened.sendall(prefix)
         self.connection = connection_over(opened, key, uses_tls=uses_tls)
         self.connection.greet(*self._caller)
+        self.awaits_handshake = uses_tls
         self.events = selectors.EVENT_READ
         selector.modify(opened, self.events, selector.get_key(opened).data)
         return False
@@ -158,10 +160,10 @@ def dial(
                         return connection
                 if not calls.is_busy() and (once or isinstance(calls.why, Refused if len(addresses) == 1 else Denied)):
                     raise calls.why
+            raise TimeoutError(calls.reason())
         finally:
             for call in list(calls.under_way):
                 calls.end(call)
-    raise TimeoutError(calls.reason())
 
 
 def resolve(address: str, until: float) -> list[str]:
@@ -216,6 +218,8 @@ class _Calls:
     def reason(self) -> str:
         if self.lookups and self.why is self._no_answer:
             return f"the name {next(iter(self.lookups.values())).host} was not resolved in time"
+        if self.why is self._no_answer and any(call.awaits_handshake for call in self.under_way):
+            return "no response to the handshake, as when a process is stopped or an MTU is set too high"
         return self.why.strerror or str(self.why)
 
     def renew(self, addresses: Sequence[str], *, anew: bool) -> None:

@@ -46,7 +46,7 @@ def sentences_of_init(hosts, interfaces=None):
     def body(rank):
         if rank in (interfaces or {}):
             os.environ["PYCOLL_INTERFACE"] = interfaces[rank]
-        with pytest.raises(pycoll.TransportError, match=r"^init: ") as raised:
+        with pytest.raises((pycoll.TransportError, pycoll.Timeout), match=r"^init: ") as raised:
             pycoll.init(SHORT)
         print(raised.value)
 
@@ -77,7 +77,13 @@ def test_a_wrong_address_is_named():
             assert names(sentence, hosts, 2, 1, "10.232.1.1", "unreachable"), sentence
 
 
-def test_an_mtu_black_hole_is_named():
+def test_an_mtu_black_hole_is_named_although_it_may_swallow_the_handshake():
+    with Hosts(3) as hosts, hosts.black_hole():
+        assert all("MTU" in sentence for sentence in sentences_of_init(hosts)[1:])
+
+
+def test_an_mtu_black_hole_is_named_with_its_hosts(monkeypatch):
+    monkeypatch.setenv("PYCOLL_SECURE", "0")
     with Hosts(3) as hosts, hosts.black_hole():
         for sentence in sentences_of_init(hosts):
             pairs = [(1, 0), (2, 0), (2, 1)]
