@@ -44,7 +44,7 @@ class Call:
             family, place = shortcut(family, place)
         self._family, self._place = family, place
         self._callee_wants_tls = False
-        self.awaits_handshake = False  # A post-quantum key exchange fills whole packets.
+        self.awaits_handshake = False
         self._connect(key)
 
     def _connect(self, key: Key) -> None:
@@ -160,10 +160,10 @@ def dial(
                         return connection
                 if not calls.is_busy() and (once or isinstance(calls.why, Refused if len(addresses) == 1 else Denied)):
                     raise calls.why
-            raise TimeoutError(calls.reason())
         finally:
             for call in list(calls.under_way):
                 calls.end(call)
+    raise TimeoutError(calls.reason())
 
 
 def resolve(address: str, until: float) -> list[str]:
@@ -209,6 +209,7 @@ class _Calls:
         self.under_way: dict[Call, str] = {}  # with their addresses
         self.lookups: dict[str, _Lookup] = {}  # by their addresses
         self._asked: set[Call] = set()
+        self._has_stalled = False
         self._no_answer = ConnectionError("no response")
         self.why: OSError = self._no_answer
 
@@ -218,13 +219,14 @@ class _Calls:
     def reason(self) -> str:
         if self.lookups and self.why is self._no_answer:
             return f"the name {next(iter(self.lookups.values())).host} was not resolved in time"
-        if self.why is self._no_answer and any(call.awaits_handshake for call in self.under_way):
+        if self._has_stalled and not isinstance(self.why, Refused):  # A post-quantum key fills whole packets.
             return "no response to the handshake, as when a process is stopped or an MTU is set too high"
         return self.why.strerror or str(self.why)
 
     def renew(self, addresses: Sequence[str], *, anew: bool) -> None:
         for call in list(self.under_way) if anew else ():
             age, connected = time.monotonic() - call.connection.opened, call.events == selectors.EVENT_READ
+            self._has_stalled |= call.awaits_handshake and call not in self._asked and age > _ROUND
             if (age > _TURN and len(addresses) > _AT_ONCE) if connected else age > _ROUND:
                 self.end(call)
         called = {*self.under_way.values(), *self.lookups}

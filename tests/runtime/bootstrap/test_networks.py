@@ -79,7 +79,8 @@ def test_a_wrong_address_is_named():
 
 def test_an_mtu_black_hole_is_named_although_it_may_swallow_the_handshake():
     with Hosts(3) as hosts, hosts.black_hole():
-        assert all("MTU" in sentence for sentence in sentences_of_init(hosts)[1:])
+        for sentence in sentences_of_init(hosts)[1:]:
+            assert "MTU" in sentence
 
 
 def test_an_mtu_black_hole_is_named_with_its_hosts(monkeypatch):
