@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from ...base.logger import counted, named_ranks
@@ -24,6 +25,7 @@ from ..error import CommandError
 from .elastic import Elastic
 from .feeder import Feeder
 from .lines import say
+from .preflight import Starts, guarded
 from .relay import Relay
 from .roster import Roster
 from .signals import ENDING, FORWARDED, forwarded, on_ctrl_z
@@ -31,6 +33,7 @@ from .standard_input import Sender, terminal
 from .supervise import Job, exit_code, why_ending
 
 _KEY_SECONDS = 60
+_REFUSED = 2  # the exit code of a CommandError
 
 
 @dataclass(frozen=True)
@@ -70,7 +73,7 @@ def commands(
     """What to run here for each host. ssh: the words before a host's name. options: of `pycoll run` there."""
     total, first = sum(host.ranks for host in hosts), 0
     master, port = first_address(hosts, ssh), 20000 + secrets.randbelow(12000)
-    lines = []
+    lines, by_hand = [], "--keys-by-input" not in options
     for node, host in enumerate(hosts):
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", str(host.ranks)]
         if elastic:  # a host goes on while it has a rank, and may start as many again as it had
@@ -79,11 +82,14 @@ def commands(
             run += [f"--name-of-first={hosts[0].address}"]
         if host.site:
             run += ["--env", f"PYCOLL_SITE={host.site}"]
-        if is_local(host) and "--keys-by-input" in options and (path := terminal()):
+        if not by_hand:
+            run += [f"--name-of-host={host.name}"]
+        if is_local(host) and not by_hand and (path := terminal()):
             run += [f"--input-terminal={path}"]
         run += ["--part", str(Part(first, total, master, port, node, len(hosts))), *options, *program]
         shell = ["sh", "-c"] if is_local(host) else [*ssh, host.name]
-        lines.append([*shell, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
+        line = f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}" if by_hand else guarded(run)
+        lines.append([*shell, line])
         first += host.ranks
     return lines
 
@@ -98,15 +104,18 @@ def run_on_hosts(
     output, processes = Relay({}), list[subprocess.Popen]()
     sender = Sender(lambda line: tell(processes[0], line))
     members = _Members(hosts, processes, least, grace) if least else None
+    starts = Starts(hosts, processes)
 
-    def hear(words: list[str]) -> None:
-        if members and words[0] not in ("input", "read"):
+    def hear(node: int, words: list[str]) -> None:
+        if words[0] in ("started", "refused"):
+            starts.hear(node, words)
+        elif members and words[0] not in ("input", "read"):
             members.reports.put((words[0], *map(int, words[1:])))
         else:
             sender.hear(words)
 
-    for line in lines:
-        with output.pipes(hear=hear) as (out, errors):
+    for node, line in enumerate(lines):
+        with output.pipes(hear=partial(hear, node)) as (out, errors):
             try:
                 process = subprocess.Popen(
                     line, stdin=subprocess.PIPE, stdout=out, stderr=errors, start_new_session=True
@@ -144,6 +153,9 @@ def run_on_hosts(
         at_end.enter_context(on_ctrl_z(suspended))
         output.begin()
         while any(process.poll() is None for process in processes) and time.monotonic() < give_up:
+            if not ended_by and starts.have_failed():  # The others' ranks would wait for it in vain.
+                first_code = first_code or next(filter(None, map(exit_code, processes)), _REFUSED)
+                break
             if members:
                 members.look(is_quiet=bool(ended_by or first_code))
                 if not ended_by and members.end_if_over():
@@ -157,6 +169,9 @@ def run_on_hosts(
                 tell(alone, "alone\n")  # which looks whether its ranks are stopped
             time.sleep(0.05)
     output.finish(hurried=bool(ended_by))
+    for sentence in starts.sentences():
+        say(sentence)
+    first_code = _REFUSED if starts.are_refused() else first_code
     if ended_by or first_code:
         return 128 + ended_by if ended_by else first_code
     return members.code() if members else next(filter(None, map(exit_code, processes)), 0)
@@ -260,6 +275,7 @@ def follow_connection(job: Job, feeder: Feeder | None) -> None:
     """On a host: tells the job what comes by the connection, and sends this process SIGTERM when that ends."""
 
     def follow() -> None:
+        job.output.await_begin()  # The connection may have ended already, and the job's signal handlers come first.
         with ExitStack() as suspension:
             for line in sys.stdin:
                 word, _, rest = line.strip().partition(" ")

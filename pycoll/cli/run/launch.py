@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from ..._build_info import VERSION
 from ...errors import InvalidArgument
 from ...runtime.control.sockets import master_port
 from ...runtime.environment.ancestors import TASK
@@ -31,6 +32,7 @@ from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marke
 from .options import add_options
 from .outer_launcher import passes_task_on, warn_of_copies
 from .outputs import job_folder
+from .preflight import Expected, source_of
 from .processes import rank_environment, signal_by_remote_shell, start_mpi, start_ranks
 from .relay import Relay
 from .roster import Roster
@@ -50,8 +52,14 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 def main(args: argparse.Namespace) -> int:
     standard_sinks()  # before a file is opened, which would take the place of a closed one
-    with terminal_restored():
-        return _run(args)
+    try:
+        with terminal_restored():
+            return _run(args)
+    except CommandError as error:
+        if not args.name_of_host:
+            raise
+        report_to_launcher(("refused", 0))
+        raise CommandError(f"host {args.name_of_host}: {error}") from None
 
 
 def _run(args: argparse.Namespace) -> int:
@@ -82,6 +90,9 @@ def _run(args: argparse.Namespace) -> int:
     if mpi and (args.ulfm or args.elastic):  # An elastic job needs survivors.
         mpi = replace(mpi, ulfm=args.ulfm != "off")
     sent = adopt(read_keys()) if args.keys_by_input else {}
+    if args.expected:
+        args.expected.check(source := source_of(words_of(args), os.environ))
+        report_to_launcher(("started", source.checksum))
     program, at = program_of(args), placement_of(args, entries, mpi)
     if allocation and (len(set(allocation.cpus)) > 1 or not any(map(is_here, entries))):
         # This machine says nothing about the nodes' cores, and mpirun fails if it is to bind to more than there are.
@@ -286,9 +297,8 @@ def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
         if hidden := sorted(variables.private.keys() - {"PYCOLL_RUN_KEY"}):
             say(f"the values of {', '.join(hidden)} are not shown; set them on each host")
     else:
-        options += ["--keys-by-input"]
-    program = [*(["-m"] if args.module else []), args.program, *args.arguments]
-    lines = commands(hosts, host_options.remote_shell(args.ssh), options, program, args.elastic)
+        options += ["--keys-by-input", f"--expected={Expected(VERSION, source_of(words_of(args), env).checksum)}"]
+    lines = commands(hosts, host_options.remote_shell(args.ssh), options, words_of(args), args.elastic)
     if args.verbose or args.dry_run:
         show(lines, args)
     return 0 if args.dry_run else run_on_hosts(lines, env, args.grace, hosts, args.elastic.least if args.elastic else 0)
@@ -297,6 +307,11 @@ def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
 def show(lines: Sequence[Sequence[str]], args: argparse.Namespace) -> None:
     for line in lines:
         print(shlex.join(line), file=sys.stdout if args.dry_run else sys.stderr)
+
+
+def words_of(args: argparse.Namespace) -> list[str]:
+    """The program and its arguments, as the user has written them."""
+    return [*(["-m"] if args.module else []), args.program, *args.arguments]
 
 
 def program_of(args: argparse.Namespace) -> list[str]:

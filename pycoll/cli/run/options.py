@@ -8,6 +8,7 @@ from ...runtime.environment.settings import IMPOSED_CODECS
 from .. import host_options, values
 from .elastic import Elastic
 from .hosts import Part
+from .preflight import Expected
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -80,6 +81,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--version", action="version", version=f"pycoll {VERSION}")
     add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
     add("--name-of-first", default="", help=argparse.SUPPRESS)
+    add("--name-of-host", default="", help=argparse.SUPPRESS)  # by which the launcher knows this one
+    add("--expected", type=Expected.parse, help=argparse.SUPPRESS)
     add("--keys-by-input", action="store_true", help=argparse.SUPPRESS)
     add("--input-terminal", help=argparse.SUPPRESS)  # of the launcher, for a part on its own machine
     add("-m", dest="module", action="store_true", help="the program is a Python module")

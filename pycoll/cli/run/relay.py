@@ -110,6 +110,9 @@ class Relay:
         """Nothing is shown before: whoever sees output and sends a signal is to find our handlers in place."""
         self._begun.set()
 
+    def await_begin(self) -> None:
+        self._begun.wait()
+
     def idle(self) -> float:
         """Seconds that have been spent waiting for an mpirun's output, and not for whoever reads ours."""
         return min((source.idle() for source in self._launchers), default=0.0)
@@ -168,7 +171,7 @@ class Relay:
         )
 
         def copy() -> None:
-            self._begun.wait()
+            self.await_begin()
             source.copy(self._stop)
             standby.kill()
             os.close(fd)

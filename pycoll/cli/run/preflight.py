@@ -1,0 +1,152 @@
+"""Whether each host has the job's folder, Python, pycoll and script, and the names of those that do not.
+
+The checks travel with the command that starts a host's ranks, so nobody waits for an answer.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import shlex
+import subprocess
+import sys
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import NamedTuple
+
+from ..._build_info import VERSION
+from ...runtime.environment.hostlist import Host
+from ..error import CommandError
+from .supervise import exit_code
+
+_NO_FOLDER, _NO_PYTHON, _NO_CONNECTION = 66, 69, 255  # exit codes of a remote shell; the last is ssh's own
+_PYTHON = re.compile(r"python[\d.]*t?")
+
+
+def guarded(words: Sequence[str]) -> str:
+    """The line for a host's login shell that runs our Python with these words, in our folder."""
+    folder, python = shlex.quote(str(Path.cwd())), shlex.quote(sys.executable)
+    return f"cd {folder} || exit {_NO_FOLDER}; test -x {python} || exit {_NO_PYTHON}; exec {shlex.join(words)}"
+
+
+class Source(NamedTuple):
+    """The script or module that ranks run. checksum: 0 if this machine lacks it, or if the program is not Python's."""
+
+    name: str = ""
+    checksum: int = 0
+
+
+def source_of(program: Sequence[str], env: Mapping[str, str]) -> Source:
+    """program: as `pycoll run` takes it, with -m before a module. env: of the ranks."""
+    words = iter(program)
+    if _PYTHON.fullmatch(Path(program[0]).name):
+        next(words)
+    for word in words:
+        if word == "-m":
+            module = next(words, "")
+            return Source(f"module {module}", _checksum(_file_of(module, env)))
+        if not word.startswith("-") or word == "-c":
+            return Source(word, _checksum(word)) if word.endswith(".py") else Source()
+    return Source()
+
+
+def _file_of(module: str, env: Mapping[str, str]) -> str | None:
+    """What `python -m` would run. Nothing is imported, since that would run the user's code in the launcher."""
+    top, *inner = module.split(".")
+    folders = [str(Path.cwd()), *filter(None, env.get("PYTHONPATH", "").split(os.pathsep)), *sys.path[1:]]
+    with suppress(ImportError, ValueError):
+        spec = PathFinder.find_spec(top, folders) or importlib.util.find_spec(top)  # An editable install has a finder.
+        for name in inner:
+            spec = spec and PathFinder.find_spec(name, list(spec.submodule_search_locations or ()))
+        if spec and spec.submodule_search_locations:
+            spec = PathFinder.find_spec("__main__", list(spec.submodule_search_locations))
+        return spec.origin if spec else None
+    return None
+
+
+def _checksum(file: str | None) -> int:
+    """Line endings do not count, as they do not for Python."""
+    with suppress(OSError):
+        if file and Path(file).is_file():
+            return 1 + zlib.crc32(b"\n".join(Path(file).read_bytes().splitlines()))
+    return 0
+
+
+class Expected(NamedTuple):
+    """The launcher's release of pycoll, and the checksum of its Source."""
+
+    version: str
+    checksum: int
+
+    def __str__(self) -> str:
+        return f"{self.version},{self.checksum}"
+
+    @staticmethod
+    def parse(text: str) -> Expected:
+        version, checksum = text.split(",")
+        return Expected(version, int(checksum))
+
+    def check(self, source: Source) -> None:
+        """On a host, with its own source. A launcher that runs no rank need not have the script."""
+        if self.version != VERSION:
+            raise CommandError(f"it has pycoll {VERSION}, and the launcher {self.version}; install the same on all")
+        if self.checksum and not source.checksum:
+            raise CommandError(f"{source.name} is missing or unreadable in {Path.cwd()}; copy it there")
+        if self.checksum and self.checksum != source.checksum:
+            raise CommandError(f"{source.name} differs from the launcher's copy; give all hosts the same")
+
+
+class Starts:
+    """On the launcher: which hosts have started their ranks. processes: the hosts' remote shells."""
+
+    def __init__(self, hosts: Sequence[Host], processes: Sequence[subprocess.Popen]) -> None:
+        self._hosts, self._processes = hosts, processes
+        self._checksums: list[int | None] = [None] * len(hosts)
+        self._refused: set[int] = set()  # These have said why.
+
+    def hear(self, node: int, words: Sequence[str]) -> None:
+        """Takes a host's "started CHECKSUM" or "refused 0"."""
+        if words[0] == "started":
+            self._checksums[node] = int(words[1])
+        else:
+            self._refused.add(node)
+
+    def have_failed(self) -> bool:
+        """Whether the job can never begin."""
+        return self.are_refused() or bool(self._silent())
+
+    def are_refused(self) -> bool:
+        """Whether a host is known to lack something."""
+        return bool(self._refused or self._differing() or {_NO_FOLDER, _NO_PYTHON} & {*self._silent().values()})
+
+    def sentences(self) -> list[str]:
+        """On the hosts that have not said themselves what is wrong. Complete once all output has been read."""
+        found = [f"host {self._hosts[node].name}: {_reason(code)}" for node, code in self._silent().items()]
+        for host, first in self._differing():
+            found.append(f"host {host.name}: the script differs from the copy on {first.name}; give all hosts the same")
+        return found
+
+    def _silent(self) -> dict[int, int]:
+        """The exit codes of the remote shells that have failed without a word from pycoll."""
+        nodes = [node for node, heard in enumerate(self._checksums) if heard is None and node not in self._refused]
+        return {node: code for node in nodes if (code := exit_code(self._processes[node]))}
+
+    def _differing(self) -> list[tuple[Host, Host]]:
+        """Each host whose script is not the first one's, with that one. Only so if the launcher has no copy."""
+        known = [(host, checksum) for host, checksum in zip(self._hosts, self._checksums, strict=True) if checksum]
+        return [(host, known[0][0]) for host, checksum in known if checksum != known[0][1]]
+
+
+def _reason(code: int) -> str:
+    if code == _NO_FOLDER:
+        return f"the folder {Path.cwd()} is missing or closed; create it, or start in one that all hosts have"
+    if code == _NO_PYTHON:
+        return f"Python is missing at {sys.executable}; install it with pycoll at that path"
+    if code == _NO_CONNECTION:
+        return f"the remote shell cannot connect or log in (exit code {code})"
+    wanted = f"a remote shell that reaches it, and pycoll {VERSION} in {sys.executable} there"
+    return f"pycoll did not start (exit code {code}); wanted {wanted}"
