@@ -70,12 +70,12 @@ def doctor(targets: Targets) -> None:
         shape = "tc qdisc replace dev eth0 root tbf rate 100mbit burst 16kb latency 50ms"
         subprocess.run(hosts.on(2, shape.split()), check=True, timeout=30)
         line = [*PYCOLL, "doctor", "--ssh", LAUNCHER, "--json", "--hosts", ",".join(hosts.names)]
-        checks = {each["name"]: each for each in json.loads(hosts.run(hosts.on(0, line), LIMIT).stdout)}
-    fast, slow = (checks[f"{hosts.names[0]} - {name}"] for name in hosts.names[1:])
+        checks = json.loads(hosts.run(hosts.on(0, line), LIMIT).stdout)
+    (fast,) = [each for each in checks if each["name"] == " - ".join(hosts.names[:2])]
     rates = re.findall(r"(\d+) Mbit/s out, (\d+) in", fast["found"])[0]
     targets.check("doctor: Mbit/s of 1000", min(map(int, rates)), 500, 1000)
-    named = fast["status"] == "ok" and slow["found"].endswith(f"slow from {hosts.names[2]}")
-    targets.want("doctor: the slow host alone is named", named)
+    named = [each["found"].split()[1:3] for each in checks if each["name"] == "bandwidth"]
+    targets.want("doctor: the slow host alone is named", named == [[hosts.names[2], "sends"]])
 
 
 def seconds_of_sums(rates: str, interfaces: str) -> list[float]:

@@ -1,6 +1,6 @@
 """Sizes, counts, rates and durations as people write them: a number, and perhaps a unit.
 
-Case and spaces do not matter. Each function raises ValueError with the end of a sentence ("wanted ..."), which the
+Case and spaces do not matter. Each parser raises ValueError with the end of a sentence ("wanted ..."), which the
 caller begins with the name of the option, the argument or the variable.
 """
 
@@ -64,6 +64,12 @@ def parse_rate(text: str) -> float:
     if re.search(r"b(?:$|/)|BPS$", spelled):
         raise ValueError("wanted a unit that tells bytes (GB/s) from bits (Gbit/s)")
     return float(_quantity(re.sub(r"(?i)/s(?:ec)?$|(?<=b)ps$", "", spelled), _RATES, wanted))
+
+
+def in_mbit(rate: float) -> str:
+    """Bytes a second as a number of Mbit/s, with two digits at least: "0.95", "9.6", "941"."""
+    mbit = rate * 8e-6
+    return f"{mbit:.0f}" if mbit >= 10 else f"{mbit:.2g}"
 
 
 def parse_seconds(text: str) -> float:

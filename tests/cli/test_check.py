@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import random
+import re
 import sys
 import time
 from itertools import combinations
@@ -16,11 +17,13 @@ from support.namespaces import Hosts, missing
 
 from pycoll.cli.check import check, ranks
 from pycoll.cli.check.ranks import Figures, odd_ranks
+from pycoll.elastic.slowness import survey
 from pycoll.elastic.slowness.links import Link, side_by_side, tournament
 from pycoll.elastic.slowness.odd_links import odd_links
 from pycoll.runtime.probes import pair_probe
 
-MB = 1e6
+MBIT = 1e6 / 8
+ZERO_TO_ONE = "the link from host 0 to host 1 carries"
 WELL = Figures(compute=29e9, core=1.0, copy=8e9, free=16 * 2**30)
 CHECK = [sys.executable, "-m", "pycoll.cli", "check"]
 
@@ -40,8 +43,8 @@ def test_hosts_play_side_by_side_with_as_many_pairs_as_they_have_cores_for():
 
 
 def links_of(count: int, **rates: float) -> list[Link]:
-    """100 MB/s between all, but what is named: l01=20 from 0 to 1, with two digits."""
-    rate = {(a, b): rates.get(f"l{a}{b}", 100) * MB for a in range(count) for b in range(count)}
+    """100 Mbit/s between all, but what is named: l01=20 from 0 to 1, with two digits."""
+    rate = {(a, b): rates.get(f"l{a}{b}", 100) * MBIT for a in range(count) for b in range(count)}
     return [Link(a, b, 50e-6, rate[a, b], rate[b, a]) for a, b in combinations(range(count), 2)]
 
 
@@ -53,10 +56,11 @@ def sentences(links: list[Link]) -> list[str]:
     ("count", "rates", "said"),
     [
         (2, {}, []),
-        (2, {"l01": 20}, ["the link from host 0 to host 1 carries 20 MB/s, 0.2 of the reverse direction (100 MB/s)"]),
-        (3, {"l01": 20}, ["the link from host 0 to host 1 carries 20 MB/s, 0.2 of the median (100 MB/s)"]),
-        (3, {"l20": 20, "l21": 25}, ["host 2 sends 25 MB/s at most, 0.25 of the median (100 MB/s)"]),
-        (3, {"l02": 20, "l12": 25}, ["host 2 receives 25 MB/s at most, 0.25 of the median (100 MB/s)"]),
+        (2, {"l01": 20}, [f"{ZERO_TO_ONE} 20 Mbit/s, 0.2 of the reverse direction (100 Mbit/s)"]),
+        (2, {"l01": 0.95}, [f"{ZERO_TO_ONE} 0.95 Mbit/s, 0.0095 of the reverse direction (100 Mbit/s)"]),
+        (3, {"l01": 20}, [f"{ZERO_TO_ONE} 20 Mbit/s, 0.2 of the median (100 Mbit/s)"]),
+        (3, {"l20": 20, "l21": 25}, ["host 2 sends 25 Mbit/s at most, 0.25 of what others receive (100 Mbit/s)"]),
+        (3, {"l02": 20, "l12": 25}, ["host 2 receives 25 Mbit/s at most, 0.25 of what others send (100 Mbit/s)"]),
         (4, {"l01": 80, "l23": 90}, []),
     ],
 )
@@ -64,18 +68,72 @@ def test_a_link_or_its_end_is_named(count, rates, said):
     assert sentences(links_of(count, **rates)) == said
 
 
+def accused(up: list[float], down: list[float]) -> set[str]:
+    """Among hosts with these uplinks and downlinks."""
+    pairs = combinations(range(len(up)), 2)
+    links = [Link(a, b, 50e-6, min(up[a], down[b]) * MBIT, min(up[b], down[a]) * MBIT) for a, b in pairs]
+    return {" ".join(said.split()[:3]) for said in sentences(links)}
+
+
+@pytest.mark.parametrize("count", [3, 4, 5, 8, 20])
+def test_any_number_of_slow_hosts_is_named_and_no_fast_one(count):
+    fast = [100.0] * count
+    for slow in range(count):
+        rates = [10.0 + host for host in range(slow)] + fast[slow:]
+        senders, receivers = ({f"host {host} {verb}" for host in range(slow)} for verb in ("sends", "receives"))
+        assert accused(rates, fast) == senders
+        assert accused(fast, rates) == receivers
+        if count - slow >= 2 + count // 10 * 2:  # It takes two fast hosts to show a fast link, and more among many.
+            assert accused(rates, rates) == senders | receivers
+
+
+def test_whatever_the_lines_no_host_is_accused_for_those_of_its_partners():
+    draw = random.Random(3)
+    for _ in range(300):
+        count = draw.randint(3, 8)
+        up, down = ([draw.choice([1, 4, 20, 100, 1000]) for _ in range(count)] for _ in range(2))
+        said = accused(up, down)
+        for host in range(count):
+            others = [other for other in range(count) if other != host]
+            assert f"host {host} sends" not in said or up[host] < max(down[other] for other in others)
+            assert f"host {host} receives" not in said or down[host] < max(up[other] for other in others)
+
+
+def test_a_fast_pair_in_a_cluster_accuses_nobody():
+    assert sentences(links_of(10, l01=1000, l10=1000)) == []
+
+
+@pytest.mark.parametrize(
+    ("seen", "looks", "is_odd"),
+    [([100], 1, False), ([20, 100], 2, False), ([20, 21], 2, True), ([5, 20, 21], 3, True), ([5, 10, 20, 40], 4, True)],
+)
+def test_an_odd_link_is_measured_until_a_result_repeats(seen, looks, is_odd, monkeypatch):
+    asked = []
+
+    def measure(_comm, rounds, _effort):
+        asked.append({pair for pairs in rounds for pair in pairs})
+        return [link for link in links_of(3, l01=seen[len(asked) - 1]) if (link.a, link.b) in asked[-1]]
+
+    monkeypatch.setattr(survey, "measure", measure)
+    links, odd = survey.survey(None, list(tournament(range(3))), 0.1, lambda found: odd_links(found, 0.7, str))
+    assert asked[1:] == [{(0, 1)}] * (looks - 1) and bool(odd) == is_odd
+    assert sorted(links) == links_of(3, l01=seen[-1])
+
+
 def test_a_link_far_away_is_named():
     far = [link._replace(latency=5e-3) if (link.a, link.b) == (1, 3) else link for link in links_of(4)]
     assert sentences(far) == ["messages between host 1 and host 3 take 5 ms, the median is 0.1 ms"]
+    far = [link._replace(latency=0.15) if link.b == 3 else link for link in links_of(4)]
+    assert sentences(far) == ["messages of host 3 take 150 ms at least, where the median is 0.1 ms"]
 
 
 def test_among_hundreds_of_hosts_one_link_is_found_and_noise_is_not():
     draw = random.Random(2)
-    links = [link._replace(there=draw.gauss(100, 5) * MB, back=draw.gauss(100, 5) * MB) for link in links_of(200)]
+    links = [link._replace(there=draw.gauss(100, 5) * MBIT, back=draw.gauss(100, 5) * MBIT) for link in links_of(200)]
     assert sentences(links) == []
-    links[1234] = links[1234]._replace(back=40 * MB)
+    links[1234] = links[1234]._replace(back=40 * MBIT)
     (said,) = sentences(links)
-    assert said.startswith(f"the link from host {links[1234].b} to host {links[1234].a} carries 40 MB/s, 0.4 of")
+    assert said.startswith(f"the link from host {links[1234].b} to host {links[1234].a} carries 40 Mbit/s, 0.4 of")
 
 
 def test_a_slow_rank_is_named_with_its_evidence():
@@ -125,17 +183,17 @@ def test_the_command(tmp_path):
     ("rates", "said"),
     [
         ({}, []),
-        ({(0, 1): 25}, ["the link from host a to host b carries 25 MB/s, 0.25 of the median (100 MB/s)"]),
-        ({(2, 1): 40}, ["the link from host c to host b carries 40 MB/s, 0.4 of the median (100 MB/s)"]),
+        ({(0, 1): 25}, ["the link from host a to host b carries 25 Mbit/s, 0.25 of the median (100 Mbit/s)"]),
+        ({(2, 1): 40}, ["the link from host c to host b carries 40 Mbit/s, 0.4 of the median (100 Mbit/s)"]),
     ],
 )
 def test_the_command_names_a_slow_link(rates, said, tmp_path):
-    """The ranks' clocks advance only by what they send and receive: at 100 MB/s, but for `rates`."""
+    """The ranks' clocks advance only by what they send and receive: at 100 Mbit/s, but for `rates`."""
 
     def body(comm):
         def timed(transfer, way):
             def call(x, peer):
-                clock[0] += x.nbytes / (rates.get(way(peer), 100) * MB)
+                clock[0] += x.nbytes / (rates.get(way(peer), 100) * MBIT)
                 return transfer(x, peer)
 
             return call
@@ -149,7 +207,9 @@ def test_the_command_names_a_slow_link(rates, said, tmp_path):
 
     ended = run_forked(3, body)
     assert [rank.code for rank in ended] == [len(said)] * 3, [rank.output for rank in ended]
-    assert json.loads((tmp_path / "figures.json").read_text())["odd"] == said
+    found = json.loads((tmp_path / "figures.json").read_text())
+    assert found["odd"] == said and found["links"][1]["there"] == pytest.approx(100 * MBIT, rel=0.01)
+    assert re.search(rf"links between hosts +100 +{min(rates.values(), default=100)} +Mbit/s", ended[0].output)
     assert ended[0].output.splitlines()[-1:] == (said or ["no outliers"])
 
 
@@ -167,7 +227,7 @@ def test_one_slow_link_among_three_hosts(tmp_path):
     rates = {(link["a"], link["b"]): link["there"] for link in found["links"]}
     rates |= {(link["b"], link["a"]): link["back"] for link in found["links"]}
     slow = rates.pop((0, 1))
-    assert len(rates) == 5 and 0 < slow < 6 * MB, found  # A busy machine can only slow links down.
+    assert len(rates) == 5 and 0 < slow < 48 * MBIT, found  # A busy machine can only slow links down.
     # It may also make all links uneven, and then none stands out. The test above does not depend on that.
     if min(rates.values()) > 0.85 * max(rates.values()) > 2.2 * slow:
         assert f"the link from host {hosts.names[0]} to host {hosts.names[1]} carries" in result.stdout, result

@@ -19,10 +19,10 @@ import dataclasses, json, sys
 from pycoll.cli.doctor import check_hosts, check_machine, hosts_rank
 print(json.dumps(dataclasses.asdict(eval(sys.argv[1]))))
 """
-# A host 50 ms and 1 Gbit/s away, whose limits and MTU are what the kernel says here.
+# The check of a host 50 ms and 1 Gbit/s away. Our end is as the kernel says here, and the other has an MTU of 1500.
 FAR = (
-    "dict(host='far', latency=0.05, there=1e9, back=1e9, offset=0, buffers=hosts_rank.buffers(),"
-    " mtu=hosts_rank.mtu_towards('127.0.0.1'))"
+    "check_hosts.line_of('near', 'far', hosts_rank.Route("
+    "hosts_rank.end_towards('127.0.0.1'), hosts_rank.End(1500, True, 1 << 30), 0.05, 125e6, 125e6, 0))"
 )
 
 
@@ -122,12 +122,20 @@ def test_a_name_that_leads_nowhere(machine, tmp_path):
 
 def test_mtu_and_then_buffers(machine):
     machine.prepare("sysctl -w net.ipv4.tcp_wmem='4096 16384 65536'")
-    check = f"check_hosts.between([{FAR} | dict(mtu=1500), {FAR}])[0]"
-    machine.type(machine.fix_for(check).replace("DEVICE", "lo").replace("NUMBER", "1500"))
-    fix = machine.fix_for(check)
+    machine.type(machine.fix_for(FAR).replace("DEVICE", "lo"))
+    fix = machine.fix_for(FAR)
     assert fix.startswith("sysctl")
     machine.type(fix)
-    machine.assert_ok(check)
+    machine.assert_ok(FAR)
+
+
+def test_mtus_may_differ_across_a_router(machine):
+    machine.prepare("ip link add vpn mtu 1420 type veth peer name wire; ip link set wire up; ip link set vpn up")
+    machine.type("ip address add 10.231.0.1/24 dev vpn; ip route add 10.231.1.0/24 via 10.231.0.2")
+    near = FAR.replace("0.05", "1e-4")
+    said = machine.ask(near.replace("127.0.0.1", "10.231.1.2"))
+    assert said["status"] == "ok" and "MTU 1420" in said["found"], said
+    assert machine.fix_for(near.replace("127.0.0.1", "10.231.0.2")) == "ip link set DEVICE mtu 1420  # on far"
 
 
 def test_others_are_told_to_use_sudo(monkeypatch):

@@ -91,9 +91,9 @@ def test_links_are_compared_with_what_they_were():
 
     a, b, c = before
     assert said(a, b._replace(back=80e6), c) == []
-    carries = "the link from host 2 to host 0 carries 20 MB/s, down from 100 MB/s at the beginning"
+    carries = "the link from host 2 to host 0 carries 160 Mbit/s, down from 800 Mbit/s at the beginning"
     assert said(a, b._replace(back=20e6), c) == [carries]
-    sends = "host 0 sends 20 MB/s at most, down from 100 MB/s at the beginning"
+    sends = "host 0 sends 160 Mbit/s at most, down from 800 Mbit/s at the beginning"
     assert said(a._replace(there=10e6), b._replace(there=20e6), c) == [sends]
     assert said(a, b, c._replace(latency=1e-2)) == [
         "messages between host 1 and host 2 take 10 ms, up from 0.1 ms at the beginning"
@@ -267,6 +267,6 @@ def test_a_link_that_degrades():
             watch.step()
         (found,) = seen
         assert found.rank is None and found.evidence.startswith("communication has become slow"), found
-        assert found.evidence.endswith("host c sends 20 MB/s at most, down from 100 MB/s at the beginning"), found
+        assert found.evidence.endswith("host c sends 160 Mbit/s at most, down from 800 Mbit/s at the beginning"), found
 
     run_group(3, body)

@@ -1,6 +1,5 @@
 """Ranks on several hosts: network namespaces, made for the test and gone after it (tools/hosts)."""
 
-import json
 import re
 import shlex
 import subprocess
@@ -14,7 +13,6 @@ from support.launch import available, check_command, mpi_kind
 from support.namespaces import LAUNCHER, Hosts, missing
 from support.waiting import until
 
-from pycoll.cli.doctor.check_hosts import line_of
 from pycoll.runtime.environment.tuning import load_rules, rules_over
 
 ROOT = Path(__file__).parents[2]
@@ -219,30 +217,6 @@ def test_tuned_over_tcp(tmp_path):
     (rule,) = load_rules(table)
     assert rule[:4] == ("allreduce", "tcp", 2, 65536)
     assert rules_over("mpi", [rule]) == [] and rules_over("tcp", [rule])[0][1] is False
-
-
-@pytest.mark.parametrize(("there", "back", "words"), [(950, 95, "slow from b"), (95, 950, "slow to b"), (900, 950, "")])
-def test_doctor_names_the_slow_way(there, back, words):
-    host = {"host": "a", "latency": 1e-4, "mtu": 1500, "offset": 0.0, "buffers": 1 << 22}
-    check = line_of(host, host | {"host": "b", "there": there * 1e6, "back": back * 1e6}, 950e6)
-    assert check.status == ("warn" if words else "ok") and check.found.endswith(words), check
-
-
-@pytest.mark.slow
-def test_doctor_measures_the_slow_host():
-    with Hosts(3, "1gbit") as hosts:
-        slow = "tc qdisc replace dev eth0 root tbf rate 20mbit burst 16kb latency 50ms"
-        check_command(["ip", "netns", "exec", hosts.names[2], *slow.split()])
-        doctor = [sys.executable, "-m", "pycoll.cli", "doctor", "--ssh", LAUNCHER, "--json"]
-        result = hosts.run(hosts.on(0, [*doctor, "--hosts", ",".join(hosts.names)]), DEADLINE)
-        nobody = hosts.run(hosts.on(0, [*doctor, "--hosts", "no.such.host"]), DEADLINE)
-    checks = {check["name"]: check for check in json.loads(result.stdout)}
-    fast, slow = (checks[f"{hosts.names[0]} - {name}"] for name in hosts.names[1:])
-    # A busy machine can only slow links down: bench/run.py shaped_links holds the rates to those that were set.
-    rates = r"(\d+) Mbit/s out, (\d+) in, MTU 1500"
-    assert max(map(int, re.search(rates, fast["found"]).groups())) < 1000, result
-    assert int(re.search(rates, slow["found"])[2]) <= 25, result
-    assert nobody.returncode == 1 and "cannot resolve" in nobody.stdout
 
 
 @pytest.mark.slow

@@ -10,16 +10,17 @@ import argparse
 import json
 import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from ...base.quantities import in_mbit
 from ...comm import init
 from ...comm.internal import disable_default_compression, link_speed, site_of
-from ...elastic.slowness.links import Link, Pair, measure, side_by_side, tournament
-from ...elastic.slowness.odd_links import OddLink, odd_links
+from ...elastic.slowness.links import Link, Pair, side_by_side, tournament
+from ...elastic.slowness.odd_links import OddLink, odd_links, rates_of
+from ...elastic.slowness.survey import LOOKS, survey
 from ...runtime.environment.launcher import is_launched
 from ...runtime.environment.sites import setting_for
 from .. import machine, values
@@ -31,20 +32,21 @@ HOW = (
     "this command compares ranks with each other, so start it under a launcher:\n    pycoll run -n 4 -m pycoll.cli "
     "check\n    mpirun -n 4 pycoll check"
 )
-LOOKS = 4  # at what seems odd; the best counts, since others may use the machine or the network too
-LEAST, MOST = 0.02, 10.0  # seconds for a round of links, and for a look at all; many rounds take LEAST each
 CROWDED = 0.8  # of a core: ranks that had less measure whose turn it was, and not what lies between them
 SLOW_INSIDE = 0.25  # of the median: between the sockets of a host bytes take two or three times as long by nature
 
 
 class Kind(NamedTuple):
-    """Links that can be compared with each other. factor: of the median, below which one is odd; None: none is.
+    """Links that can be compared with each other. factor: of the others, below which one is odd; None: none is.
     name: of an end."""
 
     title: str
     rounds: list[list[Pair]]
     factor: float | None
     name: Callable[[int], str]
+
+    def judge(self, links: Collection[Link]) -> list[OddLink]:
+        return odd_links(links, self.factor, self.name) if self.factor else []
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
@@ -59,7 +61,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         "--seconds",
         type=values.duration,
         default=0.3,
-        help="time per measurement; shortened if there are many links (default: 0.3)",
+        help="time per measurement; less if there are many links, more on slow or distant ones (default: 0.3)",
     )
     add("--json", type=Path, metavar="FILE", help="write all measurements to FILE")
     parser.set_defaults(main=main)
@@ -76,7 +78,7 @@ def main(args: argparse.Namespace) -> int:
         links: dict[str, list[Link]] = {}
         crowded = any(each.core < CROWDED for each in figures)
         for kind in kinds_of_links(comm, None if crowded else SLOW_INSIDE):
-            links[kind.title], slow = look_at_links(comm, kind, args.seconds)
+            links[kind.title], slow = survey(comm, kind.rounds, args.seconds, kind.judge)
             odd += slow
         if comm.rank == 0:
             show(figures, links, odd)
@@ -113,25 +115,6 @@ def look_at_ranks(comm: Any, seconds: float) -> tuple[list[ranks.Figures], list[
     return best, ranks.odd_ranks(best, comm.hosts)
 
 
-def look_at_links(comm: Any, kind: Kind, seconds: float) -> tuple[list[Link], list[str]]:
-    """The same of links; those that seem odd are measured again by themselves, for longer."""
-    rounds = kind.rounds
-    best: dict[Pair, Link] = {}
-    odd: list[OddLink] = []
-    for look in range(LOOKS):
-        for link in measure(comm, rounds, min(seconds * 2**look, max(LEAST, MOST / max(1, len(rounds))))):
-            pair = link.a, link.b
-            best[pair] = link.best(best.get(pair, link))
-        if kind.factor is None:
-            break
-        odd = odd_links(best.values(), kind.factor, kind.name)
-        again = frozenset(chain.from_iterable(each.pairs for each in odd))
-        rounds = [pairs for pairs in ([pair for pair in pairs if pair in again] for pairs in rounds) if pairs]
-        if not rounds:
-            break
-    return list(best.values()), [each.sentence for each in odd]
-
-
 def kinds_of_links(comm: Any, inside_factor: float | None) -> list[Kind]:
     """Between hosts, each with its first rank; and between the ranks of each host."""
     hosts: list[str] = comm.hosts
@@ -154,9 +137,10 @@ def show(figures: Sequence[ranks.Figures], links: Mapping[str, Collection[Link]]
         ("compute", "GFLOP/s", [each.compute / 1e9 for each in figures]),
         ("copying memory", "GB/s", [each.copy / 1e9 for each in figures]),
     ]
+    cells = [(title, f"{statistics.median(of):.3g}", f"{min(of):.3g}", unit) for title, unit, of in rows]
     for title, found in links.items():
-        rows.append((f"links {title}", "GB/s", [rate / 1e9 for link in found for rate in (link.there, link.back)]))
-    cells = [(title, f"{statistics.median(of):.3g}", f"{min(of):.3g}", unit) for title, unit, of in rows if of]
+        if rates := list(rates_of(found).values()):
+            cells.append((f"links {title}", in_mbit(statistics.median_high(rates)), in_mbit(min(rates)), "Mbit/s"))
     print(table(("", "median", "worst", ""), cells, "<>><"))
     if len(figures) == 1:
         print("one rank: there is nothing to compare it with")

@@ -2,42 +2,58 @@
 
 import json
 import socket
-import statistics
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import Any
 
+from ...base.quantities import in_mbit
 from ...runtime.environment.hostlist import Host, place
 from ..addresses import host_name
 from ..host_options import remote_shell
 from .check import Check, as_root, fail, ok, warn
+from .hosts_rank import End, Route
 
-TIMEOUT = 300.0  # seconds for all of it
-SLOW = 0.5  # a host is slow whose speed is below so much of what the others have
+TIMEOUT = 150.0  # seconds for each host, since each adds a round of measurements
+IF_SLOW = "ethtool DEVICE  # shows a bad cable; if the line is that slow, see docs/tutorials/slow-links.md"
 
 
 def everything(entries: Sequence[Host], ssh: str) -> list[Check]:
     """With one rank on each host, whatever its slots."""
-    names = [host.name for host in place(entries)]
-    found_at = {host: host_name(host, remote_shell(ssh)) for host in place(entries)}
-    checks = [name_of(host.name if name == host.address else name) for host, name in found_at.items()]
-    if any(check.status == "fail" for check in checks):
-        return checks
-    where = ",".join(str(Host(name, 1)) for name in names)
+    hosts = place(entries)
+    found_at = {host: host_name(host, remote_shell(ssh)) for host in hosts}
+    lookups = [name_of(host.name if name == host.address else name) for host, name in found_at.items()]
+    said, errors = run_ranks(hosts, ssh)
+    found = next((line.partition("] ")[2] for line in said.splitlines() if line.startswith('[0] {"slow"')), "")
+    if not found:
+        return [*lookups, why_not(said, errors)]
+    report = json.loads(found)
+    checks = [check for check in lookups if check.status == "ok"]  # The remote shell knows the other names.
+    for host, (first, other, *figures) in zip(hosts[1:], report["routes"], strict=True):
+        checks.append(line_of(hosts[0].address, host.address, Route(End(*first), End(*other), *figures)))
+    return [*checks, *(warn("bandwidth", sentence, IF_SLOW) for sentence in report["slow"])]
+
+
+def run_ranks(hosts: Sequence[Host], ssh: str) -> tuple[str, str]:
+    """What the ranks have printed, and what the launcher and the remote shells have."""
+    where = ",".join(str(Host(host.name, 1)) for host in hosts)
     command = [sys.executable, "-m", "pycoll.cli", "run", "--quiet", f"--ssh={ssh}", "--hosts", where]
+    command += ["-m", "pycoll.cli.doctor.hosts_rank", *(host.address for host in hosts)]
     try:
-        done = subprocess.run(
-            [*command, "-m", "pycoll.cli.doctor.hosts_rank"], capture_output=True, text=True, timeout=TIMEOUT
-        )
-        said, why = done.stdout, done.stderr
-    except subprocess.TimeoutExpired:
-        said, why = "", f"the ranks timed out after {TIMEOUT:g} s"
-    found = next((line.partition("] ")[2] for line in said.splitlines() if line.startswith("[0] [")), "")
-    if found:
-        return [*checks, *between(json.loads(found))]
-    words = [line for line in (said + why).splitlines() if "rror" in line or "cannot" in line] or why.splitlines()
-    return [*checks, fail("ranks", (words or ["the ranks printed no output"])[-1].strip(), "see docs/launching.md")]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT * len(hosts))
+    except subprocess.TimeoutExpired as late:
+        return "", f"the ranks timed out after {late.timeout:g} s"
+    return done.stdout, done.stderr
+
+
+def why_not(said: str, errors: str) -> Check:
+    """Why the ranks have not met."""
+    lines = [line.strip() for line in errors.splitlines() if line.strip()]
+    if hosts := [line.removeprefix("pycoll run: ") for line in lines if line.startswith("pycoll run: host ")]:
+        words = [*hosts, *(line for line in lines if not line.startswith("pycoll run: "))]
+    else:
+        words = ([line for line in (said + errors).splitlines() if "rror" in line or "cannot" in line] or lines)[-1:]
+    found = "; ".join(words).strip() or "the ranks printed no output"
+    return fail("ranks", found, "see docs/launching.md")
 
 
 def name_of(name: str) -> Check:
@@ -50,33 +66,24 @@ def name_of(name: str) -> Check:
         return fail(host, "a label of the hostname is empty or longer than 63 characters", "correct the hostname")
 
 
-def between(ranks: list[dict[str, Any]]) -> list[Check]:
-    """A line for each host but the first, which is one end of all that was measured."""
-    others = ranks[1:]
-    usual = statistics.median(min(rank["there"], rank["back"]) for rank in others) if others else 0
-    return [line_of(ranks[0], rank, usual) for rank in others]
-
-
-def line_of(first: dict[str, Any], rank: dict[str, Any], usual: float) -> Check:
-    name = f"{first['host']} - {rank['host']}"
+def line_of(first: str, other: str, route: Route) -> Check:
+    name, ends = f"{first} - {other}", (route.first, route.other)
+    mtus = sorted((end.mtu, host) for end, host in zip(ends, (first, other), strict=True) if end.mtu)
+    mtu = f"MTU {mtus[0][0]}, " if mtus else ""
     found = (
-        f"latency {rank['latency'] * 1e3:.2f} ms, {rank['there'] / 1e6:.0f} Mbit/s out, {rank['back'] / 1e6:.0f} in, "
-        f"MTU {rank['mtu']}, clock offset {rank['offset'] * 1e3:+.1f} ms"
+        f"latency {route.latency * 1e3:.2f} ms, {in_mbit(route.there)} Mbit/s out, {in_mbit(route.back)} in, "
+        f"{mtu}clock offset {route.offset * 1e3:+.1f} ms"
     )
-    slower = min(rank["there"], rank["back"])
-    if slower < SLOW * max(usual, rank["there"], rank["back"]):
-        way = "from" if rank["back"] <= rank["there"] else "to"
-        return warn(
-            name, f"{found}: slow {way} {rank['host']}", f"ethtool DEVICE  # on {rank['host']}; check its cable"
-        )
-    if rank["mtu"] != first["mtu"]:
-        fix = as_root("ip link set DEVICE mtu NUMBER")
-        return warn(name, f"{found}, but {first['host']} has MTU {first['mtu']}", fix)
-    wanted = int(slower / 8 * 2 * rank["latency"])
-    if wanted > min(rank["buffers"], first["buffers"]):
+    # Hosts on one network should agree. Across routers, each network has an MTU of its own.
+    if all(end.is_direct for end in ends) and route.first.mtu != route.other.mtu:
+        (least, _), (most, host) = mtus
+        fix = as_root(f"ip link set DEVICE mtu {least}  # on {host}")
+        return warn(name, f"{found}, but {host} has MTU {most} on the same network", fix)
+    wanted = int(min(route.there, route.back) * 2 * route.latency)
+    if wanted > min(end.buffers for end in ends):
         limits = f"net.ipv4.tcp_rmem='4096 131072 {2 * wanted}' net.ipv4.tcp_wmem='4096 16384 {2 * wanted}'"
         fix = as_root(f"sysctl -w {limits}  # on both hosts")
         return warn(name, f"{found}: TCP buffers are smaller than the bandwidth-delay product", fix)
-    if abs(rank["offset"]) > 1:
+    if abs(route.offset) > 1:
         return warn(name, f"{found}: clock skew will affect log timestamps", as_root("chronyc makestep"))
     return ok(name, found)

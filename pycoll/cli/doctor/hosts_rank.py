@@ -1,49 +1,86 @@
-"""One rank on each host of `pycoll doctor --hosts`: what lies between rank 0 and the others. Rank 0 prints JSON.
+"""One rank on each host of `pycoll doctor --hosts`, with the hosts' names as arguments. Rank 0 prints JSON.
 
-A list, by rank: {"host", "mtu", "buffers" (most bytes that a connection may have under way here), "latency" (seconds,
-one way), "offset" (of the clock against rank 0's, in seconds), "there", "back" (bits a second, from and to rank 0)}.
+{"slow": sentences on all links, "routes": a Route from the first host to each of the others}
 """
 
-import fcntl
+from __future__ import annotations
+
 import json
+import os
 import socket
-import struct
+import sys
 import time
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import numpy as np
 
+from ... import _core
 from ...comm import Communicator, init
-from ...runtime.probes.pair_probe import Effort, probe
+from ...comm.internal import disable_default_compression
+from ...elastic.slowness.links import tournament
+from ...elastic.slowness.odd_links import slow_links
+from ...elastic.slowness.survey import survey
+from ...runtime.control.route import own_address
+from ...runtime.environment.settings import Settings
 
-PINGS = 10
-EFFORT = Effort(seconds=1.5, limit=5.0)
-SIOCGIFADDR = 0x8915
-
-
-def mtu_towards(host: str) -> int | None:
-    """Of the interface by which the way there goes; None if that cannot be told."""
-    try:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, 9))  # sends nothing
-            own = socket.inet_aton(probe.getsockname()[0])
-            for _, name in socket.if_nameindex():
-                try:
-                    found = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", name.encode()))
-                except OSError:  # it has no address
-                    continue
-                if found[20:24] == own:
-                    return int(Path(f"/sys/class/net/{name}/mtu").read_text())
-    except OSError, ValueError:
-        pass
-    return None
+PINGS = 4
+SECONDS = 0.5  # for a near link
+SLOW = 0.5  # A host or a link is slow below so much of what the others have.
+IP_MTU, IPV6_MTU = 14, 24
 
 
-def buffers() -> int:
-    """The smaller of the limits for what a connection sends and receives."""
+class End(NamedTuple):
+    """One host of two. mtu: of its route to the other; None if unknown. is_direct: that route has no router.
+
+    buffers: the most bytes that a connection may have under way there.
+    """
+
+    mtu: int | None
+    is_direct: bool
+    buffers: int
+
+
+class Route(NamedTuple):
+    """From the first host to another. latency: seconds, one way. there, back: bytes a second.
+
+    offset: the seconds by which the other's clock is ahead.
+    """
+
+    first: End
+    other: End
+    latency: float
+    there: float
+    back: float
+    offset: float
+
+
+def end_towards(address: str) -> End:
+    """Connecting a UDP socket chooses a route, and sends nothing."""
+    mtu, is_direct = None, False
+    with suppress(OSError, UnicodeError):
+        family, kind, _, _, target = socket.getaddrinfo(address, 9, type=socket.SOCK_DGRAM)[0]
+        is_v4 = family == socket.AF_INET
+        with socket.socket(family, kind) as routed, socket.socket(family, kind) as direct:
+            routed.connect(target)
+            mtu = routed.getsockopt(*((socket.IPPROTO_IP, IP_MTU) if is_v4 else (socket.IPPROTO_IPV6, IPV6_MTU)))
+            direct.setsockopt(socket.SOL_SOCKET, socket.SO_DONTROUTE, 1)
+            direct.connect(target)
+            is_direct = is_v4  # IPv6 ignores the option.
     limits = [Path(f"/proc/sys/net/ipv4/tcp_{way}mem").read_text().split()[2] for way in "rw"]
-    return min(map(int, limits))
+    return End(mtu, is_direct, min(map(int, limits)))
+
+
+def data_address(rank: int) -> str:
+    """This host's address on the network that data take; "" for rank 0 if that is the address of the rendezvous.
+
+    Host names are of no use here, since a host's own name may mean nothing to the others.
+    """
+    settings = Settings.from_environment()
+    if interfaces := settings.interface or ",".join(settings.interfaces):
+        return _core.own_hosts(interfaces)[0]
+    return own_address(os.environ["MASTER_ADDR"]) if rank else ""
 
 
 def clock_offset(comm: Communicator, peer: int) -> float:
@@ -62,22 +99,24 @@ def clock_offset(comm: Communicator, peer: int) -> float:
     return float(min(trips)[1]) if trips else 0.0
 
 
-def main() -> None:
+def main(names: list[str]) -> None:
     with init(timeout=60) as comm:
-        mine: dict[str, Any] = {"host": socket.gethostname(), "buffers": buffers()}
-        mine["mtu"] = mtu_towards(comm.hosts[0 if comm.rank else comm.size - 1])
-        between: dict[int, dict[str, float]] = {}
-        for peer in range(1, comm.size):
-            comm.barrier()  # one pair at a time
-            if comm.rank in (0, peer):
-                between[peer] = {"offset": clock_offset(comm, peer)}
-            for link in probe(comm, [(0, peer)], EFFORT):
-                between[peer] |= {"latency": link.latency, "there": 8 * link.there, "back": 8 * link.back}
-        everything = comm.gather_object(mine, 0)
+        disable_default_compression(comm)
+        # All pairs are measured, or the first host's slow uplink would look like slow downlinks of the others.
+        rounds = list(tournament(range(comm.size)))
+        links, slow = survey(comm, rounds, SECONDS, lambda found: slow_links(found, SLOW, lambda i: f"host {names[i]}"))
+        addresses = comm.allgather_object(data_address(comm.rank))
+        ends = comm.allgather_object(tuple(end_towards(addresses[0] or os.environ["MASTER_ADDR"])))
+        routes = []
+        for first, peer, *figures in sorted(links):
+            if first == 0:
+                comm.barrier()
+                offset = clock_offset(comm, peer) if comm.rank in (0, peer) else 0.0
+                if comm.rank == 0:
+                    routes.append([end_towards(addresses[peer]), ends[peer], *figures, offset])
         if comm.rank == 0:
-            assert everything is not None
-            print(json.dumps([facts | between.get(rank, {}) for rank, facts in enumerate(everything)]))
+            print(json.dumps({"slow": slow, "routes": routes}))
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

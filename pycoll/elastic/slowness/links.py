@@ -15,13 +15,13 @@ def side_by_side(tournaments: Iterable[Iterable[list[Pair]]]) -> Iterator[list[P
         yield [pair for pairs in rounds for pair in pairs]
 
 
-def measure(comm: Communicator, rounds: Iterable[list[Pair]], seconds: float) -> list[Link]:
-    """The links of all pairs, in order, the same on all ranks. Collective. seconds: for one round, about."""
+def measure(comm: Communicator, rounds: Iterable[list[Pair]], effort: Effort) -> list[Link]:
+    """The links of all pairs, in order, the same on all ranks. Collective."""
     found = []
     for pairs in rounds:
         comm.barrier()
-        found += probe(comm, pairs, Effort(seconds, limit=max(0.5, seconds)))
+        found += probe(comm, pairs, effort)
     return sorted(link for links in comm.allgather_object(found) for link in links)
 
 
-__all__ = ["Link", "measure", "side_by_side", "tournament"]
+__all__ = ["Effort", "Link", "measure", "side_by_side", "tournament"]

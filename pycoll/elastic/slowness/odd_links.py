@@ -1,9 +1,14 @@
 """Which links are slow beside the others, and whether it is the link or one of its ends."""
 
+from __future__ import annotations
+
+import math
 from collections.abc import Callable, Collection, Hashable, Mapping
+from heapq import nlargest
 from itertools import chain
 from typing import NamedTuple
 
+from ...base.quantities import in_mbit
 from .links import Link, Pair
 from .outliers import usual_speed
 
@@ -40,7 +45,7 @@ def degraded_links(
         found.append(f"the link from {name(a)} to {name(b)} carries {carried}")
     for first, link in zip(sorted(before), sorted(now), strict=True):
         if not found and link.latency > LATE * max(first.latency, SHORT):
-            took = f"{link.latency * 1000.0:.2g} ms, up from {first.latency * 1000.0:.2g} ms at the beginning"
+            took = f"{_ms(link.latency)}, up from {_ms(first.latency)} at the beginning"
             found.append(f"messages between {name(link.a)} and {name(link.b)} take {took}")
     return found
 
@@ -50,62 +55,76 @@ def rates_of(links: Collection[Link]) -> dict[Pair, float]:
     return {(link.a, link.b): link.there for link in links} | {(link.b, link.a): link.back for link in links}
 
 
-class Slow(NamedTuple):
-    """What is slow, with its speed and the median: those that send, those that receive, and single ways from a to b."""
-
-    senders: Mapping[int, tuple[float, float]]
-    receivers: Mapping[int, tuple[float, float]]
-    ways: Mapping[Pair, tuple[float, float]]
-
-
 def odd_links(links: Collection[Link], factor: float, name: Callable[[int], str]) -> list[OddLink]:
-    """Those that carry less than `factor` of the median, or whose messages take much longer, and are far out.
-
-    name: of a rank, or of its host. Where a rank is slow with all others, that is one sentence, not one for each; and
-    latency is not spoken of where bandwidth has said it.
-    """
-    found: list[OddLink] = []
-
-    def seen_on(*ranks: int) -> frozenset[Pair]:
-        return frozenset((link.a, link.b) for link in links if {link.a, link.b}.issuperset(ranks))
-
-    def add(sentence: str, *ranks: int) -> None:
-        found.append(OddLink(sentence, seen_on(*ranks)))
-
-    rates = rates_of(links)
-    slow = slow_ways(rates, factor)
-    for verb, ends in (("sends", slow.senders), ("receives", slow.receivers)):
-        for rank, (rate, middle) in ends.items():
-            add(f"{name(rank)} {verb} {_rate(rate)} at most, {_part(rate, middle)} ({_rate(middle)})", rank)
-    for (a, b), (rate, middle) in slow.ways.items():
-        carries = f"the link from {name(a)} to {name(b)} carries {_rate(rate)}"
-        add(f"{carries}, {_part(rate, middle, len(rates))} ({_rate(middle)})", a, b)
-
+    """The slow_links(), and those of the others whose messages take much longer than the median."""
+    found = slow_links(links, factor, name)
     known = frozenset(chain.from_iterable(each.pairs for each in found))
-    quick = {way: 1 / max(link.latency, SHORT) for link in links for way in ((link.a, link.b), (link.b, link.a))}
-    slow = slow_ways(quick, 1 / LATE)
-    for rank, (speed, middle) in slow.senders.items():
-        if not seen_on(rank) <= known:
-            add(f"messages of {name(rank)} take {_long(speed)} at least, where the median is {_long(middle)}", rank)
-    for (a, b), (speed, middle) in slow.ways.items():
-        if a < b and (a, b) not in known:  # it was measured there and back
-            add(f"messages between {name(a)} and {name(b)} take {_long(speed)}, the median is {_long(middle)}", a, b)
+    quick = {(link.a, link.b): 1 / max(link.latency, SHORT) for link in links}
+    nearest = _best_by_end(quick | {(b, a): speed for (a, b), speed in quick.items()}, 0)
+    far = below(nearest, 1 / LATE)
+    for rank, (speed, middle) in far.items():
+        if not (pairs := _pairs_with(links, rank)) <= known:
+            took = f"{_ms(1 / speed)} at least, where the median is {_ms(1 / middle)}"
+            found.append(OddLink(f"messages of {name(rank)} take {took}", pairs))
+    rest = {pair: speed for pair, speed in quick.items() if far.keys().isdisjoint(pair)}
+    for (a, b), (speed, middle) in below(rest, 1 / LATE).items():
+        if (a, b) not in known:
+            took = f"{_ms(1 / speed)}, the median is {_ms(1 / middle)}"
+            found.append(OddLink(f"messages between {name(a)} and {name(b)} take {took}", frozenset({(a, b)})))
     return found
 
 
-def slow_ways(speeds: Mapping[Pair, float], factor: float) -> Slow:
-    """speeds: from a to b, by (a, b)."""
-    senders: dict[int, float] = {}
-    receivers: dict[int, float] = {}
-    for (a, b), speed in speeds.items():
-        senders[a] = max(senders.get(a, 0.0), speed)
-        receivers[b] = max(receivers.get(b, 0.0), speed)
-    if len(senders) < 3:  # one link: it can be compared with its way back, and not be told from its ends
-        return Slow({}, {}, below(speeds, factor))
+def slow_links(links: Collection[Link], factor: float, name: Callable[[int], str]) -> list[OddLink]:
+    """The ranks that send or receive less than `factor` of what the others could, and then single slow directions.
+
+    name: of a rank, or of its host.
+    """
+    found, rates = [], rates_of(links)
     # An end is as fast as its best link: one bad link makes no bad end, and a bad end makes no bad links.
-    slow_senders, slow_receivers = below(senders, factor), below(receivers, factor)
-    rest = {way: s for way, s in speeds.items() if way[0] not in slow_senders and way[1] not in slow_receivers}
-    return Slow(slow_senders, slow_receivers, below(rest, factor))
+    sent, received = _best_by_end(rates, 0), _best_by_end(rates, 1)
+    senders, receivers = _slow_ends(sent, received, factor), _slow_ends(received, sent, factor)
+    for verb, ends, others in (("sends", senders, "receive"), ("receives", receivers, "send")):
+        for rank, (rate, theirs) in sorted(ends.items()):
+            part = f"{rate / theirs:.2g} of what others {others} ({_rate(theirs)})"
+            found.append(OddLink(f"{name(rank)} {verb} {_rate(rate)} at most, {part}", _pairs_with(links, rank)))
+    rest = {(a, b): rate for (a, b), rate in rates.items() if a not in senders and b not in receivers}
+    usual = "the reverse direction" if len(links) == 1 else "the median"
+    if senders or receivers:
+        usual += " of the other links"
+    for (a, b), (rate, middle) in below(rest, factor).items():
+        carries = f"carries {_rate(rate)}, {rate / middle:.2g} of {usual} ({_rate(middle)})"
+        found.append(OddLink(f"the link from {name(a)} to {name(b)} {carries}", frozenset({(min(a, b), max(a, b))})))
+    return found
+
+
+def _best_by_end(speeds: Mapping[Pair, float], end: int) -> dict[int, float]:
+    """The best speed of each rank that sends (end 0) or receives (end 1)."""
+    best: dict[int, float] = {}
+    for way, speed in speeds.items():
+        best[way[end]] = max(best.get(way[end], 0.0), speed)
+    return best
+
+
+def _slow_ends(
+    ends: Mapping[int, float], opposite: Mapping[int, float], factor: float
+) -> dict[int, tuple[float, float]]:
+    """The slow ones among senders, given the receivers, or the reverse. Each has its rate, and what the others reach.
+
+    A sender is slow only if others receive faster from somebody else, since a link is as slow as its slower end. A
+    quarter of them must do so: then most hosts may be slow, but one fast pair in a cluster accuses nobody.
+    """
+    if len(ends) < 3:  # One link cannot be told from its ends.
+        return {}
+    quarter, slow = math.ceil((len(ends) - 1) / 4), {}
+    for rank, rate in ends.items():
+        theirs = nlargest(quarter, (speed for other, speed in opposite.items() if other != rank))[-1]
+        if rate < factor * theirs:
+            slow[rank] = rate, theirs
+    return slow
+
+
+def _pairs_with(links: Collection[Link], rank: int) -> frozenset[Pair]:
+    return frozenset((link.a, link.b) for link in links if rank in (link.a, link.b))
 
 
 def below[K: Hashable](speeds: Mapping[K, float], factor: float) -> dict[K, tuple[float, float]]:
@@ -116,17 +135,12 @@ def below[K: Hashable](speeds: Mapping[K, float], factor: float) -> dict[K, tupl
     return {key: (speed, usual.middle) for key, speed in speeds.items() if usual.is_below(speed, factor)}
 
 
-def _part(speed: float, middle: float, among: int = 3) -> str:
-    return f"{speed / middle:.2g} of " + ("the reverse direction" if among == 2 else "the median")
-
-
 def _rate(speed: float) -> str:
-    return f"{speed / 1e9:.3g} GB/s" if speed >= 0.9995e9 else f"{speed / 1e6:.3g} MB/s"
+    return f"{in_mbit(speed)} Mbit/s"
 
 
-def _long(speed: float) -> str:
-    """Of messages that come at so many a second, one after the other."""
-    return f"{1e3 / speed:.2g} ms"
+def _ms(seconds: float) -> str:
+    return f"{seconds * 1e3:.0f} ms" if seconds >= 0.01 else f"{seconds * 1e3:.2g} ms"
 
 
-__all__ = ["OddLink", "below", "degraded_links", "odd_links"]
+__all__ = ["OddLink", "below", "degraded_links", "odd_links", "rates_of", "slow_links"]

@@ -17,7 +17,7 @@ from ...runtime.membership.follower import follower_of
 from ...runtime.messages.agreement import agreement
 from ...runtime.messages.requests import announce
 from ...runtime.monitor.journal import journal
-from .links import Link, measure, tournament
+from .links import Effort, Link, measure, tournament
 from .odd_links import degraded_links
 from .slow_ranks import SlowLinks, Slowness, SlowRanks, Window
 
@@ -232,7 +232,7 @@ class SlownessWatch:
         return found
 
     def _measure(self) -> list[Link]:
-        return measure(self._comm, self._rounds, min(0.1, LOOKING / max(1, len(self._rounds))))
+        return measure(self._comm, self._rounds, Effort(min(0.1, LOOKING / max(1, len(self._rounds))), limit=0.5))
 
 
 def _continues(optimizer: Any) -> bool:

@@ -292,6 +292,7 @@ def test_what_is_refused(dry_run, words, sentence):
 def test_the_doctor_reads_the_same_files(hostfile, monkeypatch):
     asked = []
     monkeypatch.setattr(check_hosts, "name_of", lambda name: asked.append(name) or check_hosts.fail(name, "-", "-"))
+    monkeypatch.setattr(check_hosts, "run_ranks", lambda *_: ("", ""))
     assert pycoll.cli.main(["doctor", "--hostfile", str(hostfile("n[1-2] slots=4\nn1\nme@[::1]:2\n"))]) == 1
     assert asked == ["n1", "n2", "me@::1"]
 
