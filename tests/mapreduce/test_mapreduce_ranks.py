@@ -7,10 +7,9 @@ import numpy as np
 import pytest
 from support.launch import available, run_ranks
 
-from pycoll.runtime.environment.job_key import is_secure
-
 from pycoll import mapreduce
 from pycoll.mapreduce import memory
+from pycoll.runtime.environment.job_key import is_secure
 
 DOCS = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
 WORKER = Path(__file__).parents[1] / "workers" / "mapreduce_ranks.py"

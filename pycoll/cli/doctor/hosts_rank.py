@@ -3,8 +3,6 @@
 {"slow": sentences on all links, "routes": a Route from the first host to each of the others}
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -3,8 +3,6 @@
 The checks travel with the command that starts a host's ranks, so nobody waits for an answer.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -1,7 +1,5 @@
 """Which links are slow beside the others, and whether it is the link or one of its ends."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Hashable, Mapping
 from heapq import nlargest

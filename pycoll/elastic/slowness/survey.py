@@ -1,7 +1,5 @@
 """Measures all links for `pycoll check` and the doctor, and those that seem odd again."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from itertools import chain
