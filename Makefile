@@ -5,7 +5,7 @@ SHELL := bash
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
 
-# TensorFlow and Ray, which some tests need, have no build for a Python newer than that of .python-version.
+# TensorFlow, Ray and dm-tree, which some tests need, have no build for a Python newer than that of .python-version.
 PYTHON ?= $(shell for python in python$(file <.python-version) python3 python3.15; do \
   $$python -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && { command -v $$python; break; }; done)
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)

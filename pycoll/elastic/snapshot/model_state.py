@@ -9,6 +9,7 @@ from torch.utils._pytree import tree_flatten
 
 from ...errors import InvalidArgument
 from ...optim.local.shards import is_dtensor
+from ...runtime.torch_internals.fsdp import set_mesh
 from ...training.state.parameter_names import by_plain_name, match_names
 from ..state_tree import parameters_of
 
@@ -43,7 +44,7 @@ def move_to_live_meshes(states: Any, model: Any) -> None:
     meshes = {each.device_mesh for each in tree_flatten(model.state_dict())[0] if is_dtensor(each)}
     live = {key(mesh): mesh for mesh in meshes}
     for tensor in saved:
-        tensor._spec.mesh = live.get(key(tensor.device_mesh), tensor.device_mesh)
+        set_mesh(tensor, live.get(key(tensor.device_mesh), tensor.device_mesh))
 
 
 def check_shards(what: str, state: Any, thing: Any, rank: int, size: int, saved_ranks: int) -> None:

@@ -22,6 +22,11 @@ def has_own_all_gather(parameter: Any) -> bool:
     return hasattr(parameter._sharded_local_tensor, "fsdp_pre_all_gather")
 
 
+def set_mesh(tensor: Any, mesh: Any) -> None:
+    """Gives a DTensor another DeviceMesh of the same ranks, in place."""
+    tensor._spec.mesh = mesh
+
+
 def sharded_shapes() -> list[Any]:
     """The original shape of each parameter that fully_shard has replaced in this process."""
     return [shape for _, _, shape in _sharded_parameters()]
