@@ -39,13 +39,16 @@ std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, s
           }};
 }
 
-using PlaceTuple = std::tuple<std::string, Hosts, uint16_t, Hosts, Hosts, std::string>;
+using Addresses = std::vector<std::pair<std::string, uint16_t>>;
+using PlaceTuple = std::tuple<std::string, Hosts, uint16_t, Hosts, Hosts, std::string, Addresses>;
 
 void connect(TcpLink& link, const std::vector<PlaceTuple>& given, const std::vector<std::string>& interfaces,
              int first_new) {
   std::vector<tcp::Place> places;
-  for (const auto& [name, hosts, port, rails, unbound, prefix] : given)
+  for (const auto& [name, hosts, port, rails, unbound, prefix, named] : given) {
     places.push_back({name, hosts, port, rails, unbound, prefix});
+    for (const auto& [host, its_port] : named) places.back().named.emplace_back(host, its_port);
+  }
   link.roster().connect(places, interfaces, first_new);
 }
 

@@ -27,14 +27,22 @@ def host_name(host: Host, ssh: Sequence[str]) -> str:
 
 
 def first_address(hosts: Sequence[Host], ssh: Sequence[str]) -> str:
-    """Where the other hosts reach the first."""
+    """Where the other hosts reach the first, also those that do not know its name."""
     first = host_name(hosts[0], ssh)
-    if not is_loopback(first.lower()):
-        return first
+    if not is_loopback((address := _resolved(first)).lower()):  # Debian gives a machine's own name 127.0.1.1.
+        return address if first == hosts[0].address else first
     for other in hosts[1:]:
         if not is_loopback((name := host_name(other, ssh)).lower()) and not is_loopback(own := own_address(name)):
             return own
     return first
+
+
+def _resolved(name: str) -> str:
+    """Its first address here, of IPv4 if it has one; the name itself if it has none."""
+    with suppress(OSError, UnicodeError):
+        found = min(socket.getaddrinfo(name, 0), key=lambda each: each[0] != socket.AF_INET)
+        return socket.getnameinfo(found[4], socket.NI_NUMERICHOST)[0]
+    return name
 
 
 def preferred(name: str, address: str) -> str:

@@ -377,6 +377,26 @@ TEST("a refusal proves a death only at an address that is known to be the rank's
   CHECK(is_trusted("10.0.0.2", false) && !is_trusted("10.0.0.2", true) && !is_trusted("192.0.2.1", false));
 }
 
+TEST("other addresses are dialed only if the named one has never worked, and has had its time") {
+  const auto dialed = [](bool has_opened) {
+    tcp::Routes routes;
+    routes.set_place({"there", {"10.0.0.2", "10.8.0.2", "172.17.0.1"}, 7, {}, {}, "", {{"10.8.0.2", 7}}}, {});
+    if (has_opened) {
+      routes.note_answer(routes.route(0, {}));
+      routes.note_open();
+    }
+    std::string hosts;
+    size_t attempt = 0;
+    for (const double now : {50.0, 50.1, 50.2, 51.9, 52.0, 53.0, 54.0}) {
+      routes.note_attempt(attempt, now, 2);
+      hosts += routes.route(attempt++, {}).to.host() + " ";
+    }
+    return hosts;
+  };
+  CHECK(dialed(false) == "10.8.0.2 10.8.0.2 10.8.0.2 10.8.0.2 10.0.0.2 172.17.0.1 10.8.0.2 ", dialed(false));
+  CHECK(dialed(true) == "10.8.0.2 10.8.0.2 10.8.0.2 10.8.0.2 10.8.0.2 10.8.0.2 10.8.0.2 ", dialed(true));
+}
+
 TEST("ranks whose proxy ends their sockets and drops their calls do not take each other for dead") {
   std::deque<Proxy> proxies;
   // On a busy machine the redials may give no early verdict, so the heartbeat timeout is shorter than the wait below.

@@ -93,7 +93,8 @@ class StateFetch:
         self._connections = []
 
     def _call(self, address: str, silence: float = _SILENCE) -> Connection:
-        return dial([address], self._key, silence, once=True)
+        first, *fallbacks = address.split(",")
+        return dial([first], self._key, silence, once=True, fallbacks=fallbacks)
 
 
 class _Download:

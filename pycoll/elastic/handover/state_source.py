@@ -70,7 +70,7 @@ class StateSource:
         self._connections: list[Connection] = []
         self._closed = False
         self._listener = Listener(join_server.new_place(), "state", join_server.key, self._begin)
-        self.address = join_server.address_of(self._listener)
+        self.address = join_server.addresses_of(self._listener)
 
     def close(self) -> None:
         """Ends all connections, and forgets the state."""

@@ -22,6 +22,7 @@ class Rendezvous(Protocol):
     rank: int
     size: int
     proves_key: bool = False  # Only those who have the job's key can take part.
+    hosts: Sequence[str] = ()  # The names or addresses by which this rank has come to it, if it has any.
 
     def allgather(self, mine: bytes) -> list[bytes]:
         """Every rank's bytes, in rank order. All ranks call; raises after the deadline."""
@@ -90,7 +91,7 @@ class CheckedRendezvous(Rendezvous):
 
     def __init__(self, inner: Rendezvous) -> None:
         self.rank, self.size, self._inner = inner.rank, inner.size, inner
-        self.transcript = hashlib.sha256()
+        self.hosts, self.transcript = inner.hosts, hashlib.sha256()
 
     def allgather(self, mine: bytes) -> list[bytes]:
         gathered = self._inner.allgather(mine)

@@ -23,6 +23,8 @@ from typing import Any, NoReturn
 
 from ...base.logger import log
 from ...errors import Error, Timeout, TransportError
+from ..control.route import LISTENER_REMEDIES
+from ..control.sockets import is_loopback
 from ..environment.rank_state import State, note
 from .answers import in_order, pack_all, pack_record, unpack_all
 from .rendezvous import DEGREE, FEW, Rendezvous, listed
@@ -53,6 +55,7 @@ class StoreRendezvous(Rendezvous):
         session: str = "",
     ) -> None:
         self.rank, self.size = rank, size
+        self.hosts = [inner.host] if type(inner := _innermost(store)).__name__ == "TCPStore" else []
         self._store, self._timeout, self._round = store, timeout, 0
         self._world_ranks, self._look = world_ranks or range(size), look
         self._session, self._tells_session = session, not session
@@ -281,12 +284,15 @@ class BlockingStoreRendezvous(StoreRendezvous):
         time.sleep(_BRIEF)
 
 
+def _innermost(store: Any) -> Any:
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return store
+
+
 def rendezvous_for(store: Any) -> type[StoreRendezvous]:
     """The class that can work with one of torch's stores."""
-    inner = store
-    while hasattr(inner, "underlying_store"):
-        inner = inner.underlying_store
-    if type(inner).__name__ in ("TCPStore", "FileStore", "HashStore"):  # Asking would cost a round trip.
+    if type(_innermost(store)).__name__ in ("TCPStore", "FileStore", "HashStore"):  # Asking would cost a round trip.
         return StoreRendezvous
     try:
         store.check(["check"])
@@ -315,6 +321,7 @@ def at_environments_store(timeout: float) -> StoreRendezvous:
         said = str(error).partition("\n")[0]
         raise Timeout(
             f"init: rank {rank} could not connect to torchrun's store at {host}:{port} within {timeout:g} s: {said}"
+            + f"; {LISTENER_REMEDIES}" * (not is_loopback(host))
         ) from None
     return StoreRendezvous(dist.PrefixStore("pycoll", store), rank, size, timeout)
 

@@ -14,12 +14,14 @@ from typing import Any, NamedTuple
 from ... import _core, errors
 from ...base.logger import log
 from ...base.threads import THREAD_LIMITS
+from ..control.route import PAIR_REMEDIES
 from ..control.shared_port import share
 from ..control.sockets import allow_descriptors, is_loopback
 from ..environment.patience import limits_of
 from ..environment.settings import Settings
 from ..security.key import Key
 from ..security.user_key import keys_differ
+from . import networks
 from .link_extension import Extension, Layout
 from .rendezvous import FEW, Rendezvous, allgather_records
 
@@ -46,8 +48,10 @@ class _Endpoint(NamedTuple):
     layout: Layout  # with which it entered the link
     setup: tuple[object, ...]
     sites: list[Any]  # Its addresses for ranks that are far, and for those that are near.
-    doors: list[Any]  # Its port and prefix for each of the two.
+    doors: list[Any]  # Its port and prefix for each of the two, and its external port.
+    external: list[str]  # The addresses of PYCOLL_ADDRESS.
     is_encrypted: bool
+    host: str = ""  # Its address on the job's network, if that is known.
 
 
 #: Those of this process, by name. Groups that are made without a parent find theirs here.
@@ -71,6 +75,11 @@ def _suits(link: Any, key: Key) -> bool:
 
 def is_encrypted(link: Any | None) -> bool:
     return link is not None and _endpoints[link].is_encrypted
+
+
+def own_host(link: Any | None, settings: Settings) -> str:
+    """This process's address on the network of its job; "" if that is unknown."""
+    return (link is not None and _endpoints[link].host) or networks.own_host_alone(settings)
 
 
 def join(
@@ -139,10 +148,13 @@ def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
     link = _core.TcpLink(_key(settings.key, layout), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls)
     link.lingers = not settings.tentative
     unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
-    sites, doors = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, ""]
+    sites, doors = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, "", 0]
+    external = []
     if shared := None if layout.is_local else share(settings.ports, link.adopt):
-        sites[0], doors[:2] = [socket.gethostname(), shared.hosts, [], []], [shared.port, shared.prefix.decode()]
-    _endpoints[link] = _Endpoint(layout, _setup(settings, space), sites, doors, tls is not None)
+        sites[0] = [socket.gethostname(), shared.inner_hosts, [], []]
+        doors = [shared.inner_port, shared.prefix.decode(), link.port, "", shared.port]
+        external = shared.hosts if settings.ports and settings.ports.host else []
+    _endpoints[link] = _Endpoint(layout, _setup(settings, space), sites, doors, external, tls is not None)
     return link
 
 
@@ -154,25 +166,40 @@ def _gather_places(
     Returns it, the places of its ranks, and the interfaces by which this rank's data leave at the same time.
     What is wrong on one rank, such as an interface that it does not have, all raise.
     """
-    space, wrong, check = spaces[rendezvous.rank], ["", ""], ""
+    space, wrong, check, announced = spaces[rendezvous.rank], ["", ""], "", networks.Announcement()
     try:
         check = _key_check(settings.key, layout)
         if rendezvous.size > FEW:
             _want_descriptors(rendezvous.size)
         link = link or _listen(settings, layout, layout.ranks[rendezvous.rank], space)
         link.grow(layout.size)  # No newcomer dials before all members have used its number up.
+        if not layout.is_local:
+            end = _endpoints[link]
+            announced = networks.announce(settings, rendezvous.hosts, end.sites[0][1], end.external)
     except errors.Error as error:
         wrong = [type(error).__name__, str(error) + f"; {THREAD_LIMITS}" * ("start the thread" in str(error))]
     sites, doors = (_endpoints[link].sites, _endpoints[link].doors) if link else ([], [])
-    facts, all_doors = allgather_records(rendezvous, {"check": check, "wrong": wrong, "sites": sites}, doors)
+    record = {"check": check, "wrong": wrong, "sites": sites, "announced": announced}
+    facts, all_doors = allgather_records(rendezvous, record, doors)
     _want_all_well(facts)
-    places: list[Any] = [("", [], 0, [], [], "")] * layout.size  # Former members have none.
+    places: list[Any] = [("", [], 0, [], [], "", [])] * layout.size  # Former members have none.
     common = _common_rails([fact["sites"][0][2] for fact in facts])
-    for rank, fact, doors, other in zip(layout.ranks, facts, all_doors, spaces, strict=True):
-        is_near = bool(space) and other == space
+    far = {
+        rank: networks.Announcement(*fact["announced"])
+        for rank, fact, other in zip(layout.ranks, facts, spaces, strict=True)
+        if not space or other != space
+    }
+    beside_first = {rank for rank, other in zip(layout.ranks, spaces, strict=True) if other == spaces[0]}
+    named = networks.named_hosts(announced, far, beside_first)
+    if not _endpoints[link].host:
+        _endpoints[link] = _endpoints[link]._replace(host=networks.own_host(announced, far.values()))
+    for rank, fact, doors in zip(layout.ranks, facts, all_doors, strict=True):
+        is_near = rank not in far
         name, hosts, rails, unbound = fact["sites"][is_near]
         rails = [rails[index] for index in common] if settings.spreads else list(filter(None, rails))
-        places[rank] = name, hosts, doors[2 * is_near], rails, unbound, doors[2 * is_near + 1]
+        first = [] if is_near else [(host, doors[4]) for host in far[rank].external]
+        first += [(host, doors[0]) for host in named.get(rank, ())]
+        places[rank] = name, hosts, doors[2 * is_near], rails, unbound, doors[2 * is_near + 1], first
     own = [settings.interface.split(",")[index] for index in common] if settings.spreads else settings.interfaces
     return link, places, () if layout.is_local or settings.ports else own
 
@@ -238,7 +265,7 @@ def _await_joined(
     Between two rounds the ranks meet. That takes as long as an outage does, and shows that all are running, so what is
     left after a few rounds is a fault of the network's set-up. ranks: in the link, of those of the rendezvous.
     """
-    sentence, crowd = "", _SECURE_CROWD if is_encrypted(link) else _CROWD
+    sentence, crowd, is_local = "", _SECURE_CROWD if is_encrypted(link) else _CROWD, _endpoints[link].layout.is_local
     for attempt in range(_ROUNDS):
         missing = link.await_joined(min(_ROUND * max(1, rendezvous.size / crowd), settings.timeout / (_ROUNDS + 1)))
         missing = [(ranks.index(rank), trouble) for rank, trouble in missing if rank in ranks]
@@ -254,6 +281,7 @@ def _await_joined(
             for one, other in (pair, pair[::-1])
             if other in troubles.get(one, ())
         )
+        sentence += f"; {PAIR_REMEDIES}" * ("MTU" not in troubles[pair[0]][pair[1]] and not is_local)
         if attempt == 0 and rendezvous.rank == pair[0]:
             log.warning("%s; retrying", sentence)
     raise errors.TransportError(sentence)

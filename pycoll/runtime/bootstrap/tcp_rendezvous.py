@@ -13,7 +13,7 @@ import queue
 import resource
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import NoReturn
 
@@ -21,6 +21,7 @@ from ...base.logger import log
 from ...errors import Error, Timeout, TransportError
 from ..control.connection import Connection, Refused
 from ..control.dial import dial
+from ..control.route import LISTENER_REMEDIES
 from ..control.server import PATIENCE, Handler, Listener
 from ..control.shared_port import announced_hosts, shared_port, shared_port_at
 from ..control.sockets import bind, is_loopback
@@ -64,14 +65,22 @@ class TcpRendezvous(Rendezvous):
     key: if it is unknown, rank 0 draws it for a loopback address, and else takes the user's, or none if it does not
     encrypt. The ranks of its user on its machine learn it.
     linger: seconds for which rank 0 listens at least, so that members on other machines can redirect it.
+    fallbacks: as dial() takes them, for rank 0's listener.
     """
 
     proves_key = True
 
     def __init__(
-        self, job: Job, timeout: float, key: Key | None = None, ports: PortSettings | None = None, linger: float = 0
+        self,
+        job: Job,
+        timeout: float,
+        key: Key | None = None,
+        ports: PortSettings | None = None,
+        linger: float = 0,
+        *,
+        fallbacks: Sequence[str] = (),
     ) -> None:
-        self.rank, self.size = job.rank, job.size
+        self.rank, self.size, self.hosts, self._fallbacks = job.rank, job.size, [job.host], fallbacks
         self._job, self._timeout, self._key, self._linger = (
             job,
             timeout,
@@ -322,7 +331,8 @@ class TcpRendezvous(Rendezvous):
     # ---- The others
 
     def _dial(self, key: Key, seconds: float, *, once: bool = False) -> Connection:
-        connection = dial([self._place], key, seconds, caller=(self.rank, self.size), once=once)
+        caller = self.rank, self.size
+        connection = dial([self._place], key, seconds, caller=caller, once=once, fallbacks=self._fallbacks)
         with suppress(OSError):  # The next request finds that out as well.
             if self.size > FEW and not once:  # Rank 0 is woken once for all that this rank says at first.
                 connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
@@ -337,7 +347,8 @@ class TcpRendezvous(Rendezvous):
                 break
             except Refused as refusal:
                 raise TransportError(f"init: rank {self.rank} was refused by {root} at {place}: {refusal}") from None
-            except TimeoutError as why:
+            except TimeoutError as error:
+                why = str(error) + f"; {LISTENER_REMEDIES}" * (not is_loopback(self._job.host))
                 if self._is_late():
                     raise Timeout(
                         f"init: rank {self.rank} could not connect to {root} at {place} within {self._timeout:g} s: "

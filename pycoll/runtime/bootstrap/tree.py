@@ -66,7 +66,7 @@ class Tree:
             log.debug("init: rank %d cannot relay the rendezvous for other ranks: %s", self._job.rank, error)
             return Offer(node, "", self.token, False)
         if shared:
-            return Offer(node, shared.address(self._listener.inner), self.token, True)
+            return Offer(node, shared.address(self._listener.inner, host), self.token, True)
         return Offer(node, f"{host}:{self._listener.port}", self.token, not is_loopback(host))
 
     def attach(self, parent: Parent, key: Key, seconds: float) -> bool:

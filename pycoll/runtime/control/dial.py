@@ -1,6 +1,7 @@
 """Calls control ports, several at once, so that one which is down or stopped delays nobody."""
 
 import errno
+import math
 import os
 import random
 import selectors
@@ -126,6 +127,7 @@ def dial(
     unless: Connection | None = None,
     once: bool = False,
     tunnel: Tunnel | None = None,
+    fallbacks: Sequence[str] = (),
 ) -> Connection:
     """The connection to whichever "host:port" or "key@host:port" proves itself first.
 
@@ -135,10 +137,12 @@ def dial(
     caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
     comes over that connection. once: a call that fails is not made again.
     tunnel: if the address is a proxy's; it keeps to the seconds by itself.
+    fallbacks: addresses on other networks, which are called too if no connection is made at first.
     Raises TimeoutError with the last reason; Refused if the only address has another key; Denied; with `once` any
     OSError.
     """
     until = time.monotonic() + seconds
+    fall_back = time.monotonic() + min(_ROUND, seconds / 2) if fallbacks else math.inf
     with selectors.DefaultSelector() as selector:
         calls = _Calls(selector, key, caller, request, tunnel)
         if unless:
@@ -147,19 +151,25 @@ def dial(
             renewal, interval = 0.0, _PAUSE * min(len(addresses), _AT_ONCE)
             longest = max(interval, min(caller[1] / _CALLS, _LONGEST))
             while (now := time.monotonic()) < until:
+                if now >= fall_back:
+                    if not calls.is_connected():
+                        addresses, renewal = [*addresses, *fallbacks], now
+                    fall_back = math.inf
                 if now >= renewal:
                     calls.renew(addresses, anew=not once)
                     renewal = until if once else now + interval
                     interval = min(2 * interval, longest)
                 calls.begin_resolved()
-                pause = min(renewal, until) - now if calls.is_busy() or not once else 0
+                pause = min(renewal, fall_back, until) - now if calls.is_busy() or not once else 0
                 for ready, _ in selector.select(min(pause, _LOOK) if calls.lookups else pause):
                     if ready.data is None:
                         raise InterruptedError("another connection became readable")
                     if connection := calls.advance(ready.data):
                         return connection
                 if not calls.is_busy() and (once or isinstance(calls.why, Refused if len(addresses) == 1 else Denied)):
-                    raise calls.why
+                    if fall_back == math.inf or isinstance(calls.why, Refused):
+                        raise calls.why
+                    fall_back = now
         finally:
             for call in list(calls.under_way):
                 calls.end(call)
@@ -215,6 +225,9 @@ class _Calls:
 
     def is_busy(self) -> bool:
         return bool(self.under_way or self.lookups)
+
+    def is_connected(self) -> bool:
+        return any(call.events == selectors.EVENT_READ for call in self.under_way)
 
     def reason(self) -> str:
         if self.lookups and self.why is self._no_answer:

@@ -1,14 +1,29 @@
-"""The address that this machine has on the way to another."""
+"""The address that this machine has on the way to another, and what to do if there is no way."""
 
 import socket
 from contextlib import suppress
 
+#: The ends of sentences about a listener that cannot be reached, and about two hosts that cannot reach each other.
+LISTENER_REMEDIES = (
+    "if that host is behind NAT or a firewall, put all hosts in one VPN and use its address there, or forward a port "
+    "to it and set PYCOLL_PORT and PYCOLL_ADDRESS on it"
+)
+PAIR_REMEDIES = (
+    "one of two hosts must accept connections from the other, so if both are behind NAT or a firewall, put all hosts "
+    "in one VPN and use its addresses, or forward a port to one of the two and set PYCOLL_PORT and PYCOLL_ADDRESS on it"
+)
+
 
 def own_address(other: str) -> str:
-    """Of the interface by which this machine reaches the other; this machine's name if no route is known."""
+    """As source_for(), but this machine's name if no route is known."""
+    return source_for(other) or socket.gethostname()
+
+
+def source_for(other: str) -> str:
+    """The address from which this machine calls the other, a name or an address; "" if no route is known."""
     with suppress(OSError, UnicodeError):
         for family, kind, _, _, address in socket.getaddrinfo(other, 22, type=socket.SOCK_DGRAM):
             with suppress(OSError), socket.socket(family, kind) as probe:
                 probe.connect(address)  # This chooses a route, and sends nothing.
                 return probe.getsockname()[0]
-    return socket.gethostname()
+    return ""

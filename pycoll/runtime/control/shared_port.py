@@ -40,13 +40,17 @@ class Ports(Protocol):
 
 
 class SharedPort:
-    """It stays open until the process ends. hosts, port: where others call; numeric. local: where this machine does."""
+    """It stays open until the process ends. hosts, port: where others call; numeric. local: where this machine does.
+
+    inner_hosts: the machine's own addresses at which it listens, at the port of `local`.
+    """
 
     def __init__(self, settings: Ports, listening: socket.socket, hosts: list[str]) -> None:
         self._listening, self._inner_port = listening, listening.getsockname()[1]
         self.hosts, self.port = hosts, self._inner_port + settings.shift
         self.local = _bound_host(settings) or LOOPBACK, self._inner_port
-        self._host = settings.host or hosts[0]
+        self.inner_hosts = [self.local[0]] if settings.interface else _core.own_hosts("")
+        self._external = settings.host
         for number in range(_SHARERS):
             with suppress(OSError):  # Another process has this number.
                 Acceptor(bind_local(_sharer(self._inner_port, number)), self._give)
@@ -58,9 +62,15 @@ class SharedPort:
         name = secrets.token_hex(4) if name is None else name
         return Inner(bind_local(inner_socket_of(self._inner_port, name)), self._inner_port, name)
 
-    def address(self, name: str) -> str:
-        """Of an inner listener, for dial()."""
-        return f"{self._host}:{self.port}/{name}"
+    def address(self, name: str, preferred: str = "") -> str:
+        """Of an inner listener, for dial(). preferred: an address of this machine, unless it has an external one."""
+        host = self._external or (preferred if preferred in self.inner_hosts else self.hosts[0])
+        return f"{host}:{self.port}/{name}"
+
+    def addresses(self, name: str) -> list[str]:
+        """All numeric ones of an inner listener. Hosts behind the same router may need those that are not external."""
+        places = [*((host, self.port) for host in self.hosts), *((host, self._inner_port) for host in self.inner_hosts)]
+        return [f"{host}:{port}/{name}" for host, port in dict.fromkeys(places)]
 
     def _give(self, sharer: socket.socket, _: bytearray) -> None:
         send_socket(sharer, self._listening)
@@ -201,10 +211,12 @@ def _borrow(port: int) -> socket.socket | None:
 
 
 class DataPort(NamedTuple):
-    """Callers connect to one of `hosts` at `port`, and send `prefix` first."""
+    """Callers connect to one of `hosts` at `port`, or of `inner_hosts` at `inner_port`, and send `prefix` first."""
 
     hosts: list[str]
     port: int
+    inner_hosts: list[str]
+    inner_port: int
     prefix: bytes
     close: Callable[[], object]
 
@@ -231,4 +243,4 @@ def share(settings: Ports | None, adopt: Any) -> DataPort | None:
             f"init: host {socket.gethostname()} cannot share port {shared.local[1]}: {error}"
         ) from None
     close.atexit = False  # Connections may be made again while the last data leave.
-    return DataPort(shared.hosts, shared.port, prefix_of(inner.name), close)
+    return DataPort(shared.hosts, shared.port, shared.inner_hosts, shared.local[1], prefix_of(inner.name), close)

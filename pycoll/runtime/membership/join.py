@@ -14,6 +14,7 @@ from ...errors import Error, TransportError
 from ..bootstrap import tcp_link
 from ..bootstrap.group import make_group
 from ..bootstrap.link_extension import Extension
+from ..bootstrap.networks import contacted
 from ..bootstrap.rendezvous import AloneRendezvous, allgather_bytes
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment.job import job_at
@@ -151,13 +152,14 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
 
 def meet(invitation: Invitation, settings: Settings, kind: Any, extension: Extension) -> Any:
     """The communicator of all who have the same invitation, but for its rank. Collective over them."""
-    address, _, inner = invitation.address.partition("/")
+    place, *fallbacks = invitation.address.split(",")
+    address, _, inner = place.partition("/")
     job = job_at(invitation.rank, invitation.size, address)
-    job = replace(job, id=f"{invitation.address} {invitation.generation}", root=invitation.root, inner=inner)
+    job = replace(job, id=f"{place} {invitation.generation}", root=invitation.root, inner=inner)
     seconds = _MEETING_SECONDS * max(1, invitation.size / _MEETING_RANKS)
     brief = replace(settings, timeout=min(settings.timeout, seconds), later_timeout=settings.timeout)
-    with closing(_Meeting(job, brief.timeout, settings.key, settings.ports)) as rendezvous:
-        rendezvous.numbers = invitation.numbers
+    with closing(_Meeting(job, brief.timeout, settings.key, settings.ports, fallbacks=fallbacks)) as rendezvous:
+        rendezvous.numbers, rendezvous.hosts = invitation.numbers, [*contacted(settings), job.host]
         grown = kind(make_group(rendezvous, replace(brief, tentative=True), extension=extension))
     grown.timeout = settings.timeout
     grown._settings = replace(grown._settings, timeout=settings.timeout, tentative=False)

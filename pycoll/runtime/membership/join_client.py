@@ -12,10 +12,13 @@ from typing import Any
 from ... import _core
 from ...base.logger import log
 from ...errors import Error, InvalidArgument, Timeout, TransportError
+from ..bootstrap.networks import contacted
 from ..bootstrap.redirect import program
 from ..control.connection import Connection, Denied
 from ..control.dial import dial
+from ..control.route import LISTENER_REMEDIES, PAIR_REMEDIES
 from ..control.shared_port import shared_port
+from ..control.sockets import is_loopback
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
 from ..security.key import split_address
@@ -65,7 +68,9 @@ def knock(
         time.sleep(_PAUSE)
     why = client.pause or (f"{why}; the last join attempt failed: {failure}" if failure else why)
     if client.trouble:
-        why = client.trouble if why == "no response" else f"{client.trouble}; {why}"
+        why = (client.trouble if why == "no response" else f"{client.trouble}; {why}") + f"; {PAIR_REMEDIES}"
+    elif not (client.has_connected or all(map(is_loopback, contacted(settings)))):
+        why += f"; {LISTENER_REMEDIES}"
     raise Timeout(f"init: could not join the job at {places} within {settings.timeout:g} s: {why}")
 
 
@@ -85,6 +90,7 @@ class _JoinClient:
         self._active: Connection | None = None  # to a member that went on while another one was silent
         self.pause = ""  # what the members have said of their back-off
         self.trouble = ""  # whom the last attempt could not reach
+        self.has_connected = False
         self._settings, self._began, self._has_warned = settings, time.monotonic(), False
 
     @property
@@ -93,6 +99,7 @@ class _JoinClient:
 
     def join(self, learn: Callable[[Any], object] | None) -> Invitation:
         member, self._active = self._active or self._call(), None
+        self.has_connected = True
         with closing(member):
             self._key.adopt(member.key)
             with closing(ReachabilityClient(member, self._settings, self._began)) as probes:
@@ -147,7 +154,7 @@ class _JoinClient:
             log.warning("init: %s", sentence)
         elif not self._has_warned and time.monotonic() > self._began + _WARNING and (trouble := probes.trouble()):
             self._has_warned = True
-            log.warning("init: waiting to join, because %s", trouble)
+            log.warning("init: waiting to join, because %s; %s", trouble, PAIR_REMEDIES)
 
     def _call(self) -> Connection:
         try:

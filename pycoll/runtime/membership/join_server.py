@@ -16,6 +16,7 @@ from typing import Any
 
 from ... import _core
 from ..bootstrap.group import describe_job
+from ..bootstrap.tcp_link import own_host
 from ..control.connection import Connection
 from ..control.server import Inner, Listener, reply
 from ..control.shared_port import join_name, shared_port
@@ -36,8 +37,8 @@ _NAMES = 1024  # of join listeners behind one shared port
 
 @dataclass(frozen=True)
 class Invitation:
-    """To be rank `rank` of `size`, who meet at `address`, "host:port". numbers: what messages call them all.
-    generation: of the new group. root: the rank that listens at the address."""
+    """To be rank `rank` of `size`, who meet at `address`, a JoinServer.meeting_place(). numbers: what messages call
+    them all. generation: of the new group. root: the rank that listens at the address."""
 
     rank: int
     size: int
@@ -48,13 +49,18 @@ class Invitation:
 
 
 class JoinServer:
-    """Of one member. Only the member's grow() looks at newcomers' requests, so callers wait until the next one."""
+    """Of one member. Only the member's grow() looks at newcomers' requests, so callers wait until the next one.
 
-    def __init__(self, settings: Settings) -> None:
+    link: the member's _core.TcpLink, if it has one.
+    """
+
+    def __init__(self, settings: Settings, link: Any | None = None) -> None:
         self.key, interfaces = settings.key, settings.interface or ",".join(settings.interfaces)
         if self.key.kind == "unknown":  # This process has yet to join its own job.
             self.key = self.key.with_secret_of(draw())
         self.host = LOOPBACK if self.key.kind == "local" else _core.own_hosts(interfaces)[0]
+        if self.key.kind != "local" and not interfaces:
+            self.host = own_host(link, settings) or self.host
         #: What this member's listeners bind; "" is all interfaces.
         self.bound = self.host if interfaces or self.key.kind == "local" else ""
         self._shared = shared_port(settings.ports) if settings.ports else None
@@ -63,11 +69,11 @@ class JoinServer:
         self.port, bound = self._bind(settings.join_port)
         self._listener = Listener(bound, "join", self.key, self._take, shares_key=True)
         # Only the address without the key may cross the network.
-        self.directory = Directory(
-            self.address_of(self._listener), settings.job, self.key, settings.ports, self._routes()
-        )
+        address = self._address(self._listener.port, self._listener.inner)
+        routes = self._routes(self._listener.port, self._listener.inner)
+        self.directory = Directory(address, settings.job, self.key, settings.ports, routes)
         self.reachability = ReachabilityServer(self.directory, self.key)
-        self.address = f"{self.key.secret}@" * (self.key.kind == "drawn") + self.address_of(self._listener)
+        self.address = f"{self.key.secret}@" * (self.key.kind == "drawn") + address
         self.teaches = False  # who knocks without having asked is refused
         self.backoff = Backoff()
         self._asking: list[Connection] = []
@@ -90,10 +96,18 @@ class JoinServer:
             bound = bind(self.bound)
         return bound.getsockname()[1], bound
 
-    def _routes(self) -> list[str]:
+    def _address(self, port: int, inner: str) -> str:
+        """Of a listener, on the job's network. inner: its name behind a shared port."""
+        return self._shared.address(inner, self.host) if self._shared else f"{self.host}:{port}"
+
+    def _routes(self, port: int, inner: str) -> list[str]:
+        """All its numeric addresses."""
         if self._shared:
-            return [f"{host}:{self._shared.port}/{self._listener.inner}" for host in self._shared.hosts]
-        return [f"{host}:{self.port}" for host in ([self.bound] if self.bound else _core.own_hosts(""))]
+            return self._shared.addresses(inner)
+        return [f"{host}:{port}" for host in ([self.bound] if self.bound else _core.own_hosts(""))]
+
+    def _addresses(self, port: int, inner: str) -> str:
+        return ",".join(dict.fromkeys([self._address(port, inner), *self._routes(port, inner)]))
 
     def _take(self, caller: Connection, request: str, body: bytes) -> None:
         if request == "directions":
@@ -111,8 +125,9 @@ class JoinServer:
         """For another Listener that newcomers call."""
         return self._shared.inner() if self._shared else bind(self.bound)
 
-    def address_of(self, listener: Listener) -> str:
-        return self._shared.address(listener.inner) if self._shared else f"{self.host}:{listener.port}"
+    def addresses_of(self, listener: Listener) -> str:
+        """With commas. The first is on the job's network, and the others are fallbacks."""
+        return self._addresses(listener.port, listener.inner)
 
     @property
     def asking(self) -> int:
@@ -191,8 +206,8 @@ class JoinServer:
         self._asking = []
 
     def meeting_place(self) -> str:
-        """Where this member can listen for the ranks of the next group."""
-        return self._shared.address(secrets.token_hex(4)) if self._shared else f"{self.host}:{free_port()}"
+        """Where this member can listen for the ranks of the next group, as addresses_of() has it."""
+        return self._addresses(0, secrets.token_hex(4)) if self._shared else self._addresses(free_port(), "")
 
     def invite(self, invitations: Sequence[Invitation | None]) -> None:
         """One for each who was waiting at look(); with None it waits on. Who has gone is missed where they meet."""

@@ -65,7 +65,7 @@ class Lineage:
         if self.join_server is None:
             from .join_server import JoinServer
 
-            self.join_server = JoinServer(self.settings)
+            self.join_server = JoinServer(self.settings, self.current._roster.tcp_link)
             publish(self.join_server.address)
         return self.join_server
 

@@ -70,7 +70,7 @@ class ReachabilityClient:
             shared = shared_port(settings.ports)
             listener = Listener(shared.inner(), "probe", settings.key, self._answer)
             stack.callback(listener.close)
-            self._addresses += [f"{host}:{shared.port}/{listener.inner}" for host in shared.hosts]
+            self._addresses += shared.addresses(listener.inner)
             return
         hosts = [LOOPBACK] if is_local else _core.own_hosts(interfaces)
         for bound in hosts if interfaces or is_local else [""]:

@@ -65,6 +65,17 @@ def test_a_firewall_on_both_sides_is_named():
     with Hosts(3) as hosts, hosts.firewalled([1, 2]):
         for sentence in sentences_of_init(hosts):
             assert names(sentence, hosts, 2, 1, hosts.address(1), "firewall"), sentence
+            assert re.search("behind NAT .* VPN .* PYCOLL_ADDRESS", sentence), sentence
+
+
+def test_a_rank_0_behind_nat_is_named():
+    def body(rank):
+        with pytest.raises(pycoll.Timeout, match=r"could not connect to rank 0 .* behind NAT .* VPN .* PYCOLL_ADDRESS"):
+            pycoll.init(1, rank=1, size=2, address=f"{hosts.address(0)}:29500")
+
+    with Hosts(2) as hosts, hosts.firewalled([0]), Forks(hosts, [1], body) as ranks:
+        (end,) = ranks.wait(DEADLINE)
+    assert end.returncode == 0, end
 
 
 def test_a_wrong_address_is_named():
@@ -89,3 +100,4 @@ def test_an_mtu_black_hole_is_named_with_its_hosts(monkeypatch):
         for sentence in sentences_of_init(hosts):
             pairs = [(1, 0), (2, 0), (2, 1)]
             assert any(names(sentence, hosts, a, b, hosts.address(b), "MTU") for a, b in pairs), sentence
+            assert "NAT" not in sentence

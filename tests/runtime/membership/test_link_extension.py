@@ -109,7 +109,7 @@ def test_connections_to_excluded_ranks_do_not_pile_up():
         return _core.TcpLink(bytes(32), rank, rank + 1, (30, 30), ["127.0.0.1"])
 
     def place(link):
-        return "here", ["127.0.0.1"] if link else [], link.port if link else 0, [], [], ""
+        return "here", ["127.0.0.1"] if link else [], link.port if link else 0, [], [], "", []
 
     member, excluded = make(0), []
     for rank in range(1, 15):

@@ -48,7 +48,7 @@ def test_the_kernel_tells_no_round_trip_through_a_proxy(has_proxy):
     links = [_core.TcpLink(bytes(32), rank, 2, (NEVER, NEVER), ["127.0.0.1"]) for rank in range(2)]
     with serving(partial(forward, links[0].port)) as first, serving(partial(forward, links[1].port)) as second:
         ports = (first, second) if has_proxy else (link.port for link in links)
-        places = [("here", ["127.0.0.1"], port, [], [], b"") for port in ports]
+        places = [("here", ["127.0.0.1"], port, [], [], b"", []) for port in ports]
         for link in links:
             link.lingers = False
             link.connect(places, [])

@@ -197,6 +197,7 @@ void Connections::report_status(Key key, Entry& entry) {
   const Connection::Break how = entry.connection->last_break();
   Status status = Status::none;
   if ((state == State::open || state == State::replaying) && !reconnect_.needs_socket(key)) status = Status::open;
+  if (status == Status::open) peers_[key.rank].routes.note_open();
   if (how == Connection::Break::reset) status = Status::reset;
   if (how == Connection::Break::closed) status = entry.is_direct ? Status::closed : Status::proxy_closed;
   if (parked_at(key.rank)) status = Status::parked;

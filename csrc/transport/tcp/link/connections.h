@@ -107,6 +107,8 @@ class Connections {
   uint64_t carried();
   // What keeps bytes from reaching the rank, as far as it shows here; "" if nothing does.
   std::string trouble(int rank);
+  // The first Routes::detour() of any rank.
+  const std::string& detour() const { return detour_; }
 
  private:
   using Key = liveness::ConnectionId;
@@ -176,6 +178,7 @@ class Connections {
   const bool sees_acknowledgements_ = Socket::reports_send_queue();
   std::vector<Place> places_;
   std::vector<std::string> interfaces_;
+  std::string detour_;
   std::unordered_map<int, Peer> peers_;
   std::map<Key, Entry> entries_;
   std::map<Key, Dial> dials_;

@@ -4,6 +4,11 @@
 #include "transport/tcp/link/connections.h"
 
 namespace pycoll::tcp {
+namespace {
+
+constexpr double kNamedNetwork = 2 * liveness::timers::kFirstDial;  // Each end gets two dials on it.
+
+}  // namespace
 
 void Connections::update_path(int rank) {
   Peer& peer = peers_[rank];
@@ -36,7 +41,10 @@ void Connections::run_actions() {
 
 void Connections::dial(const Reconnect::Action& action) {
   const Key key = action.id;
-  const Routes& routes = peers_[key.rank].routes;
+  Routes& routes = peers_[key.rank].routes;
+  // Ranks that first connect in mid-job have little time, so they do not wait for a network that has failed another.
+  if (key.is_control())
+    routes.note_attempt(action.attempt, Deadline::now(), detour_.empty() ? kNamedNetwork * handshake_factor() : 0);
   const auto stream = key.is_data() ? std::optional<size_t>(entries_.at(key).description.stream) : std::nullopt;
   const Route route = routes.route(action.attempt, stream);
   Dial& dial = dials_.try_emplace(key, route, action.timeout, key.rank, routes.place().prefix).first->second;
@@ -64,6 +72,7 @@ void Connections::advance_dial(Key key, Entry& entry) {
   Routes& routes = peers_[key.rank].routes;
   if (dial.step() == Dial::Step::answered) {
     routes.note_answer(dial.route());
+    if (detour_.empty()) detour_ = routes.detour();
     entry.is_direct &= dial.is_direct();
     attach(key, entry, std::move(dial.socket()), Dialer::self);
     return owner_.set_starved(false);

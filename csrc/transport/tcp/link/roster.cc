@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "core/interrupt.h"
+#include "core/log.h"
 #include "liveness/overlay.h"
 #include "transport/tcp/link/tcp_link.h"
 
@@ -104,6 +105,10 @@ std::vector<std::pair<int, std::string>> Roster::await_joined(double seconds) {
   std::vector<std::pair<int, std::string>> missing;
   for (const int rank : link_.detector_.neighbours())
     if (is_joining(rank) && missing.size() < kMostNamed) missing.emplace_back(rank, link_.connections_.trouble(rank));
+  if (const std::string detour = link_.connections_.detour(); !detour.empty() && !std::exchange(has_warned_, true)) {
+    lock.unlock();
+    log_warning(concat("init: ", detour, "; PYCOLL_INTERFACE chooses the network for data"));
+  }
   return missing;
 }
 

@@ -23,7 +23,7 @@ class Roster {
   // All ranks call it, with `places` in rank order. Data leaves by all `interfaces` at once, or else by the route.
   void connect(std::vector<Place> places, const std::vector<std::string>& interfaces = {}, int first_new = 0);
   // Waits until all have connected, or no further one has for so many seconds. Returns the first ranks that are
-  // missing, each with what was tried and the likely cause.
+  // missing, each with what was tried and the likely cause. Warns once if a rank was reached outside the named network.
   std::vector<std::pair<int, std::string>> await_joined(double seconds);
   // Gives up a rank whose join has failed.
   void dismiss(int rank);
@@ -43,6 +43,7 @@ class Roster {
 
   TcpLink& link_;                        // Its mutex guards the rest.
   std::deque<std::vector<int>> strays_;  // Each entry has the ranks that were given up between two admissions.
+  bool has_warned_ = false;
 };
 
 }  // namespace pycoll::tcp

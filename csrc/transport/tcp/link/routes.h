@@ -19,6 +19,9 @@ struct Place {
   // Bytes by which a port that several listeners share passes a caller on to this rank; "": the port is its own. Such a
   // port may lie behind a proxy, and takes no datagrams.
   std::string prefix{};
+  // Where the network that the user named leads to the rank. `hosts` then serve only if no connection comes about
+  // there.
+  std::vector<Address> named{};
 };
 
 class Routes {
@@ -29,7 +32,7 @@ class Routes {
   const Place& place() const { return place_; }
   // How many ways data may take at the same time.
   size_t rails() const { return std::max({size_t(1), interfaces_.size(), place_.rails.size()}); }
-  // How many attempts try each address once.
+  // How many attempts would try each address once.
   size_t round() const { return addresses_.size(); }
 
   // For that attempt, from 0, of a connection. stream: its number if it is for data, which take the rails in turn.
@@ -41,12 +44,19 @@ class Routes {
   // Whether the rank had to call because this one's calls did not get through.
   bool is_undialable() const { return undialable_ && !verified_; }
 
+  // The control connection is about to be dialed. patience: seconds from its first dial in which the named network has
+  // no rival, so that neither a lost packet nor a slow line decides which one data take.
+  void note_attempt(size_t attempt, double now, double patience);
+  // Full packets have passed both ways. If that was on the named network, an outage of it is waited out.
+  void note_open() { has_opened_ = true; }
   void note_answer(const Route& route);
-  void note_failure(const Dial& dial) { troubles_[dial.route().to.text()] = dial.trouble(); }
+  void note_failure(const Dial& dial);
   // outran: this rank had been calling in vain for a while.
   void note_caller(const Address& source, bool outran);
   // Of all addresses that failed, the most promising first.
   std::string troubles() const;
+  // A sentence if the rank has answered outside the named network, else "".
+  const std::string& detour() const { return detour_; }
 
  private:
   void order_addresses();
@@ -54,6 +64,11 @@ class Routes {
   Place place_;
   std::vector<std::string> interfaces_;
   std::vector<Address> addresses_;  // the most promising first
+  size_t preferred_ = 0;            // So many of them are named, have answered, or have called.
+  std::optional<double> first_dial_;
+  std::optional<size_t> fallback_;  // the attempt from which all addresses are tried
+  bool has_opened_ = false, was_mute_ = false;
+  std::string detour_;
   std::optional<Address> verified_;
   std::string caller_;  // whence the rank has first called
   bool undialable_ = false;

@@ -22,9 +22,10 @@ std::string host_of(const sockaddr* raw, socklen_t bytes) {
   return host;
 }
 
-// How little an address promises: bridges of containers have the same one on every machine.
-int rank_of(const ifaddrs& entry) {
-  if (entry.ifa_flags & IFF_LOOPBACK) return 3;
+// How little an address promises: bridges of containers have the same one on every machine. A routed host may have its
+// address on the loopback interface.
+int rank_of(const ifaddrs& entry, const std::string& host) {
+  if (entry.ifa_flags & IFF_LOOPBACK) return host.starts_with("127.") || host == "::1" ? 3 : 2;
   for (const char* prefix : {"docker", "br-", "virbr", "veth", "cni", "flannel", "podman", "lxc"})
     if (std::string_view(entry.ifa_name).starts_with(prefix)) return 2;
   // One of IPv6 that is valid on its link alone needs the interface's name, which is another one there.
@@ -82,10 +83,13 @@ std::vector<std::string> own_hosts(const std::string& interfaces) {
     const int family = entry->ifa_addr && (entry->ifa_flags & IFF_UP) ? entry->ifa_addr->sa_family : 0;
     if ((family != AF_INET && family != AF_INET6) || is_link_local(entry->ifa_addr)) continue;
     names.insert(entry->ifa_name);
-    const auto place = std::find(wanted.begin(), wanted.end(), entry->ifa_name);
+    const std::string_view label = entry->ifa_name;  // An alias of eth0 is called eth0:1.
+    const auto place = std::ranges::find_if(
+        wanted, [label](const std::string& name) { return name == label || name == label.substr(0, label.find(':')); });
     if (!wanted.empty() && place == wanted.end()) continue;
     const socklen_t bytes = family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6);
-    found.emplace_back(wanted.empty() ? rank_of(*entry) : int(place - wanted.begin()), host_of(entry->ifa_addr, bytes));
+    const std::string host = host_of(entry->ifa_addr, bytes);
+    found.emplace_back(wanted.empty() ? rank_of(*entry, host) : int(place - wanted.begin()), host);
   }
   std::string known;
   for (const std::string& name : names) known += (known.empty() ? "" : ", ") + name;

@@ -1,0 +1,116 @@
+"""Which of a host's addresses lie on the job's network: the one that the user named, or else that of the rendezvous.
+
+Every rank announces what it knows of its own host, and then finds for each other rank where to call first. Names are
+resolved by those who call them, since a host's own name may lead elsewhere on that host, as to 127.0.1.1 on Debian.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import NamedTuple
+
+from ... import _core
+from ...errors import Error
+from ..control.dial import resolve
+from ..control.route import source_for
+from ..control.sockets import is_loopback
+from ..environment import variables
+from ..environment.settings import Settings
+from ..security.key import split_address
+
+_LOOKUP = 6.0  # seconds for a name; a resolver turns to its second server after five
+
+
+class Announcement(NamedTuple):
+    """What a rank says of its host. All addresses are numeric."""
+
+    hosts: Sequence[str] = ()  # at which it listens
+    interfaces: int = 0  # how many the user named
+    external: Sequence[str] = ()  # of PYCOLL_ADDRESS
+    targets: Sequence[str] = ()  # at which it reaches the rendezvous
+    sources: Sequence[str] = ()  # from which it does
+
+
+def announce(settings: Settings, names: Sequence[str], hosts: Sequence[str], external: Sequence[str]) -> Announcement:
+    """names: as Rendezvous.hosts."""
+    interfaces = settings.interface.split(",") if settings.interface else settings.interfaces
+    routes = _routes_to(names, settings)
+    return Announcement(hosts, len(interfaces), external, list(routes), list(dict.fromkeys(routes.values())))
+
+
+def named_hosts(own: Announcement, peers: Mapping[int, Announcement], first: Collection[int]) -> dict[int, list[str]]:
+    """Each peer's addresses on the job's network, besides its external ones. With neither, any of its hosts will do.
+
+    peers: the ranks of other hosts. first: those of rank 0's host. If no rank has the address of the rendezvous, it is
+    forwarded to that host, as a cloud's public one is.
+    """
+    known = {*own.hosts, *(host for peer in peers.values() for host in (*peer.hosts, *peer.external))}
+    forwarded, source = [host for host in own.targets if host not in known], cache(source_for)
+    return {rank: _named_hosts(own, peer, forwarded if rank in first else [], source) for rank, peer in peers.items()}
+
+
+def _named_hosts(
+    own: Announcement, peer: Announcement, forwarded: list[str], source: Callable[[str], str]
+) -> list[str]:
+    if peer.external:  # Many routers do not lead their own external address back inside.
+        shares_router = not set(own.external).isdisjoint(peer.external)
+        return [host for host in peer.hosts if shares_router and host not in own.hosts]
+    if peer.interfaces or own.interfaces > 1:
+        return []
+    named = [host for host in _foreign_targets(own) if host in peer.hosts] or _in_own_scope(peer.sources, own)
+    if forwarded:
+        named = [*(named or peer.hosts[:1]), *forwarded]
+    if chosen := own.external or (own.hosts if own.interfaces else ()):  # The user's choice here holds for the pair.
+        beside = [host for host in (*named, *peer.hosts) if source(host) in chosen]
+        return [host for host in named if host in beside] or beside[:1] or named
+    return named
+
+
+def own_host(own: Announcement, others: Iterable[Announcement]) -> str:
+    """This host's address on the job's network; "" if nothing shows it. others: of the other hosts."""
+    reached = [host for other in others for host in _foreign_targets(other)]
+    return next((host for host in (*reached, *own.sources) if host in own.hosts), "")
+
+
+def own_host_alone(settings: Settings) -> str:
+    """As own_host(), before there is another host."""
+    names = [*contacted(settings), *([settings.job.host] if settings.job else [])]
+    return own_host(announce(settings, names, _core.own_hosts(""), ()), ())
+
+
+def contacted(settings: Settings) -> list[str]:
+    """The host of the first member that this process asks to let it in, if there is one."""
+    return [split_address(each)[1].partition("/")[0].rpartition(":")[0].strip("[]") for each in settings.join[:1]]
+
+
+def _routes_to(names: Sequence[str], settings: Settings) -> dict[str, str]:
+    """The source for each address of the first name that leads beyond the loopback interface, IPv4 first.
+
+    Launchers set MASTER_ADDR also for ranks that meet by MPI or by a file.
+    """
+    own, until = _core.own_hosts(""), time.monotonic() + min(_LOOKUP, settings.timeout / 4)
+    for name in filter(None, names or [variables.text("MASTER_ADDR")]):
+        with suppress(OSError, ValueError, Error):
+            targets = sorted(
+                [name] if "%" in name else resolve(f"{name}:0", until), key=lambda host: (":" in host, host)
+            )
+            # The source for a secondary address of this host would be the primary one.
+            sources = {target: target if target in own else source_for(target) for target in targets}
+            if routes := {target: source for target, source in sources.items() if source and not is_loopback(source)}:
+                return routes
+    return {}
+
+
+def _foreign_targets(rank: Announcement) -> list[str]:
+    """A host's own name may stand for all its addresses, and other hosts have some of those too, such as Docker's."""
+    return [host for host in rank.targets if host not in rank.hosts]
+
+
+def _in_own_scope(hosts: Sequence[str], own: Announcement) -> list[str]:
+    """A link-local address of IPv6 is called by the interface that leads to the rendezvous, as in fe80::1%eth1."""
+    scopes = [target.partition("%")[2] for target in own.targets if "%" in target]
+    scoped = [f"{host}%{scope}" for host in hosts if host.startswith("fe80:") for scope in scopes]
+    return scoped + [host for host in hosts if not host.startswith("fe80:")]
