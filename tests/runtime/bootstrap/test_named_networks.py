@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 
 import numpy as np
-import packets
 import pytest
 from support import tunnel
 from support.launch import check_command
@@ -16,6 +15,8 @@ from support.namespaces import LAUNCHER, Forks, Hosts, missing
 from support.waiting import DEADLINE, until
 
 import pycoll
+
+import packets  # isort: skip (Importing `support` puts it on the path.)
 
 pytestmark = [
     pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made"),
