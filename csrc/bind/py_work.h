@@ -129,7 +129,7 @@ struct PyWork {
     if (held == Held::some) {
       const bool has_own = seconds < Work::kForever;
       const py::gil_scoped_release unlocked;
-      work->end()->wait(has_own ? deadline : Deadline::after(ordering->due->left() + kGivingUp), name);
+      work->end()->wait(Deadline::after(has_own ? deadline.left() : ordering->due->left() + kGivingUp), name);
       work->check_end();
     }
     // An allocator reuses memory in the order of the call's stream, which must not overtake the operation.

@@ -65,7 +65,7 @@ class Ordering {
       if (!end) operation.follow(stream);
   }
   void finish(DeviceStream& operation, Deadline deadline, std::string_view name) {
-    due = deadline;
+    due = deadline.renewed();
     if (host_waits && !asynchronous) return operation.synchronize(deadline, name);
     if (end) return end->record(operation.handle());
     for (const auto stream : streams) operation.lead(stream);

@@ -1,4 +1,4 @@
-// A point in time that a wait must not pass.
+// A timeout, and the point in time at which it ends unless there is progress.
 #pragma once
 #include <algorithm>
 #include <chrono>
@@ -15,21 +15,32 @@ class Deadline {
   // Seconds since some moment before the process began.
   static double now() { return Seconds(Clock::now().time_since_epoch()).count(); }
 
-  // From the kernel's last tick, which costs a tenth of asking for the time, and so up to a tick (10 ms) late.
-  static Deadline after(double seconds) {
-    constexpr double kCentury = 3e9, kTick = 0.01;
+  // The same at the kernel's last tick, which costs a tenth of asking for the time, and is up to a tick (10 ms) old.
+  static double last_tick() {
     timespec now;
     clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
-    const auto tick = std::chrono::seconds(now.tv_sec) + std::chrono::nanoseconds(now.tv_nsec);
-    return Deadline(Clock::time_point(
-        std::chrono::duration_cast<Clock::duration>(tick + Seconds(std::min(seconds, kCentury) + kTick))));
+    return double(now.tv_sec) + 1e-9 * double(now.tv_nsec);
   }
-  bool passed() const { return Clock::now() >= at_; }
-  double left() const { return std::max(0.0, Seconds(at_ - Clock::now()).count()); }
+
+  // It is up to a tick late.
+  static Deadline after(double seconds) {
+    constexpr double kCentury = 3e9, kTick = 0.01;
+    seconds = std::min(seconds, kCentury);
+    return {last_tick() + (seconds + kTick), seconds};
+  }
+  // The same timeout, counted from now.
+  Deadline renewed() const { return after(seconds_); }
+  // The same timeout, counted from the time of some progress if that ends later.
+  Deadline extended(double progressed) const { return {std::max(at_, progressed + seconds_), seconds_}; }
+
+  double at() const { return at_; }
+  double timeout() const { return seconds_; }
+  bool passed() const { return now() >= at_; }
+  double left() const { return std::max(0.0, at_ - now()); }
 
  private:
-  explicit Deadline(Clock::time_point at) : at_(at) {}
-  Clock::time_point at_;
+  Deadline(double at, double seconds) : at_(at), seconds_(seconds) {}
+  double at_, seconds_;
 };
 
 inline void rest(double seconds) {

@@ -55,6 +55,7 @@ DeviceEvent::~DeviceEvent() {
 }
 
 void DeviceEvent::wait(Deadline deadline, std::string_view operation) const {
+  deadline = deadline.renewed();  // The operation may have spent longer on a slow network.
   const auto began = Deadline::Clock::now();
   auto looked = began;
   while (!reached()) {

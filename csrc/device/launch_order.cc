@@ -82,6 +82,7 @@ LaunchOrder::LaunchOrder(Device device, Peers& peers) : device_(device), peers_(
 void LaunchOrder::in_turn(const Largest& largest, Deadline deadline, const std::function<void()>& launch) {
   LaunchTicket ticket(launch_queue(device_), proposer_);
   ticket.move_to(largest(ticket.stamp()));
+  deadline = deadline.renewed();
   while (!ticket.is_first_within(kTurnLook)) {
     poll_interrupt();
     peers_.check_deaths([] { return false; });

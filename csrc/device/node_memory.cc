@@ -191,7 +191,7 @@ DeviceMeeting NodeMemory::meeting(Deadline deadline) const {
   for (int rank = 0; rank < ranks_; ++rank) meeting.cells[rank] = reinterpret_cast<uint64_t*>(parts_[size_t(rank)]);
   meeting.tickets = reinterpret_cast<uint32_t*>(tickets_.own());
   meeting.gave_up = &reinterpret_cast<Life*>(mapped_ + size_t(rank_) * kPage)->gave_up;
-  meeting.patience = uint64_t((std::min(deadline.left(), kMost) + kLonger) * 1e9);
+  meeting.patience = uint64_t((std::min(deadline.timeout(), kMost) + kLonger) * 1e9);
   meeting.rank = uint32_t(rank_), meeting.ranks = uint32_t(ranks_), meeting.blocks = blocks_;
   return meeting;
 }

@@ -182,9 +182,10 @@ void Staging::wait(Ticket ticket, Deadline deadline) {
 void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
   auto looked = Deadline::Clock::now();
   const auto awaits_copies = [this] { return copying_ > 0 || is_device_behind(); };
-  while (!ready()) {
+  for (Deadline for_copies = deadline.renewed(); !ready();) {
     if (!awaits_copies()) {
       inner_.wait_until([&] { return ready() || awaits_copies(); }, peer, deadline);
+      for_copies = deadline.renewed();
       continue;
     }
     sched_yield();  // and no rest: a message moves on while somebody looks
@@ -193,7 +194,7 @@ void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline 
     looked = now;
     poll_interrupt();
     inner_.peers().check_deaths(ready);  // The peer may have left, since this rank waits only for its own device.
-    PYCOLL_CHECK_AS(Timeout, !deadline.passed() || ready(), "rank ", inner_.peers().world_rank(rank()),
+    PYCOLL_CHECK_AS(Timeout, !for_copies.passed() || ready(), "rank ", inner_.peers().world_rank(rank()),
                     "'s CUDA device had not copied a message when the time was over");
   }
 }

@@ -58,7 +58,7 @@ void DeviceWatch::arm(Deadline deadline) {
   const std::lock_guard lock(mutex_);
   wake();
   launching_ = true;
-  deadline_ = deadline;
+  deadline_ = deadline.renewed();
 }
 
 void DeviceWatch::begin(DeviceStream& stream, Deadline deadline) {
@@ -69,7 +69,7 @@ void DeviceWatch::begin(DeviceStream& stream, Deadline deadline) {
   ++recorded_;
   answered_ = 0;
   launching_ = false;
-  deadline_ = deadline;
+  deadline_ = deadline.renewed();
   if (aborted_) peers_.failure()->raise();
 }
 

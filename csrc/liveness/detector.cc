@@ -51,7 +51,7 @@ Detector::Peer& Detector::contact(int rank, double now) {
   return peer;
 }
 
-// ---- Heartbeats. Only a reply shows that both directions work, so both ends notice a one-way cut.
+// ---- Heartbeats. Only a reply, or data that move, show that both directions work, so both ends notice a one-way cut.
 
 void Detector::handle(const Awaited& event, double now) {
   if (now - contact(event.rank, now).replied >= busy_interval_) handle(Asked{event.rank}, now);
@@ -90,6 +90,14 @@ void Detector::handle(const Reply& event, double now) {
   // On a common grid, one wakeup serves all neighbours.
   peer.next_heartbeat = std::max(peer.next_heartbeat, (std::floor(now / idle_interval_) + 1) * idle_interval_);
   update(event.rank, now);
+}
+
+// The host of a stopped peer goes on acknowledging, so the delay counts from the unanswered ping at the latest.
+void Detector::handle(const Sampled& event, double now) {
+  Peer& peer = at(event.rank);
+  peer.delayed_until = std::max(peer.delayed_until, std::min(now, peer.unanswered_since) + event.delay);
+  if (event.moved > peer.unanswered_since) peer.moved = event.moved;
+  if (peer.unanswered_since != kNever) update(event.rank, now);
 }
 
 // TCP comes first, which also finds a flow that a NAT has forgotten. Retries add UDP, where no lost packet delays the
@@ -157,7 +165,9 @@ void Detector::handle(const DialFailed& event, double now) {
   if (peer.is_local) actions_.push_back({Action::Kind::check_process, event.rank});
   if (refused && event.at_own_address && peer.has(SocketStatus::closed)) {
     // The peer may have finished the job without this rank, which must not continue alone then.
-    if (health(event.rank, now).silence >= std::min(timers::kMayBeExcluded, timeouts_.failure))
+    // It may have seen less of the queues than this rank, so they excuse nothing here.
+    if ((peer.health.is_silent() || now >= overdue_at(peer)) &&
+        std::min(now, peer.due) - peer.unanswered_since >= std::min(timers::kMayBeExcluded, timeouts_.failure))
       return enter(event.rank, PeerState::detached, now);
     note_proof(event.rank, now);
   }
@@ -223,9 +233,18 @@ PeerState Detector::judge(const Peer& peer, double now) const {
   return is_connected ? PeerState::alive : PeerState::reconnecting;
 }
 
+double Detector::reply_timeout(const Peer& peer) const {
+  return std::max(timeouts_.suspicion + timers::kLossyRoundTrips * peer.round_trip,
+                  timers::kSlowReplyFactor * peer.slowest_reply);
+}
+
+// Data that move during an ordinary round trip may be the last of a stopped peer's, and change nothing.
+double Detector::silent_since(const Peer& peer) const {
+  return std::max(peer.unanswered_since, peer.moved - reply_timeout(peer));
+}
+
 double Detector::suspected_at(const Peer& peer) const {
-  return peer.unanswered_since + std::max(timeouts_.suspicion + timers::kLossyRoundTrips * peer.round_trip,
-                                          timers::kSlowReplyFactor * peer.slowest_reply);
+  return std::max({overdue_at(peer), peer.delayed_until, peer.moved + timers::kSample + reply_timeout(peer)});
 }
 
 double Detector::unreachable_at(const Peer& peer) const {
@@ -295,7 +314,8 @@ void Detector::repair_overlay() {
 Health Detector::health(int rank, double now) const {
   const Peer& peer = at(rank);
   Health health = peer.health;
-  if (health.is_silent()) health.silence = std::min(now, peer.due) - peer.unanswered_since;
+  if (health.is_silent()) health.silence = std::min(now, peer.due) - silent_since(peer);
+  health.delay = std::max(0.0, peer.delayed_until - now);
   return health;
 }
 

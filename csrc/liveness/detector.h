@@ -52,6 +52,13 @@ class Detector {
     Via via = Via::tcp;
     bool is_handshake_slow = false;
   };
+  // What the peer's sockets show, every timers::kSample. delay: as in Health. moved: when data last moved either way,
+  // unless the peer's host has acknowledged the ping. Only a reply then tells a running process from a stopped one.
+  struct Sampled {
+    int rank;
+    double delay;
+    double moved = -kNever;
+  };
   // Of the control connection or the sentinel, after all that came over it has been handled.
   struct SocketChanged {
     ConnectionId id;
@@ -111,6 +118,7 @@ class Detector {
   void handle(const Asked& event, double now);
   void handle(const Ping& event, double now);
   void handle(const Reply& event, double now);
+  void handle(const Sampled& event, double now);
   void handle(const SocketChanged& event, double now);
   void handle(const DialFailed& event, double now);
   void handle(const EndReported& event, double now);
@@ -149,6 +157,8 @@ class Detector {
     double pinged = -kNever, pinged_by_tcp = -kNever, pinged_by_relay = -kNever, replied = -kNever;
     double next_heartbeat = 0, disconnected = 0;
     double round_trip = 0, slowest_reply = 0;
+    double delayed_until = -kNever;  // Until then, a reply may still be in a queue.
+    double moved = -kNever;          // when data last moved while a ping was on its way
     double due = kNever;
 
     bool has(SocketStatus status) const { return control == status || sentinel == status; }
@@ -161,6 +171,9 @@ class Detector {
   void update(int rank, double now);
   PeerState judge(const Peer& peer, double now) const;
   void enter(int rank, PeerState state, double now);
+  double reply_timeout(const Peer& peer) const;
+  double overdue_at(const Peer& peer) const { return peer.unanswered_since + reply_timeout(peer); }
+  double silent_since(const Peer& peer) const;
   double suspected_at(const Peer& peer) const;
   double unreachable_at(const Peer& peer) const;
   double next_ping(const Peer& peer) const;

@@ -23,6 +23,7 @@ struct Health {
   bool refused = false;  // It is not connected, and the last dial was turned away.
   int lost_as = 0;       // Lost peers are numbered from 1, since the first is the likely cause of the others.
   double silence = 0;    // For so long a peer that is suspected or unreachable has not answered.
+  double delay = 0;      // The queues on the way to it may hold up an answer for so long.
 
   bool is_silent() const { return state == PeerState::suspected || state == PeerState::unreachable; }
   // A wait for it need not run into its timeout.

@@ -44,7 +44,7 @@ inline constexpr double kInvite = 1;         // Neighbours relay a request to di
 inline constexpr double kFirstDial = 1;      // The timeout of a dial doubles from here...
 inline constexpr double kLongestDial = 16;   // ...to here, since the queue of a slow link can hold seconds.
 inline constexpr double kFirstBackoff = 0.001, kLongestBackoff = 0.25;  // They separate failed dials.
-inline constexpr double kSample = 0.25;                                 // Sockets are checked for stalls so often.
+inline constexpr double kSample = 0.25;                                 // Sockets are sampled so often.
 inline constexpr int kSamplingRanks = 32;      // A host with more ranks samples less often, or would do little else.
 inline constexpr int kStalledRetransmits = 3;  // The kernel then backs off for seconds, and a new socket is faster.
 inline constexpr double kStalledProbe = 1.5;   // Linux answers a zero-window probe at most every 0.5 s.
@@ -68,7 +68,7 @@ inline constexpr double kWhileShakingHands = 30;
 inline constexpr double kQuestion = 0.5;       // A waiting rank asks its peer for its status so often.
 inline constexpr double kWidenSample = 1;      // A rank that narrowly lacks a quorum probes one more member so often.
 inline constexpr double kLastMessages = 0.2;   // Over MPI, data can arrive this long after its sender's leave notice.
-inline constexpr double kAnswers = 0.3;        // After a timeout, peers have this long to say how far they are.
+inline constexpr double kAnswers = 0.3;        // At a deadline, peers have this long to say how far they are.
 inline constexpr double kOutcome = 0.25;       // A collective has this long to complete without a rank that has died.
 inline constexpr double kPause = 1;            // A shorter outage, as from a fork, is not blamed for a timeout.
 inline constexpr double kFaultTolerant = 2.5;  // A fault-tolerant job's default failure timeout (patience.py).

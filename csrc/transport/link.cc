@@ -113,7 +113,10 @@ bool Link::take(const Note& note, Note& answer) {
   answer.member = note.member;
   const auto says_left = [&](const Note& early) { return early.left && early.member == note.member; };
   answer.left = !inbox || std::ranges::any_of(inbox->early, says_left);
-  if (inbox && inbox->peers) inbox->peers->answer(answer);
+  if (!inbox || !inbox->peers) return true;
+  answer.asked = note.asked;
+  answer.is_transferring = is_transferring();
+  inbox->peers->answer(answer);
   return true;
 }
 

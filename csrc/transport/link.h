@@ -30,7 +30,12 @@ struct Note {
   int32_t member;     // the rank in the group that is asked, or answers
   uint32_t left;      // of an answer: 1 or kWentOn if it takes part in the group no more
   uint32_t started;   // of an answer: how many collective operations it has begun
-  char status[256];   // of an answer: what it last called
+  char status[224];   // of an answer: what it last called
+  double asked;       // when the question was asked, by its sender's clock; 0 in an answer without the next fields
+  // These are ages in milliseconds.
+  uint32_t progressed, attended;               // as far as it knows, a collective advanced; it was last in one
+  uint32_t message_awaited, message_advanced;  // of the message that advanced last while it waited for it
+  uint64_t is_transferring;                    // Its process is moving data, of whatever operation.
   FailureRecord failure;
 };
 static_assert(sizeof(Note) == 280 + sizeof(FailureRecord));
@@ -97,6 +102,7 @@ class Link {
     run_actions();
   }
   virtual void carry_out(const liveness::Detector::Action&) {}
+  virtual bool is_transferring() const { return false; }
   liveness::Health health_of(int rank) const { return detector_.health(rank, Deadline::now()); }
   Life life_of(int rank) const;
   // True at most once every timers::kQuestion.

@@ -4,7 +4,6 @@
 
 #include <algorithm>
 
-#include "core/deadline.h"
 #include "core/interrupt.h"
 #include "core/wait_clock.h"
 
@@ -76,7 +75,7 @@ std::string Peers::names_of(const std::vector<int>& awaited) const {
 void Peers::expire(const std::vector<int>& awaited) {
   std::string statuses;
   for (const int peer : awaited)
-    if (peer != kAnySource) statuses += concat("; ", status(peer));
+    if (peer != kAnySource) statuses += concat("; ", status(peer), activity(peer));
   // A message is often late because its sender waits for a third rank. The others' last calls show such a chain.
   constexpr int kMostOthers = 6;
   for (int other = 0, shown = 0; !in_collective() && other < size() && shown < kMostOthers; ++other) {

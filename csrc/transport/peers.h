@@ -2,6 +2,7 @@
 // the first failure. By itself, Peers knows of this rank alone: a transport derives what it can find out about the
 // others.
 #pragma once
+#include <algorithm>
 #include <array>
 #include <atomic>
 #include <bit>
@@ -10,6 +11,7 @@
 #include <string>
 #include <vector>
 
+#include "core/deadline.h"
 #include "core/failure.h"
 #include "core/signature.h"
 
@@ -64,6 +66,13 @@ struct Patience {
   bool needs_quorum;       // A wait fails only where enough ranks hear each other to go on; else it waits for them.
 };
 
+// When data last arrived at a peer, and from it, as Deadline::now(); 0 if that is not known.
+struct Moved {
+  double sent = 0, received = 0;
+
+  double last() const { return std::max(sent, received); }
+};
+
 class Peers {
  public:
   // Member i is rank i of the transport; `rank` is this one.
@@ -89,6 +98,8 @@ class Peers {
     own_->completed.store(operation_, std::memory_order_release);
   }
   virtual bool in_collective() const { return in_collective_; }
+  // The same for any thread, of those that start() was called on.
+  bool shows_collective() const { return own_->started.load() != own_->completed.load(); }
   // All ranks have begun the operation under way, as this one has.
   virtual void agree(const Signature&) {}
   // Shows that this rank is about to begin its next collective. True if all others are known to be, or to have begun
@@ -106,6 +117,8 @@ class Peers {
   }
   // "rank 2 last called allreduce f32[8] sum (operation 3)"
   virtual std::string status(int rank) const;
+  // What a timeout's message adds about a rank that was waited for: "; its data have stopped moving"
+  virtual std::string activity(int /*rank*/) const { return ""; }
 
   // True of a rank that takes part in nothing any more, by its own will, as far as that is known.
   virtual bool has_left(int rank) const { return rank == rank_ && left(); }
@@ -139,7 +152,20 @@ class Peers {
   virtual void check(const std::vector<int>& awaited, const std::function<bool()>& ready);
   // Raises the group's failure, and PeerFailed if a peer has died, whoever is waited for.
   virtual void check_deaths(const std::function<bool()>& ready) { check({}, ready); }
-  // What to raise at the deadline of a wait for `awaited`, once all have been told.
+  // Whether a wait is to expire, at each look around. Over a network, the progress of any rank extends the deadline.
+  virtual bool is_overdue(Deadline deadline) { return deadline.passed(); }
+  // The users' messages between this rank and that one. Nothing counts while it is silent.
+  virtual Moved messages_moved(int /*rank*/) const { return {}; }
+  // When a wait began, and how many collectives this rank had begun then.
+  struct WaitBegin {
+    double time = 0;
+    uint32_t collectives = 0;
+  };
+  // When the rank was last known to advance in an operation that explains why it is late for such a wait; else 0.
+  virtual double advanced(int /*rank*/, WaitBegin, double /*timeout*/) const { return 0; }
+  // For those who wait for this rank: a message that it has waited for since then has advanced.
+  virtual void show_message(double /*awaited*/, double /*advanced*/) {}
+  // What to raise when a wait for `awaited` is overdue, once all have been told.
   [[noreturn]] virtual void expire(const std::vector<int>& awaited);
   // These ranks are a node of `group`, in which they have the numbers `ranks`. Their waits then fail as the group's do.
   virtual void set_group(Peers* /*group*/, const std::vector<int>& /*ranks*/) {}

@@ -20,6 +20,7 @@ RemotePeers::RemotePeers(Link& link, int rank, std::vector<Member> members, std:
                                          : View::Links::full),
       node_rank_(find_node_ranks()),
       member_at_(size_t(link.size()), -1),
+      messages_(size_t(size())),
       view_(make_view()) {
   for (int peer = 0; peer < size(); ++peer) {
     member_at_.at(size_t(address(peer).rank)) = peer;
@@ -163,6 +164,7 @@ void RemotePeers::hear(const Note& note) {
   if (note.failure.kind) record(note.failure.read());
   if (note.kind == Note::Kind::excluded) excluded_ = true;
   if (note.kind != Note::Kind::answer || note.member < 0 || note.member >= size()) return;
+  take_report(note);
   const std::lock_guard lock(mutex_);
   static_assert(uint32_t(View::Departure::went_on) == Note::kWentOn);
   view_.handle(View::Answered{note.member, View::Departure(std::min(note.left, Note::kWentOn)), note.started},
@@ -177,6 +179,9 @@ void RemotePeers::answer(Note& note) const {
   if (about == rank()) {
     note.started = started(rank()).value_or(0);
     status(rank()).copy(note.status, sizeof note.status - 1);
+    write_report(note);
+  } else {
+    note.asked = 0;
   }
   if (const auto known = failure()) note.failure.write(*known);
 }
@@ -192,6 +197,7 @@ Note RemotePeers::question_to(int rank) const {
   question.inbox = address(rank).inbox;
   question.reply_to = address(this->rank()).inbox;
   question.member = rank;
+  question.asked = Deadline::now();
   return question;
 }
 

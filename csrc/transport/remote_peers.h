@@ -8,7 +8,7 @@
 
 #include "liveness/group_view.h"
 #include "transport/link.h"
-#include "transport/peers.h"
+#include "transport/transport.h"
 
 namespace pycoll {
 
@@ -20,6 +20,7 @@ class RemotePeers final : public Peers {
   ~RemotePeers() override;
 
   std::string status(int rank) const override;
+  std::string activity(int rank) const override;
   std::string current() const override { return node_ ? node_->current() : Peers::current(); }
   bool in_collective() const override { return node_ ? node_->in_collective() : Peers::in_collective(); }
   std::optional<uint32_t> started(int rank) const override;
@@ -30,6 +31,10 @@ class RemotePeers final : public Peers {
   void announce(const Failure& failure) override;
   void leave() override;
   void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override;
+  bool is_overdue(Deadline deadline) override;
+  Moved messages_moved(int rank) const override;
+  double advanced(int rank, WaitBegin begin, double timeout) const override;
+  void show_message(double awaited, double advanced) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
   bool stopped(int rank) const override;
   bool has_closed(int rank) const override {
@@ -43,7 +48,11 @@ class RemotePeers final : public Peers {
   bool is_excluded() const override { return excluded_; }
 
   const LinkAddress& address(int rank) const { return addresses_[size_t(rank)]; }
-  // The member that has this rank in the link; null if none has, or it has left.
+  // The member that has this rank in the link, or -1.
+  int member_at(int link_rank) const {
+    return size_t(link_rank) < member_at_.size() ? member_at_[size_t(link_rank)] : -1;
+  }
+  // The same; null if none has, or it has left.
   const Member* find_member(int link_rank) const;
   // Also if only this node knows so far.
   bool has_failed() const { return failed() || (node_ && node_->failed()); }
@@ -60,6 +69,8 @@ class RemotePeers final : public Peers {
   bool has_lost() const { return !link_.is_calm() && first_lost() >= 0; }
   // Something has come from the rank.
   void heard(int rank);
+  // Data have arrived, here or at the rank. Any thread may say so.
+  void note_progress(int rank, Traffic traffic, Moved moved);
   bool has_died(int rank) { return link_.look_at(address(rank).rank, question_to(rank)) == Life::gone; }
 
   // For the link, on any thread: what a peer tells, and what one that asks is told.
@@ -70,14 +81,44 @@ class RemotePeers final : public Peers {
 
  private:
   using View = liveness::GroupView;
+  // The latest of the times that any thread has noted, as Deadline::now(). Of two at once, either may stay.
+  class Latest {
+   public:
+    double get() const { return time_.load(std::memory_order_relaxed); }
+    void note(double time) {
+      if (time > get()) time_.store(time, std::memory_order_relaxed);
+    }
+
+   private:
+    std::atomic<double> time_{0};
+  };
+  struct Messages {
+    Latest sent, received;
+  };
+  struct AwaitedMessage {
+    double awaited = 0, advanced = 0;
+
+    // Ranks come to their calls at different times. Messages that begin much later could follow each other for ever.
+    double advanced_for(double begin, double timeout) const { return awaited <= begin + timeout / 2 ? advanced : 0; }
+  };
+  // A member's last answer. The times are by this rank's clock, and no later than the true ones.
+  struct Report {
+    double asked = 0, progressed = 0, attended = 0;
+    AwaitedMessage message{};
+    uint32_t started = 0;
+    bool is_transferring = false;
+  };
+  // The last time that all were asked how far they are.
+  struct Round {
+    uint32_t operation = 0;
+    double asked = 0, due = 0;
+    std::vector<int> members{};
+  };
 
   bool on_this_node(int rank) const { return node_rank_[size_t(rank)] >= 0; }
   liveness::Health health(int rank) const { return link_.health(address(rank).rank); }
   // Whether this rank tells or asks that one what it tells or asks all.
   bool is_in_touch(int rank) const { return links_ != View::Links::sparse || health(rank).is_in_touch(); }
-  int member_at(int link_rank) const {
-    return size_t(link_rank) < member_at_.size() ? member_at_[size_t(link_rank)] : -1;
-  }
   std::vector<int> find_node_ranks() const;
   View make_view() const;
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
@@ -87,6 +128,13 @@ class RemotePeers final : public Peers {
   Note question_to(int rank) const;
   void tell_others(Note& note);
   void ask_all();
+
+  // remote_progress.cc
+  void take_report(const Note& answer);
+  void write_report(Note& answer) const;
+  std::optional<Report> report_of(int rank) const;
+  void begin_round();
+  bool is_round_over() const;
 
   // remote_waits.cc
   void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
@@ -112,10 +160,16 @@ class RemotePeers final : public Peers {
   std::function<Coming(int)> coming_ = [](int) { return Coming::unknown; };
   Signature agreed_;         // of the last operation that all have begun
   uint32_t operations_ = 0;  // that all have begun
+  Round round_;
+  Latest progressed_;               // when the group's collectives last moved data, here or between other ranks
+  Latest attended_;                 // when this rank was last in one
+  std::vector<Messages> messages_;  // of each rank
   std::atomic<bool> excluded_{false}, relayed_{false};
   mutable std::mutex mutex_;  // It guards what follows. The link holds its own mutex first, so is not called under it.
   View view_;
   std::map<int, std::string> statuses_;
+  std::map<int, Report> reports_;
+  AwaitedMessage message_;  // this rank's
 };
 
 }  // namespace pycoll

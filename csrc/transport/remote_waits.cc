@@ -166,8 +166,8 @@ bool RemotePeers::is_behind(int rank) const {
 std::vector<int> RemotePeers::behind() {
   std::vector<int> late;
   if (!in_collective()) return late;
-  ask_all();
-  for (const Deadline deadline = Deadline::after(timers::kAnswers);; sched_yield()) {
+  if (round_.operation != *started(rank()) || Deadline::now() > round_.due + timers::kAnswers) begin_round();
+  for (;; sched_yield()) {
     link_.poll();
     late.clear();
     bool all_known = true;
@@ -177,7 +177,7 @@ std::vector<int> RemotePeers::behind() {
       all_known &= known;
       if (!known || is_behind(peer)) late.push_back(peer);
     }
-    if (all_known || deadline.passed()) return late;
+    if (all_known || Deadline::now() >= round_.due) return late;
   }
 }
 

@@ -108,7 +108,7 @@ class ContinuingCommunicator:
 
     @property
     def timeout(self) -> float:
-        """The deadline of an operation in seconds. It also applies to recovery after a rank is lost."""
+        """Seconds that an operation may make no progress. It also applies to recovery after a rank is lost."""
         return self._recovery.comm.timeout
 
     @timeout.setter

@@ -105,9 +105,9 @@ def init(
     pycoll group with other ranks replaces that, the next call is collective again, and returns a new communicator. The
     former one stays open for those who hold it.
 
-    timeout: deadline of every operation in seconds (PYCOLL_TIMEOUT, or else 300, or the default group's if that is
-    longer). transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started the
-    ranks, else TCP; PYCOLL_TRANSPORT). rank, size, address: for starting ranks yourself: this process's rank, the
+    timeout: seconds that an operation may make no progress (PYCOLL_TIMEOUT, or else 300, or the default group's if that
+    is longer). transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started
+    the ranks, else TCP; PYCOLL_TRANSPORT). rank, size, address: for starting ranks yourself: this process's rank, the
     number of ranks, and the "host:port" where rank 0 listens until all have connected. The first call fixes these
     settings; a later call with different ones raises InvalidArgument.
 

@@ -31,6 +31,7 @@ struct Watcher {
     handle(Detector::DialFailed{1, DialError::refused, true});
   }
   PeerState state(int rank = 1) const { return detector.health(rank, now).state; }
+  double silence() const { return detector.health(1, now).silence; }
 
   Detector detector{0, 5, {0.25, 300}};
   double now = 0;
@@ -117,6 +118,44 @@ TEST("a peer that hangs during a slow handshake is suspected as soon as any othe
   watcher.handle(Detector::Awaited{3});
   watcher.pass(timers::kFaultTolerant + 0.01);
   CHECK(watcher.detector.health(3, watcher.now).silence >= timers::kFaultTolerant);
+}
+
+TEST("a peer is alive while its data arrive, and silent from the last of them") {
+  Watcher watcher;
+  watcher.handle(Detector::Awaited{1});
+  while (watcher.now < 20) {
+    watcher.pass(0.9 * timers::kSample);
+    watcher.handle(Detector::Sampled{1, 0, watcher.now - 0.01});
+    CHECK(watcher.state() == PeerState::alive);
+  }
+  watcher.pass(1);
+  CHECK(watcher.state() == PeerState::suspected && watcher.silence() < 1.5, watcher.silence());
+}
+
+TEST("a reply gets the time that the queues took, and no more") {
+  Watcher watcher;
+  watcher.handle(Detector::Sampled{1, 10}), watcher.handle(Detector::Awaited{1});
+  watcher.pass(9.9);
+  CHECK(watcher.state(1) == PeerState::alive && watcher.state(2) == PeerState::suspected);
+  watcher.pass(0.2);
+  CHECK(watcher.state() == PeerState::suspected && watcher.silence() > 10);
+}
+
+TEST("the acknowledgements and last data of a stopped peer's host do not shorten its silence") {
+  Watcher watcher;
+  watcher.handle(Detector::Awaited{1});
+  watcher.pass(0.2);
+  watcher.handle(Detector::Sampled{1, 1, watcher.now});
+  for (int i = 0; i < 10; ++i) watcher.pass(timers::kSample), watcher.handle(Detector::Sampled{1, 1});
+  CHECK(watcher.silence() == watcher.now, watcher.silence());
+}
+
+TEST("a peer whose replies were in a queue may have finished without this rank") {
+  Watcher watcher;
+  watcher.handle(Detector::Sampled{1, 10}), watcher.handle(Detector::Awaited{1});
+  watcher.pass(timers::kFaultTolerant);
+  watcher.break_and_refuse(SocketStatus::closed);
+  CHECK(watcher.state() == PeerState::detached);
 }
 
 TEST("refused dials do not lengthen the timeout of the next") {

@@ -123,12 +123,13 @@ bool PointToPoint::finish(const std::function<bool()>& makes_way) {
     if (makes_way()) return false;
     const Direction& d = operation.receiving.is_open() ? operation.receiving : operation.sending;
     // Both directions move while either is waited for.
+    const Deadline deadline = operation.deadline;
     const auto ready = [&] {
       progress();
-      return !d.is_open() || makes_way();
+      return !d.is_open() || makes_way() || (operation.deadline.at() > deadline.at() && deadline.passed());
     };
     const Peers::Waiting waiting(transport_.peers(), Peers::Awaited::message);
-    transport_.wait_until(ready, d.peer, operation.deadline);
+    transport_.wait_until(ready, d.peer, deadline);
   }
   const std::exception_ptr error = operation.error;
   record(operation, trace::outcome_of(error));

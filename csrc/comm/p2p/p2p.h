@@ -131,6 +131,11 @@ class PointToPoint {
     Operation* next_sending = nullptr;
     bool is_timed = false;     // Its deadline has started.
     bool was_awaited = false;  // at the last look
+    double progressed = 0;     // when its data, or those that it waits behind, last arrived
+    // The first look at which it was waited for, and how many messages had begun. Later ones do not extend its
+    // deadline.
+    Peers::WaitBegin wait_begin = {};
+    uint64_t messages_before = 0;
     // The program's last poll that a look has seen, and its first since WaitClock::operations() became `others`.
     double polled = 0, first_polled = 0;
     uint64_t others = UINT64_MAX;
@@ -246,6 +251,7 @@ class PointToPoint {
   // p2p_waits.cc
   void look_around();
   void count_waits();
+  void extend_deadlines();
   bool is_unattended(const Operation& operation, double now) const;
   void look_at_peer(Operation& operation, Direction& d);
   void look_at_process(int rank);

@@ -46,11 +46,53 @@ void PointToPoint::count_waits() {
   if (seconds) WaitClock::tick(*seconds);
 }
 
+// A message advances while its own data arrive, or those that it may be waiting behind: of other messages with its
+// peer, of sends that have ended here, or of an earlier operation that its peer is still in.
+void PointToPoint::extend_deadlines() {
+  using State = Direction::State;
+  Peers& peers = transport_.peers();
+  struct Way {
+    uint64_t oldest_send = UINT64_MAX, oldest_receive = UINT64_MAX;  // of the operations that are in the transport
+    Moved moved;
+  };
+  std::map<int, Way> ways;
+  for (const Operation& operation : operations_)
+    for (const Direction* const d : {&operation.receiving, &operation.sending}) {
+      if (!d->is_open() || d->peer == kAnySource) continue;
+      const auto [way, is_new] = ways.try_emplace(d->peer);
+      if (is_new) way->second.moved = peers.messages_moved(d->peer);
+      uint64_t& oldest = d == &operation.sending ? way->second.oldest_send : way->second.oldest_receive;
+      if (d->state != State::queued && d->state != State::requested) oldest = std::min(oldest, operation.number);
+    }
+  const Peers::WaitBegin now{looked_, peers.started(transport_.rank()).value_or(0)};
+  const Operation* latest = nullptr;  // to advance while it was waited for
+  for (Operation& operation : operations_) {
+    if (operation.work && !operation.is_timed && operation.polled == 0) continue;
+    if (operation.messages_before == 0) operation.messages_before = started_, operation.wait_begin = now;
+    const auto extend_by = [&](int rank, const Way& way) {
+      const uint64_t before = operation.messages_before;
+      operation.progressed = std::max({operation.progressed, way.oldest_receive <= before ? way.moved.received : 0,
+                                       way.oldest_send <= before || started_ == before ? way.moved.sent : 0,
+                                       peers.advanced(rank, operation.wait_begin, operation.deadline.timeout())});
+    };
+    for (const Direction* const d : {&operation.receiving, &operation.sending}) {
+      if (d->is_open() && d->peer != kAnySource) extend_by(d->peer, ways.at(d->peer));
+      if (d->is_open() && d->peer == kAnySource)
+        for (const auto& [rank, way] : ways) extend_by(rank, way);
+    }
+    operation.deadline = operation.deadline.extended(operation.progressed);
+    if (operation.progressed > std::max(operation.wait_begin.time, latest ? latest->progressed : 0))
+      latest = &operation;
+  }
+  if (latest) peers.show_message(latest->wait_begin.time, latest->progressed);
+}
+
 void PointToPoint::look_around() {
   const double now = Deadline::now();
   if (now - looked_ < std::max(kLookEvery, kLookPerOperation * double(operations_.size()))) return;
   looked_ = now;
   count_waits();
+  extend_deadlines();
   const Deadline renewed = Deadline::after(patience_);
   if (closing_since_ != 0 && trace_.queued > 0) closing_since_ = now;  // A message may still wait for a collective.
   const bool is_closing = closing_since_ != 0 && now - closing_since_ > kClosing;
@@ -72,8 +114,8 @@ void PointToPoint::look_around() {
     const bool was_timed = std::exchange(operation.is_timed, is_timed);
     if (operation.work && operation.own_timeout == 0 && !(is_timed && was_timed)) operation.deadline = renewed;
     // A program that polls seldom waits too, unless it communicates in between, as a training loop does.
-    const bool polls_in_vain =
-        !operation.lenient && operation.own_timeout == 0 && operation.polled - operation.first_polled > patience_;
+    const bool polls_in_vain = !operation.lenient && operation.own_timeout == 0 &&
+                               operation.polled - std::max(operation.first_polled, operation.progressed) > patience_;
     for (Direction* const d : {&operation.receiving, &operation.sending}) {
       if (d->state == Direction::State::requested && !unattended) {
         // Rather than time out, it leaves the message to a receiver that reads on to find a later one.
@@ -133,9 +175,9 @@ void PointToPoint::look_at_deadline(Operation& operation, Direction& d) {
   for (int rank = 0; rank < transport_.size(); ++rank)
     if (rank != transport_.rank() && (d.peer == rank || d.peer == kAnySource) && peers.stopped(rank))
       peers.expire({rank});
-  throw Timeout(concat(name_of(operation.kind), ": rank ", name(transport_.rank()),
-                       " exceeded its timeout waiting for ",
-                       d.peer == kAnySource ? std::string("any rank") : concat("rank ", name(d.peer))));
+  throw Timeout(
+      concat(name_of(operation.kind), ": rank ", name(transport_.rank()), " exceeded its timeout waiting for ",
+             d.peer == kAnySource ? std::string("any rank") : concat("rank ", name(d.peer), peers.activity(d.peer))));
 }
 
 // Closing waits for a message only while its peer may still take part in it. Gloo does not wait even then.

@@ -189,7 +189,7 @@ std::vector<int> MpiTransport::senders() {
 // MPI moves a long piece within one call: the receiver's in shared memory, and the sender's over TCP. Two ranks work at
 // the same time only if each posts its send first, then its receive, and polls neither before that.
 void MpiTransport::start_receives() {
-  if (deciding_ && deciding_->is_deciding()) pieces_ += deciding_->advance();
+  if (deciding_ && deciding_->is_deciding()) count_pieces(*deciding_, deciding_->advance());
   if (deciding_ && deciding_->is_deciding()) return;
   deciding_ = nullptr;
   for (MpiQueue* const queue : deferred_) queue->start();
@@ -210,7 +210,15 @@ void MpiTransport::advance_backlog(const MpiQueue* awaited) {
 
 void MpiTransport::advance(MpiQueue& queue, const Transfer* wanted) {
   if (!deciding_ || !queue.is_receiving() || (wanted && wanted->cut == MpiQueue::Cut::eager))
-    pieces_ += queue.advance(wanted);
+    count_pieces(queue, queue.advance(wanted));
+}
+
+void MpiTransport::count_pieces(const MpiQueue& queue, size_t finished) {
+  if (finished == 0) return;
+  pieces_ += finished;
+  Moved moved;
+  (queue.is_receiving() ? moved.received : moved.sent) = Deadline::last_tick();
+  peers_.note_progress(peers_.member_at(queue.peer()), queue.traffic(), moved);
 }
 
 bool MpiTransport::complete(Transfer& transfer) {

@@ -65,6 +65,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   void start_receives();
   void advance_backlog(const MpiQueue* awaited);
   void advance(MpiQueue& queue, const Transfer* wanted);
+  void count_pieces(const MpiQueue& queue, size_t finished);
   bool complete(Transfer& transfer);
   void release(Ticket ticket);
   void wait_for(auto&& ready, int peer, Deadline deadline, const MpiQueue* queue);

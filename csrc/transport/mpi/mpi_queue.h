@@ -72,6 +72,8 @@ class MpiQueue {
   // Drops all transfers. Pieces in exposed memory get until the deadline to end.
   void abandon(Deadline deadline);
 
+  int peer() const { return peer_; }
+  Traffic traffic() const { return traffic_; }
   bool is_receiving() const { return direction_ == Direction::receive; }
   // Whether some pieces or confirmations will only reach MPI by a further advance().
   bool has_backlog() const { return has_unstarted() || (unconfirmed_ && !is_receiving()); }

@@ -38,7 +38,7 @@ void wait_for_mpi(Transport& transport, auto&& ready, int peer, Deadline deadlin
     look = Deadline::after(kLook);
     if (look_around()) polls = 0;
     transport.peers().poll_long_wait();
-    if (deadline.passed() && !ready()) transport.peers().expire({peer});
+    if (transport.peers().is_overdue(deadline) && !ready()) transport.peers().expire({peer});
   }
 }
 

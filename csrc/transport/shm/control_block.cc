@@ -201,7 +201,8 @@ void ControlBlock::wait_long(const std::function<bool()>& ready, const std::func
   const double seldom = std::clamp(sharers_ * kLookOfSharer, look, kLongestLook);
   // Ranks that began to wait together look one after the other, and the first to find a death wakes all.
   for (double rest = look + (seldom - look) * rank() / size(); !ready(); rest = seldom) {
-    doze(ready, std::min(rest, deadline.left()));
+    const double left = deadline.left();
+    doze(ready, left > 0 ? std::min(rest, left) : rest);
     if (ready()) return;
     // A neighbour may only be waiting for a rank of another node.
     Peers& all = group_ ? *group_ : *this;
@@ -209,7 +210,7 @@ void ControlBlock::wait_long(const std::function<bool()>& ready, const std::func
     for (int& each : ranks) each = group_ ? group_ranks_[size_t(each)] : each;
     all.check(ranks, ready);
     all.poll_long_wait();
-    if (deadline.passed() && !ready()) all.expire(ranks);
+    if (all.is_overdue(deadline) && !ready()) all.expire(ranks);
   }
 }
 

@@ -44,6 +44,10 @@ TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<
       look_(crowded && node ? std::clamp(kLookPerRank * node->size(), kLookAtPeers, kRarestLook) : kLookAtPeers),
       channels_(size_t(kTraffics) * size_t(size())) {
   epoll_.set(visits_->fd(), EPOLLIN | EPOLLET, tcp::Name::kNews);
+  visits_->on_progress = [this](uint64_t name, Moved moved) {
+    const uint64_t channel = tcp::Name::of(name).channel;
+    peers_.note_progress(int(channel / kTraffics), Traffic(channel % kTraffics), moved);
+  };
   peers_.set_coming([this](int peer) { return coming(peer); });
 }
 
@@ -234,7 +238,7 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
     run_progress_hook();
     release_headers();
     const bool is_ready = sleeps && ready();  // the hook may have brought it about
-    const bool moved = !is_ready && poll(sleeps ? std::min(shares_ ? kAgain : look_, deadline.left()) : 0);
+    const bool moved = !is_ready && poll(!sleeps ? 0 : shares_ ? kAgain : look_);
     if (sleeps && node_) node_->set_sleep(PipeSleep::operation, false);
     if (is_ready) return;
     if (sleeps) spin_.woke();
@@ -286,7 +290,7 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
       if (!ready()) peers_.disconnect(peer, why);
     }
   }
-  if (deadline.passed() && !ready()) peers_.expire({peer});
+  if (peers_.is_overdue(deadline) && !ready()) peers_.expire({peer});
 }
 
 // Of a peer that has left or ended. Its connections were here before it wrote to them, and end behind all that it sent.

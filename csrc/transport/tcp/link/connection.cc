@@ -5,7 +5,7 @@
 #include <utility>
 #include <vector>
 
-#include "liveness/timers.h"
+#include "transport/tcp/socket/arrivals.h"
 
 namespace pycoll::tcp {
 namespace {
@@ -278,6 +278,11 @@ uint32_t Connection::advance(bool ending) {
          (state_ == State::replaying ? uint32_t(EPOLLOUT) : 0);
 }
 
+void Connection::report_to(PeerSamples& samples) {
+  const std::lock_guard lock(mutex_);
+  samples_ = &samples;
+}
+
 Connection::Sample Connection::look(double now) {
   const std::lock_guard lock(mutex_);
   const bool has_received = std::exchange(received_at_look_, received_) != received_;
@@ -287,8 +292,39 @@ Connection::Sample Connection::look(double now) {
   const bool idle = std::exchange(looked_, written_) == written_;
   if (is_writable() && acknowledged_ < written_) acknowledge();
   if (idle) sent_.shrink();
-  const auto [retransmits, probes] = acknowledged_ < sent_.end() ? socket_.unanswered_attempts() : std::pair(0, 0);
+  report_arrivals(now);
+  auto [retransmits, probes] = acknowledged_ < sent_.end() ? socket_.unanswered_attempts() : std::pair(0, 0);
+  if (retransmits == 0 && probes == 0)
+    unanswered_since_ = liveness::kNever;
+  else if (may_be_queued(now))
+    retransmits = std::min(retransmits, 1), probes = 0;
   return {retransmits, probes, std::exchange(acknowledged_at_look_, acknowledged_) != acknowledged_ || has_received};
+}
+
+// A socket counts once it has advanced the stream, or else greetings that recur would pass for progress. The stream's
+// own offsets serve on kernels that count nothing.
+void Connection::report_arrivals(double now) {
+  if (!samples_ || (state_ != State::open && state_ != State::replaying) || received_ + acknowledged_ == resumed_at_)
+    return;
+  const Arrivals arrivals = arrivals_of(socket_);
+  const auto time_of = [now](uint64_t& before, uint64_t offset, Arrivals::Direction direction) {
+    const uint64_t count = offset + direction.count;
+    return std::exchange(before, count) == count ? 0 : now - direction.age;
+  };
+  const Moved moved{time_of(arrived_out_, acknowledged_, arrivals.sent),
+                    time_of(arrived_in_, received_, arrivals.received)};
+  if (moved.sent > 0) samples_->delayed_until = std::max(samples_->delayed_until, moved.sent + arrivals.delay);
+  if (!visits_ || moved.last() <= 0) return;
+  samples_->moved = std::max(samples_->moved, moved.last());
+  samples_->is_blind = slack_ > 0;
+  if (visits_->on_progress) visits_->on_progress(name_, moved);
+}
+
+// When a queue fills at once, the kernel retransmits what is still in it. A new socket would have to pass it too.
+bool Connection::may_be_queued(double now) {
+  unanswered_since_ = std::min(unanswered_since_, now);
+  if (samples_) queued_until_ = std::max(queued_until_, unanswered_since_ + samples_->delayed_until - now);
+  return now + liveness::timers::kSample < queued_until_;
 }
 
 void Connection::finish(uint64_t total) {
@@ -339,6 +375,7 @@ void Connection::resume() {
   state_ = State::replaying;
   last_break_ = Break::none;
   written_ = acknowledged_ = asked_ = preamble_.received;
+  resumed_at_ = received_ + acknowledged_;
   failed_ = written_ < sent_.begin() || written_ > sent_.end();
   if (failed_) return end();
   sent_.copy_before(sent_.end());

@@ -10,6 +10,7 @@
 #include <optional>
 #include <span>
 
+#include "liveness/timers.h"
 #include "transport/tcp/link/replay_buffer.h"
 #include "transport/tcp/link/sent_bytes.h"
 #include "transport/tcp/link/visits.h"
@@ -21,6 +22,13 @@ namespace pycoll::tcp {
 struct Preamble {
   uint64_t received;  // bytes of the stream, over all earlier sockets
   uint64_t padding;   // bytes that follow and mean nothing
+};
+
+// What the samples of all connections with one peer have shown. The times are as Deadline::now().
+struct PeerSamples {
+  double moved = 0;          // when data last arrived, at either end
+  double delayed_until = 0;  // An answer to what is sent now may take until then.
+  bool is_blind = false;     // What counts as acknowledged may not have reached the peer's host.
 };
 
 class Connection {
@@ -98,7 +106,9 @@ class Connection {
   void attach(Socket socket);
   // Does what can be done without waiting. ending: the socket may have broken. Returns the events to call it at.
   uint32_t advance(bool ending);
-  // Forgets what has arrived. Returns how the rest is doing.
+  // look() adds to them from now on.
+  void report_to(PeerSamples& samples);
+  // Forgets what has arrived, and tells its user's group of it. Returns how the rest is doing.
   struct Sample {
     int retransmits, probes;
     bool has_progressed;
@@ -119,6 +129,8 @@ class Connection {
   bool is_writable() const { return state_ == State::open && !suspended_ && break_ == Break::none; }
   void keep(std::span<const iovec> from, size_t bytes, Memory memory);
   void acknowledge();
+  void report_arrivals(double now);
+  bool may_be_queued(double now);
   void end_loans(uint64_t before);
   void forget_loans();
   size_t read_drained(std::span<const iovec> to);
@@ -149,6 +161,10 @@ class Connection {
   uint64_t written_ = 0, acknowledged_ = 0, asked_ = 0, looked_ = 0;
   uint64_t received_ = 0, received_at_look_ = 0, acknowledged_at_look_ = 0;
   double moved_ = 0;  // when a look last found that it was not orphaned, or had received more
+  PeerSamples* samples_ = nullptr;
+  uint64_t resumed_at_ = 0;                    // received_ + acknowledged_ when the present socket began to carry them
+  uint64_t arrived_in_ = 0, arrived_out_ = 0;  // They change when something arrives, here or there.
+  double unanswered_since_ = liveness::kNever, queued_until_ = 0;  // of the kernel's retransmissions and probes
   std::optional<uint64_t> incoming_total_;
   Preamble preamble_{};
   size_t preamble_read_ = 0;  // bytes, with the padding

@@ -24,6 +24,7 @@ void NoteStream::send(const Word& word, const Note* note) {
 void NoteStream::queue(const Word& word, const Note* note) {
   append(out_, &word, sizeof word);
   if (note) append(out_, note, sizeof *note);
+  since_mark_ += sizeof word + (note ? sizeof *note : 0);
   heartbeat_bytes_ = is_awaited(word.kind) ? 0 : heartbeat_bytes_ + sizeof word;
 }
 

@@ -53,6 +53,9 @@ class NoteStream {
   size_t backlog() const { return out_.size() + connection_->unanswered(); }
   // Whether it has all but heartbeats, of which one is nearly always unacknowledged, gossip, and a word that parks it.
   bool flushed() const { return backlog() <= heartbeat_bytes_; }
+  // Remembers the word that was sent last, and says whether the other's system has it.
+  void mark() { since_mark_ = 0; }
+  bool has_mark_arrived() const { return backlog() <= since_mark_; }
 
   // Calls take(word, note) for all that has come; false at the end, and after what nobody sends who knows better.
   template <class Take>
@@ -90,6 +93,7 @@ class NoteStream {
   SharedConnection connection_;
   std::vector<std::byte> in_, out_;
   size_t heartbeat_bytes_ = 0;  // sent since the last other word
+  size_t since_mark_ = 0;       // bytes
 };
 
 }  // namespace pycoll::tcp

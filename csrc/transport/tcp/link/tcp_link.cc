@@ -92,6 +92,7 @@ tcp::NoteStream& TcpLink::contact(int rank, Dialer first) {
   if (notes) return notes;
   const bool is_over = detector_.has_proof_of_end(rank) || health_of(rank).is_final();
   notes = tcp::NoteStream(connections_.contact(rank, is_over ? Dialer::peer : first));
+  notes.connection().report_to(samples_[rank]);
   for (uint32_t i = 0; is_secure() && i < tcp::Authenticator::kKeyWords; ++i)
     notes.queue({tcp::Word::Kind::key, 0, authenticator_.key_word(rank, i)});
   if (is_over) connections_.orphan(rank);
@@ -153,7 +154,9 @@ void TcpLink::drop(uint32_t inbox) {
 tcp::SharedConnection TcpLink::open(int rank, const tcp::Description& description) {
   const std::lock_guard lock(mutex_);
   contact(rank);
-  return connections_.open(rank, description);
+  tcp::SharedConnection connection = connections_.open(rank, description);
+  connection->report_to(samples_[rank]);
+  return connection;
 }
 
 size_t TcpLink::rails(int rank) {

@@ -115,6 +115,8 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   // tcp_link_liveness.cc
   void hear_datagrams(size_t socket);
   void hear_heartbeat(int rank, Detector::Via via, bool is_ping, uint32_t milliseconds);
+  void take_samples(double now);
+  bool is_transferring() const override;
   void send_heartbeat(const Detector::Action& action);
   void send_by_relay(int rank, tcp::Word::Kind kind);
   void hear_relayed(const tcp::Word& word);
@@ -127,6 +129,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   tcp::Epoll epoll_;
   // Link::mutex_ also guards what follows.
   tcp::Authenticator authenticator_;
+  std::unordered_map<int, tcp::PeerSamples> samples_;  // of the ranks that were contacted
   tcp::Connections connections_;
   std::unordered_map<int, tcp::NoteStream> notes_;  // of the ranks that were contacted
   std::vector<int> pids_;                           // of the ranks of this host, else 0
@@ -136,7 +139,8 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   tcp::RankCertificates certificates_{*this};
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
   std::condition_variable changed_;  // A rank has joined, or has sent a word.
-  double starving_since_ = 0;
+  double starving_since_ = 0, next_samples_ = 0;
+  double moving_since_ = 0, moved_ = 0;  // Data have moved without a pause between these times.
   std::atomic<bool> starved_{false}, stopping_{false}, lingers_{true}, forbids_plaintext_{false};
   std::thread thread_;  // last: what it uses is there
 };

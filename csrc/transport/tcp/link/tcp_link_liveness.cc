@@ -7,7 +7,8 @@
 namespace pycoll {
 namespace {
 
-constexpr int kDatagramsAtOnce = 64;  // so that a flood of them does not hold the mutex
+constexpr int kDatagramsAtOnce = 64;                           // so that a flood of them does not hold the mutex
+constexpr double kLongestGap = 3 * liveness::timers::kSample;  // seconds between two arrivals of a steady transfer
 
 }  // namespace
 
@@ -29,6 +30,25 @@ void TcpLink::hear_heartbeat(int rank, Detector::Via via, bool is_ping, uint32_t
     detect(Detector::Ping{rank, via, milliseconds * 1e-3});
   else
     detect(Detector::Reply{rank, via, connections_.is_handshake_slow(rank)});
+}
+
+// The connections have just been sampled, on the same grid.
+void TcpLink::take_samples(double now) {
+  next_samples_ = (std::floor(now / liveness::timers::kSample) + 1) * liveness::timers::kSample;
+  double moved = 0;
+  for (const auto& [peer, samples] : samples_) {
+    moved = std::max(moved, samples.moved);
+    const bool is_life = now - samples.moved < kLongestGap && (samples.is_blind || !notes_.at(peer).has_mark_arrived());
+    if (is_life || samples.delayed_until > now)
+      detector_.handle(Detector::Sampled{peer, samples.delayed_until - now, is_life ? samples.moved : 0}, now);
+  }
+  detect(liveness::Tick{});
+  if (moved - moved_ > kLongestGap) moving_since_ = moved;
+  moved_ = moved;
+}
+
+bool TcpLink::is_transferring() const {
+  return Deadline::now() - moved_ < kLongestGap && moved_ - moving_since_ > kLongestGap;
 }
 
 void TcpLink::note(const Detector::SocketChanged& event) {
@@ -72,11 +92,14 @@ void TcpLink::send_heartbeat(const Detector::Action& action) {
   alive.purpose = tcp::Hello::Purpose::alive;
   alive.asks = action.kind == Detector::Action::Kind::ping;
   alive.detail = uint32_t(std::min(std::ceil(1e3 * action.waited), 4e9));
-  if (action.via == Detector::Via::tcp)
-    notes_.at(action.rank).send({tcp::Word::Kind::heartbeat, alive.detail, alive.asks});
-  else if (const tcp::Routes& routes = connections_.routes(action.rank);
-           routes.has_place() && routes.place().prefix.empty())
+  if (action.via == Detector::Via::tcp) {
+    tcp::NoteStream& notes = notes_.at(action.rank);
+    notes.send({tcp::Word::Kind::heartbeat, alive.detail, alive.asks});
+    if (alive.asks && action.waited == 0) notes.mark();
+  } else if (const tcp::Routes& routes = connections_.routes(action.rank);
+             routes.has_place() && routes.place().prefix.empty()) {
     datagrams_.send(routes.best(), authenticator_.sign(alive, action.rank));
+  }
   connections_.wake_by(detector_.next_deadline());
 }
 

@@ -30,7 +30,9 @@ void TcpLink::run() {
       for (const uint64_t name : handshakes->take_finished()) handle({EPOLLIN, {.u64 = name}});
     acceptor_.expire_visitors();
     detect(liveness::Tick{});
-    next = connections_.advance(Deadline::now(), acceptor_.has_visitors());
+    const double now = Deadline::now();
+    next = connections_.advance(now, acceptor_.has_visitors());
+    if (now >= next_samples_) take_samples(now);
     next = std::min(next, detector_.next_deadline());
     connections_.sleep_until(next);
     lock.unlock();
@@ -51,6 +53,7 @@ void TcpLink::handle(const epoll_event& event) {
 }
 
 void TcpLink::welcome(int rank, const tcp::Description& description, tcp::SharedConnection connection) {
+  connection->report_to(samples_[rank]);
   if (const auto group = visits_.find(description.inbox); group != visits_.end())
     group->second->add({rank, description, std::move(connection)});
 }

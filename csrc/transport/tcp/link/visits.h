@@ -2,11 +2,13 @@
 // woken for them, and for news.
 #pragma once
 #include <atomic>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <utility>
 #include <vector>
 
+#include "transport/peers.h"
 #include "transport/tcp/socket/epoll.h"
 #include "transport/tcp/socket/hello.h"
 #include "transport/tcp/socket/signal.h"
@@ -39,6 +41,9 @@ class Visits : public Signal {
   // The connection of that name has something to do that its socket will not tell.
   void wake(uint64_t name) { put(woken_, name); }
   std::vector<uint64_t> take_woken() { return take(woken_); }
+
+  // The link's thread calls it when data of the connection of that name have arrived. It is set before any is watched.
+  std::function<void(uint64_t name, Moved moved)> on_progress;
 
  private:
   template <class T>
