@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "comm/counts.h"
+#include "comm/learned_link.h"
 #include "comm/mismatch.h"
 
 namespace pycoll {
@@ -165,9 +166,26 @@ void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
   work->finish(error);
 }
 
-// After a failure a call runs in turn, and raises that.
+// After a failure a call runs in turn, and raises that. No call may begin before the ranks have agreed on a new rate.
 bool Communicator::may_overlap(const Call& call) {
-  return !failure_ && !peers_.failed() && overlap_->admit(call);
+  return !failure_ && !peers_.failed() && !learns_after(collectives_ + 1) && overlap_->admit(call);
+}
+
+bool Communicator::learns_after(uint64_t collective) const {
+  return !sharers_.empty() && is_time_to_agree(collective - set_up_);
+}
+
+// The agreement is a part of the call, and so waits for slower ranks as the call does. A mismatch skips it on all ranks.
+[[gnu::noinline]] void Communicator::run_and_learn(Call& call, bool repeats, Deadline deadline) {
+  on_host_.run(call, repeats, deadline, false);
+  Net net(messages(), deadline);
+  LinkSpeed link = world_->speed();
+  const double before = std::exchange(link.learned, agree_on_rate(net, world_->meter(), sharers_));
+  peers_.complete();
+  if (link.learned == before) return;
+  world_->set_speed(link);
+  on_host_.forget_plans();
+  if (overlap_) overlap_->release_buffers();  // Its fibers have plans too.
 }
 
 // Runs the call, and beside it those that are queued behind it, for as long as one may begin before all have ended.
@@ -178,6 +196,7 @@ void Communicator::run_overlapping(Call& call, const std::shared_ptr<Work>& work
   for (begin_overlapping(call, work); !overlap_->is_empty(); engine_->drop_oldest()) {
     const FiberCall& oldest = overlap_->oldest();
     trace_->asynchronous = trace_->ended() + 1;
+    world_->set_oldest_tag(oldest.tag());
     if (!failure_) peers_.start(signature_of(oldest.call()));
     const Deadline deadline = deadline_of(oldest.call());
     while (!overlap_->has_oldest_ended()) {
@@ -233,7 +252,10 @@ void Communicator::end_overlapping(FiberCall& fiber) {
   }
   const auto blocked = [work] { return work ? work->blocked() : 0; };
   try {
-    call.device.is_host() ? on_host_.run(call, repeats, deadline) : devices_.run(call, deadline);
+    if (!call.device.is_host())
+      devices_.run(call, deadline);
+    else
+      learns_after(collectives_) ? run_and_learn(call, repeats, deadline) : on_host_.run(call, repeats, deadline);
   } catch (const Suspension&) {
     throw;
   } catch (...) {

@@ -133,7 +133,9 @@ class Communicator {
   void run_overlapping(Call& call, const std::shared_ptr<Work>& work);
   void begin_overlapping(Call& call, const std::shared_ptr<Work>& work);
   void end_overlapping(FiberCall& fiber);
-  uint32_t next_tag() { return tag_ = (tag_ + 1) % tags_; }
+  uint32_t next_tag() { return uint32_t(++collectives_ % tags_); }
+  bool learns_after(uint64_t collective) const;
+  void run_and_learn(Call& call, bool repeats, Deadline deadline);
   void set_tag(uint32_t tag);
   void collective(Call& call, bool repeats, Deadline deadline, const Work* work);
   Failure own_failure(const std::string& why) const;
@@ -144,13 +146,16 @@ class Communicator {
   const std::shared_ptr<Transport> node_, world_;
   const std::unique_ptr<HybridTransport> hybrid_;  // Null unless this rank has peers both on its node and on others.
   Peers& peers_;                                   // those who see what this rank is doing
+  const std::vector<int> node_of_;
   double timeout_;
   bool moves_bytes_ = false;
   const std::shared_ptr<trace::Trace> trace_;
   CollectiveRunner on_host_;
   // Ranks may differ in whether a call overlaps others, so all calls of a group that uses a network have tags.
   const uint32_t tags_ = world_ == node_ || size() == 1 ? 1 : world_->tags();
-  uint32_t tag_ = 0;                  // of the last collective
+  uint64_t collectives_ = 0;          // that have begun, if they have tags
+  uint64_t set_up_ = 0;               // those of them before set_order()
+  std::vector<int> sharers_;          // For each rank, its site or host. It is empty unless the group learns its link.
   std::unique_ptr<Overlap> overlap_;  // Null if calls always run in turn.
   Devices devices_;
   std::unique_ptr<DeviceMessage> staged_;              // of a blocking message, while it is suspended

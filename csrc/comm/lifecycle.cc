@@ -1,5 +1,6 @@
 // How a communicator starts, fails and closes, and the state that it keeps between calls.
 #include "comm/communicator.h"
+#include "comm/learned_link.h"
 #include "transport/compressor.h"
 
 namespace pycoll {
@@ -27,10 +28,11 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
       world_(world ? std::move(world) : node_),
       hybrid_(make_hybrid(options)),
       peers_(node_ ? node_->peers() : world_->peers()),
+      node_of_(node_of(options, world_->size())),
       timeout_(options.timeout),
       trace_(trace_of(world_->peers(), options)),
-      on_host_({messages(), node_.get()}, planning_of(*world_, node_.get(), options), node_of(options, world_->size())),
-      devices_(world_, node_, messages(), on_host_.planning(), node_of(options, world_->size())),
+      on_host_({messages(), node_.get()}, planning_of(*world_, node_.get(), options), node_of_),
+      devices_(world_, node_, messages(), on_host_.planning(), node_of_),
       p2p_(messages(), timeout_, *trace_, options.buffers, &devices_),
       engine_(std::make_shared<Engine>([this](Call& call, std::shared_ptr<Work> work) { run_queued(call, work); },
                                        [this] { return poll_messages(); }, [this] { return peers_.all_at_next(); },
@@ -40,7 +42,7 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
   // One wait has to end for the messages of both transports.
   if (tags_ > 1 && (hybrid_ || node_size() == 1 || node_size() == size()))
     overlap_ = std::make_unique<Overlap>(Routes{messages(), hybrid_ ? node_.get() : nullptr}, on_host_.planning(),
-                                         node_of(options, size()));
+                                         node_of_);
   // A peer may need a message sent or received before it reaches the collective that this rank waits in.
   const auto move_messages = [this] {
     engine_->start_messages();
@@ -70,6 +72,10 @@ void Communicator::set_order(const SumOrder& order) {
   on_host_.set_order(order);
   if (overlap_) overlap_->release_buffers();
   devices_.set_order(order);
+  set_up_ = collectives_;
+  sharers_.clear();
+  if (tags_ > 1 && world_->round_trip() >= kHighRoundTrip && is_worth_learning(order.link))
+    sharers_ = on_host_.planning().sites > 1 ? order.site_of : node_of_;
 }
 
 std::string Communicator::warm_up() {

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "comm/learned_link.h"
+
 namespace pycoll {
 namespace {
 
@@ -62,6 +64,7 @@ CollectiveRunner::CollectiveRunner(Routes routes, Planning planning, std::vector
       dispatcher_(routes, std::move(planning), std::move(node_of), stream),
       zero_copy_(routes.node_or_world()),
       network_(routes.handshakes ? *routes.handshakes : routes.world.of_host(), dispatcher_),
+      world_(routes.world),
       packed_(stream),
       wide_in_(stream),
       wide_out_(stream) {
@@ -74,10 +77,14 @@ CollectiveRunner::CollectiveRunner(Routes routes, Planning planning, std::vector
 void CollectiveRunner::set_order(const SumOrder& order) {
   dispatcher_.set_order(order);
   network_.find_leaders();
-  plans_.fill(plans_[size_t(Kind::none)]);
+  forget_plans();
 }
 
-void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
+Plan CollectiveRunner::make_plan(const Call& call) const {
+  return plan_by_rate(call, planning(), world_.speed().learned);
+}
+
+void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline, bool completes) {
   Plan& plan = plans_[size_t(call.kind)];
   if (!call.is_resumed) start(call, plan, repeats);
   const bool is_list = !call.pieces_in.empty();
@@ -88,7 +95,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   }
   converts ? convert_and_execute(call, plan, deadline) : execute(call, plan, deadline);
   if (converts || !plan.is_eager()) release_scratch(plan);
-  peers_.complete();
+  if (completes) peers_.complete();
 }
 
 [[gnu::always_inline]] inline void CollectiveRunner::start(Call& call, Plan& plan, bool repeats) {

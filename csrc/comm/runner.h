@@ -14,13 +14,15 @@ class CollectiveRunner {
   CollectiveRunner(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream = nullptr);
   virtual ~CollectiveRunner() = default;
 
-  // `repeats` is what repeats() has said of the call.
-  void run(Call& call, bool repeats, Deadline deadline);
+  // `repeats` is what repeats() has said of the call. Unless it `completes`, the peers still see this rank in the call.
+  void run(Call& call, bool repeats, Deadline deadline, bool completes = true);
   // Whether the call has the same arguments as the last one of its kind.
   bool repeats(const Call& call) const { return plans_[size_t(call.kind)].fits(call); }
   const Planning& planning() const { return dispatcher_.planning(); }
   // Only before the first collective on two levels.
   void set_order(const SumOrder& order);
+  // To be called when the transport's LinkSpeed::learned has changed.
+  void forget_plans() { plans_.fill(plans_[size_t(Kind::none)]); }
   ZeroCopy& zero_copy() { return zero_copy_; }
   // Releases each scratch buffer that is larger than `keep` bytes.
   virtual void trim(size_t keep);
@@ -29,7 +31,7 @@ class CollectiveRunner {
 
  protected:
   // cuda/device_runner.h overrides these two for CUDA arrays.
-  virtual Plan make_plan(const Call& call) const { return plan_of(call, planning()); }
+  virtual Plan make_plan(const Call& call) const;
   virtual void execute(const Call& call, const Plan& plan, Deadline deadline);
 
   Peers& peers_;  // They see this rank's status.
@@ -46,6 +48,7 @@ class CollectiveRunner {
   void convert(const Call& call, const Plan& plan);
   void release_scratch(const Plan& plan);
 
+  const Transport& world_;
   std::array<Plan, kKinds> plans_;  // of the last collective of each kind
   Scratch packed_, wide_in_, wide_out_;
   std::optional<algo::ArrayList> list_;  // of the last call that had one

@@ -13,6 +13,7 @@
 #include "core/deadline.h"
 #include "transport/offload.h"
 #include "transport/peers.h"
+#include "transport/rate_meter.h"
 
 namespace pycoll {
 
@@ -32,11 +33,14 @@ inline constexpr uint32_t kTags = 16;
 // From this round-trip time on, in seconds, the number of rounds dominates the time of an operation.
 inline constexpr double kHighRoundTrip = 0.002;
 
-// The slowest link between a job's hosts, as init() has measured and rounded it. It is the same on all ranks.
+// The slowest link between a group's hosts, as init() has measured and rounded it. It is the same on all ranks.
 struct LinkSpeed {
   double rate = 512e6;         // bytes a second; the default stands for every link that is faster
   double round_trip = 0;       // seconds, without queues
   bool is_lower_bound = true;  // The link may be many times as fast, since TCP's window may have limited the probe.
+  double learned = 0;          // The rate that the group's calls have shown since, or 0. See comm/learned_link.h.
+
+  double best_rate() const { return learned > 0 ? learned : rate; }
 
   // A shorter segment would lose more than a few percent of a link to headers and to packets that are not full.
   static constexpr size_t kMinSegment = 4 << 10;
@@ -92,6 +96,8 @@ class Transport {
   // What the defaults and the lengths of segments follow.
   virtual LinkSpeed speed() const { return speed_; }
   void set_speed(LinkSpeed speed) { speed_ = speed; }
+  // Of what this rank sends to distant peers. Only TCP feeds it.
+  const RateMeter& meter() const { return meter_; }
   // What carries the host's memory between the same ranks. The two must not both have messages under way to one peer,
   // or from one.
   virtual Transport& of_host() { return *this; }
@@ -99,6 +105,8 @@ class Transport {
   // The messages of Traffic::collective that are posted from now on have this tag, which is below tags().
   void set_tag(uint32_t tag) { tag_ = tag; }
   uint32_t tag_of(Traffic traffic) const { return traffic == Traffic::collective ? tag_ : 0; }
+  // Of the collectives in flight. A transport that queues messages sends those of older ones first.
+  void set_oldest_tag(uint32_t tag) { oldest_tag_ = tag; }
   // It is kTags or 1, and the same on all ranks.
   virtual uint32_t tags() const { return 1; }
 
@@ -158,6 +166,10 @@ class Transport {
 
   // Null unless MPI has started the ranks. It is set on all of them, before a communicator gets the transport.
   std::shared_ptr<Offload> offload;
+
+ protected:
+  RateMeter meter_;
+  uint32_t oldest_tag_ = 0;
 
  private:
   std::function<void()> progress_hook_;

@@ -13,10 +13,11 @@ import numpy as np
 
 from ..base.logger import log
 from ..errors import InvalidArgument, TransportError
-from ..runtime.bootstrap.group import Group, connect, make_group
+from ..runtime.bootstrap.group import Group, connect, make_group, with_site_probe
 from ..runtime.bootstrap.rendezvous import GroupRendezvous, MpiRendezvous, allgather_bytes
 from ..runtime.bootstrap.roster import found_speed
 from ..runtime.bootstrap.segment import skip_segment
+from ..runtime.bootstrap.site_link import site_link
 from ..runtime.environment import launcher
 from ..runtime.environment.cgroup import total_memory
 from ..runtime.environment.link_speed import FASTEST, LinkSpeed
@@ -91,14 +92,24 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         if group.site_search:
             self._roster = with_found_sites(self, self._roster, group.site_search)
         sites, speedup, speed = self._roster.site_of(), self._roster.site_speedup(), self._roster.speed
-        if group.site_search or group.pair_to_probe:
+        if (group.site_search or group.pair_to_probe) and not self._roster.outer_speed:
             found_speed.update(probe=group.id, speed=speed)
+        site_link.note(self._roster, self.rank, group.tcp_ranks)
         link = speed or LinkSpeed.rounded(FASTEST, group.round_trip)
         self._set_order(sites, settings.invariant, settings.round_once, speedup, group.has_crowded_node, *link)
         if speed and group.world and self.rank == 0:
-            log.info("%s", speed)
+            log.info("%s", self._describe_link(speed))
         if self.node_size > 1 and self.node_rank == 0:
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
+
+    def _describe_link(self, speed: LinkSpeed) -> str:
+        """With the settings that repeat the run. PYCOLL_LINK turns the search off, so found sites need their names."""
+        if outer := self._roster.outer_speed:
+            setting = f"PYCOLL_LINK={outer.as_setting()}:{speed.as_setting()}"
+            return f"the link inside this site is {speed.in_words()}; {setting} on its hosts pins this"
+        if self._roster.site_speedup() < math.inf:
+            return f"{speed}, together with the PYCOLL_SITES that init has logged"
+        return str(speed)
 
     # ---- Groups
 
@@ -169,7 +180,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         """The communicator of these ranks. Collective over all, whichever groups they are making."""
         job = self._settings.job if len(ranks) == self.size else None  # restarted ranks must not be led to a part
         rendezvous, settings = GroupRendezvous(self, ranks), replace(self._settings, timeout=self.timeout, job=job)
-        part = Communicator(connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory()))
+        group = connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory())
+        part = Communicator(with_site_probe(group))
         part._lineage.is_part = self._lineage.is_part or len(ranks) < self.size
         part._within = (*self._within, part._derived)
         for derived in self._within:

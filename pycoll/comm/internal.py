@@ -59,7 +59,7 @@ def site_of(comm: Communicator) -> list[int]:
 
 
 def link_speed(comm: Channel) -> LinkSpeed | None:
-    """What its choice of algorithms goes by; None if no link divides the job."""
+    """As it was found when the group was made, the same on all ranks; None if no link divides them."""
     comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
     return comm._roster.speed if isinstance(comm, Communicator) else None
 

@@ -95,6 +95,17 @@ TEST("shared window: a link that may be fast is limited only once it has proved 
   }
 }
 
+TEST("shared window: it shrinks below a lower bound once the meter has found the link full") {
+  SimulatedLink link{5e5};
+  RateMeter meter;
+  meter.give(500'000, kRoundTrip, 0);
+  meter.arrive(500'000, 0.5, 1 + kRoundTrip);
+  link.window.follow(meter);
+  link.window.expect(2e7, kRoundTrip, true);
+  for (Peer& peer : peers_of(link, 7, 64 << 10)) peer.write();
+  CHECK(link.longest_queue < 0.2, link.longest_queue);
+}
+
 TEST("shared window: a single peer is left to TCP") {
   SimulatedLink link{2.5e6};
   link.window.expect(2e6, kRoundTrip);

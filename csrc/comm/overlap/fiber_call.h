@@ -36,6 +36,7 @@ class FiberCall {
   void add_wait(Ticks span) { suspended_ += span; }
 
   const Call& call() const { return *call_; }
+  uint32_t tag() const { return world_.tag_of(Traffic::collective); }
   // These are for a call that has ended.
   const std::exception_ptr& error() const { return error_; }
   uint64_t wire_bytes() const { return total_bytes() - bytes_before_; }

@@ -14,9 +14,9 @@ static_assert(kTags <= trace::Trace::kMostOpen);
 // Later calls share the link with the oldest, and so delay it. They get only the bytes that keep the link busy while
 // calls wait for their round trips. On a near link those are for ranks that are late by a moment.
 size_t overlap_window(LinkSpeed link) {
-  constexpr double kRoundTrips = 16, kNearSeconds = 0.5, kMostNearBytes = 1 << 20, kUnmeasuredFactor = 4;
-  const double in_flight = link.rate * link.round_trip * (link.is_lower_bound ? kUnmeasuredFactor : 1);
-  return size_t(std::max(kRoundTrips * in_flight, std::min(link.rate * kNearSeconds, kMostNearBytes)));
+  constexpr double kRoundTrips = 16, kNearSeconds = 0.5, kMostNearBytes = 1 << 20;
+  const double in_flight = link.best_rate() * link.round_trip;
+  return size_t(std::max(kRoundTrips * in_flight, std::min(link.best_rate() * kNearSeconds, kMostNearBytes)));
 }
 // A call that is longer than this many windows hardly gains.
 constexpr size_t kMostWindows = 2;
@@ -67,7 +67,7 @@ bool Overlap::admit(const Call& call) {
     arrays += each.array_bytes;
     if (&each != &running_.front()) behind_oldest += each.wire_bytes;
   }
-  const size_t window = overlap_window(planning_.order.link);
+  const size_t window = overlap_window(routes_.world.speed());
   if (arrays > kMostArrayBytes || behind_oldest > (is_empty() ? kMostWindows : 1) * window) return false;
   try {
     Footprint footprint(call, routes_.world.rank());

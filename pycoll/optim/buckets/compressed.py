@@ -54,7 +54,9 @@ class CompressedBucket(BucketBase):
             with CodecSpan("encode", self._how.codec):
                 self._correct_momentum(self._state.velocity)
         view = self._state
-        self._work = reducer.start(Bucket(self._memory, view, self._matrices, step=view.step, number=self._number))
+        bucket = Bucket(self._memory, view, self._matrices, step=view.step, number=self._number)
+        bucket.is_hidden = len(reducer.store.views) > 1
+        self._work = reducer.start(bucket)
         reducer.count_step(view)
 
     def _correct_momentum(self, velocity: torch.Tensor) -> None:

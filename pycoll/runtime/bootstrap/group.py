@@ -17,7 +17,7 @@ from ...base.logger import counted, log
 from ...errors import Error, InvalidArgument, MismatchError, TransportError
 from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
-from ..environment.link_speed import LinkSpeed
+from ..environment.link_speed import LinkSpeed, rounded_trip
 from ..environment.settings import Settings
 from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched, warn_of_unnamed
 from ..monitor.journal import journal
@@ -29,6 +29,7 @@ from .link_extension import Extension
 from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
 from .roster import Peer, Roster, found_site, found_speed
 from .segment import SharedSegment
+from .site_link import site_link
 from .tcp_link import Processes, boot_id, is_encrypted, join, known_links, network_namespace
 
 _MOST_OVERFLOW = 1 << 30  # bytes of a rank's messages that wait in shared memory for busy neighbours
@@ -51,6 +52,7 @@ class Group:
     has_crowded_node: bool = False  # Some node has more ranks than cores. All ranks find the same.
     pair_to_probe: tuple[int, ...] = ()  # The communicator is to time the link between these two ranks.
     round_trip: float = 0.0  # The longest that the kernels have measured, in seconds. It is 0 over MPI.
+    tcp_ranks: Sequence[int] = ()  # in the roster's TCP link, if that carries the data
     lossless: str = "off"  # the mode of the world's compression
 
 
@@ -130,6 +132,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         peers, facts[0]["first_group"], link, avoids_mpi=avoids_mpi, found_speedup=_speedup_of(facts, sites)
     )
     roster = replace(roster, speed=speed)
+    if not (extension or must_search or any(roster.site_of())) and _are_in_one_site(facts):
+        roster = roster.inside_site()
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
     if link and not avoids_mpi and transport == "tcp" and settings.transport == "auto" and rendezvous.rank == 0:
         _warn_of_tcp(roster.why_not_mpi())
@@ -169,6 +173,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     group = connect(rendezvous, settings, roster, roster.shares_memory())
     group = replace(group, site_search=group.id) if must_search else group
     group = group if must_search or speed else replace(group, pair_to_probe=_pair_to_probe(facts, roster))
+    group = with_site_probe(group)
     is_checked = guard or is_encrypted(roster.tcp_link)
     return replace(group, transcript=checked.transcript.digest()) if checked and is_checked else group
 
@@ -202,6 +207,19 @@ def _known_speed(facts: list[dict[str, Any]], *, is_admission: bool) -> LinkSpee
     return LinkSpeed(*found[0]["speed"])
 
 
+def _are_in_one_site(facts: list[dict[str, Any]]) -> bool:
+    """Whether these ranks come from one site of a job that has several."""
+    return all(fact["own_site"] and fact["own_site"] == facts[0]["own_site"] for fact in facts)
+
+
+def with_site_probe(group: Group) -> Group:
+    """The first group of several hosts inside a site times the link between two of them."""
+    roster = group.roster
+    if not roster.outer_speed or roster.speed or len(roster.nodes()) == 1:
+        return group
+    return replace(group, pair_to_probe=(0, roster.ranks_by_node()[1][0]))
+
+
 def _pair_to_probe(facts: list[dict[str, Any]], roster: Roster) -> tuple[int, ...]:
     """Rank 0 and the first rank of another site, or else of another host. Empty if no link divides the ranks."""
     networks, sites = [fact["network"] or fact["node"] for fact in facts], roster.site_of()
@@ -232,12 +250,14 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     with shared.collecting_errors():
         address = link and (link.rank, link.new_inbox())
     own_cores = sorted(os.sched_getaffinity(0))
-    # Of MPI, this is the number of a MpiNetwork.
-    measured = link and (round(link.round_trip, 6) if transport == "tcp" else link.is_fast and 1 + link.has_low_latency)
+    if link and transport == "tcp":
+        measured = round(site_link.round_trip if roster.outer_speed else link.round_trip, 6)
+    else:
+        measured = link and link.is_fast and 1 + link.has_low_latency  # the number of a MpiNetwork
     note = [address, measured, f"{sum(1 << core for core in own_cores):x}", "" if rank else secrets.token_hex(4)]
-    note.append(settings.mpi_zero_copy)
+    note += [settings.mpi_zero_copy, site_link.known_speed(settings.speed) if roster.outer_speed and not rank else None]
     try:
-        addresses, measurements, core_masks, names, zero_copies = zip(*shared.offer(note), strict=True)
+        addresses, measurements, core_masks, names, zero_copies, speeds = zip(*shared.offer(note), strict=True)
         cores, is_throttled = _cores_of(neighbours, core_masks, roster)
 
         def on_node(segment: Any) -> Any:
@@ -257,7 +277,9 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     if is_throttled:
         memory.set_throttled()
     lossless = settings.lossless or "auto"
-    round_trip = 0.0
+    if speeds[0] and not roster.speed:
+        roster = replace(roster, speed=LinkSpeed(*speeds[0]))
+    round_trip, tcp_ranks = 0.0, []
     if link and transport == "mpi":
         takes_devices = all(peer.mpi_devices for peer in roster.peers)
         network = min(int(each or 0) for each in measurements)
@@ -270,8 +292,11 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
             link.follow_contexts()
     elif link:
         is_crowded = is_throttled or len(neighbours) > cores
-        round_trip = settings.speed.round_trip if settings.speed else max(measurements)
-        world = link.transport(rank, members, addresses, memory, is_crowded, round_trip)
+        round_trip, tcp_ranks = max(measurements), [tcp_rank for tcp_rank, _ in addresses]
+        # The order of some sums follows this, so it has to be what PYCOLL_LINK can repeat.
+        usual = rounded_trip(round_trip) or round_trip
+        trip = roster.speed.round_trip if settings.speed and roster.speed else usual
+        world = link.transport(rank, members, addresses, memory, is_crowded, trip)
     if world:
         world.compression.set_mode(lossless)
     log.debug(
@@ -289,7 +314,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     shared_nodes = (ranks for ranks in roster.ranks_by_node() if len(ranks) > 1)
     has_crowded_node = any(len(ranks) > _cores_of(ranks, core_masks, roster)[0] for ranks in shared_nodes)
     group = Group(memory, world, roster, settings, names[0], offload=offload, has_crowded_node=has_crowded_node)
-    return replace(group, round_trip=round_trip, lossless=lossless)
+    return replace(group, round_trip=round_trip, tcp_ranks=tcp_ranks, lossless=lossless)
 
 
 def _cores_of(ranks: Sequence[int], core_masks: Sequence[str], roster: Roster) -> tuple[int, bool]:
@@ -337,6 +362,7 @@ def _gather_facts(
         "site_entries": own_entries(settings.sites),
         "found_site": dict(found_site),
         "found_speed": dict(found_speed),
+        "own_site": site_link.site,
         "refusal": settings.refusal,
         "trouble": trouble,
         "key": agreement.fingerprint,

@@ -40,6 +40,7 @@ class Roster:
     avoids_mpi: bool = False  # It does not encrypt, and the job is secure or its user has not chosen MPI.
     found_speedup: float = math.inf  # The search for sites has measured it.
     speed: LinkSpeed | None = None  # None until it is measured, and where no link divides the ranks.
+    outer_speed: LinkSpeed | None = None  # That between the job's sites, if these ranks are all inside one.
 
     def why_not_mpi(self) -> str:
         """Why the MPI that started the ranks cannot carry their data, and the remedy; "" if it can."""
@@ -54,7 +55,12 @@ class Roster:
 
     def only(self, ranks: Iterable[int]) -> Roster:
         """The roster of some of the ranks, in the given order."""
-        return replace(self, peers=[self.peers[rank] for rank in ranks])
+        part = replace(self, peers=[self.peers[rank] for rank in ranks])
+        return part.inside_site() if any(self.site_of()) and not any(part.site_of()) else part
+
+    def inside_site(self) -> Roster:
+        """For ranks that the job's slowest link does not divide. Their own link is yet to be found."""
+        return replace(self, speed=None, outer_speed=self.speed)
 
     @cached_property
     def _ranks_by_node(self) -> dict[str, list[int]]:

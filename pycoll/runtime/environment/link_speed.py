@@ -30,33 +30,58 @@ class LinkSpeed(NamedTuple):
 
         rate: 0 if it could not be measured. window: the bytes that the probe is sure to have had in flight.
         """
-        trip = 2.0 ** math.floor(math.log2(round_trip * 1e3)) / 1e3 if round_trip >= 1e-3 else 0.0
+        trip = rounded_trip(round_trip)
         if not rate:
             return LinkSpeed(_ASSUMED, trip, True)
         power = math.floor(math.log(min(rate, FASTEST) / _MBIT * _ROUNDING, 4))
         rounded = 4.0 ** max(power, -1) * _MBIT
         return LinkSpeed(rounded, trip, rounded == FASTEST or (rate * round_trip > window and trip > 0))
 
+    def in_words(self) -> str:
+        mbit = f"{self.rate / _MBIT:g} Mbit/s"
+        rate = f"taken for {mbit} or more" if self.is_lower_bound else f"about {mbit}"
+        trip = f"about {self.round_trip * 1e3:g} ms" if self.round_trip else "under 1 ms"
+        return f"{rate}, with a round trip of {trip}"
+
+    def as_setting(self) -> str:
+        return f"{self.rate / _MBIT:g}Mbit/s{'+' * self.is_lower_bound},{self.round_trip * 1e3:g}ms"
+
     def __str__(self) -> str:
-        mbit, ms = f"{self.rate / _MBIT:g}", f"{self.round_trip * 1e3:g}"
-        rate = f"taken for {mbit} Mbit/s or more" if self.is_lower_bound else f"about {mbit} Mbit/s"
-        trip = f"about {ms} ms" if self.round_trip else "under 1 ms"
-        setting = f"PYCOLL_LINK={mbit}Mbit/s{'+' * self.is_lower_bound},{ms}ms"
-        return f"the link between hosts is {rate}, with a round trip of {trip}; {setting} pins this"
+        return f"the link between hosts is {self.in_words()}; PYCOLL_LINK={self.as_setting()} pins this"
 
 
-def pinned_speed(given: str) -> LinkSpeed | None:
+class PinnedSpeed(LinkSpeed):
+    """inside: the link inside this host's site, which may differ from site to site."""
+
+    inside = LinkSpeed(FASTEST, 0.0, True)
+
+
+def rounded_trip(seconds: float) -> float:
+    """Down to a power of two ms, or to 0."""
+    return 2.0 ** math.floor(math.log2(seconds * 1e3)) / 1e3 if seconds >= 1e-3 else 0.0
+
+
+def pinned_speed(given: str) -> PinnedSpeed | None:
     """What PYCOLL_LINK says. Raises InvalidArgument."""
     if not given:
         return None
     with suppress(ValueError):
-        rate, trip = map(str.strip, given.split(","))
-        speed = LinkSpeed(parse_rate(rate.removesuffix("+")), parse_seconds(trip), rate.endswith("+"))
-        # Without its unit, a round trip that was meant in milliseconds would count as seconds.
-        has_unit = trip[-1].isalpha() or not speed.round_trip
-        if 1e3 <= speed.rate <= 1e15 and speed.round_trip <= _LONGEST_TRIP and has_unit:
-            return speed
+        between, has_inside, inside = given.partition(":")
+        speed = PinnedSpeed(*_parsed(between))
+        if has_inside:
+            speed.inside = _parsed(inside)
+        return speed
     raise InvalidArgument(
         f"init: PYCOLL_LINK is {given!r}, wanted a rate from 8kbit/s on and a round trip of up to 60s, with their "
         "units, such as 20Mbit/s,40ms"
     )
+
+
+def _parsed(text: str) -> LinkSpeed:
+    rate, trip = map(str.strip, text.split(","))
+    speed = LinkSpeed(parse_rate(rate.removesuffix("+")), parse_seconds(trip), rate.endswith("+"))
+    # Without its unit, a round trip that was meant in milliseconds would count as seconds.
+    has_unit = trip[-1].isalpha() or not speed.round_trip
+    if not (1e3 <= speed.rate <= 1e15 and speed.round_trip <= _LONGEST_TRIP and has_unit):
+        raise ValueError(text)
+    return speed

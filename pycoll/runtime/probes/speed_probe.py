@@ -45,7 +45,7 @@ def probe_pair(group: Group) -> LinkSpeed:
     group.world.compression.set_mode("off")  # The coder would learn from these bytes that nothing shrinks.
     found = np.zeros(2)
     for link in probe(hosts, [(first, second)], effort):
-        found[:] = min(link.there, link.back), 2 * link.latency if is_mpi else group.round_trip
+        found[:] = min(link.there, link.back), group.round_trip or 2 * link.latency
     hosts.broadcast(found, [ranks[0] for ranks in roster.ranks_by_node()])
     neighbours.broadcast(found, range(group.node.size))
     group.world.compression.set_mode(group.lossless)

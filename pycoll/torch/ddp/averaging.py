@@ -142,7 +142,7 @@ class HookAveraging:
             buckets.append(Bucket(exact, is_hidden=not self._is_last))
         if lossy:
             matrices = [gradient.view(parameter.shape) for parameter, gradient in lossy.items()]
-            buckets.append(Bucket(list(lossy.values()), view, matrices, number=number))
+            buckets.append(Bucket(list(lossy.values()), view, matrices, number=number, is_hidden=not self._is_last))
         return [self._reducer.start(bucket) for bucket in buckets]
 
     def _joined(self, works: list[Any], buffer: torch.Tensor) -> Work:

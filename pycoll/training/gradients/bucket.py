@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ...comm import Communicator
 from ...comm.channel import Channel
-from ...comm.internal import call
+from ...comm.encoding import chunk_encoding
+from ...comm.internal import call, link_speed
 
 if TYPE_CHECKING:
     from .store import View
@@ -52,6 +53,15 @@ class Bucket:
         if self.is_scattered:  # No front end scatters by a process group.
             comm: Any = channel
             return comm.reduce_scatter(x, self.out, **self.operator, counts=self.counts, wait=wait, **encoding)
-        if self.is_hidden and isinstance(channel, Communicator) and x[0].is_cpu:
-            return call(channel, "allreduce", x, x, x, wait, **self.operator, is_hidden=True)
+        if self.is_hidden and isinstance(channel, Communicator) and _trades_bytes(channel, encoding):
+            arrays = x if isinstance(x, list) else [x]
+            if arrays[0].is_cpu:
+                options = encoding and chunk_encoding("allreduce", **encoding)
+                return call(channel, "allreduce", *[arrays] * 3, wait, **self.operator, **options, is_hidden=True)
         return channel.allreduce(x, **self.operator, out=self.out, wait=wait, **encoding)
+
+
+def _trades_bytes(comm: Communicator, encoding: Mapping[str, Any]) -> bool:
+    """Whether an all-reduce may send more to save a round. With a sparse codec, that also keeps more entries."""
+    link = link_speed(comm)
+    return not encoding or bool(link and link.round_trip and not encoding["codec"].is_sparse)

@@ -1,16 +1,20 @@
-"""A job has one description of its link, which all its ranks and groups share."""
+"""A job has one description of its link, which all its ranks share, and so do its groups unless they stay in a site."""
 
 import os
+import re
+import socket
 
 import numpy as np
 import pytest
 from support.launch import run_group
-from support.namespaces import missing, run_on_hosts
+from support.namespaces import Forks, Hosts, missing, run_on_hosts
+from support.waiting import DEADLINE
 
 import pycoll
 from pycoll.comm import site_probe
 from pycoll.comm.internal import link_speed
-from pycoll.runtime.bootstrap.group import _known_speed
+from pycoll.runtime.bootstrap.group import _known_speed, make_group
+from pycoll.runtime.bootstrap.rendezvous import GroupRendezvous
 from pycoll.runtime.bootstrap.roster import found_speed
 from pycoll.runtime.environment.link_speed import FASTEST, LinkSpeed, pinned_speed
 from pycoll.runtime.probes import speed_probe
@@ -38,7 +42,9 @@ def test_the_setting_that_is_shown_pins_the_same(speed):
     assert pinned_speed(str(speed).split()[-3].removeprefix("PYCOLL_LINK=")) == speed
 
 
-@pytest.mark.parametrize("text", ["20Mbit/s", "20Mbit/s,40", "20,40ms", "fast,far", "20Mbit/s,", "1G,inf", "1G,1ms,2"])
+@pytest.mark.parametrize(
+    "text", ["20Mbit/s", "20Mbit/s,40", "20,40ms", "fast,far", "20Mbit/s,", "1G,inf", "1G,1ms,2", "1G,1ms:", "1G,0:1G"]
+)
 def test_a_wrong_setting_is_refused(text):
     with pytest.raises(pycoll.InvalidArgument, match=r"PYCOLL_LINK is .*wanted a rate .* such as 20Mbit/s,40ms"):
         pinned_speed(text)
@@ -105,3 +111,80 @@ def test_a_pinned_link_is_not_probed_and_must_be_the_same_on_all_ranks():
             assert comm.events()[-1]["algorithm"] == "direct"  # Only a long round trip allows it at this size.
 
     run_on_hosts([0, 1, 2], body)
+
+
+def on_distant_hosts(places, body, rate, delay):
+    """Returns what rank 0 has logged."""
+    with Hosts(max(places) + 1, rate, delay) as hosts, Forks(hosts, places, body) as ranks:
+        ended = ranks.wait(2 * DEADLINE)
+    assert all(rank.returncode == 0 for rank in ended), "".join(rank.stdout + rank.stderr for rank in ended)
+    return ended[0].stderr
+
+
+@on_hosts
+@pytest.mark.slow
+@pytest.mark.parametrize(("pinned", "inside"), [("", None), ("4Mbit/s,64ms", FASTEST), ("4Mbit/s,64ms:9MB/s,0", 9e6)])
+def test_a_group_inside_a_site_has_that_sites_link(pinned, inside, monkeypatch):
+    """The first two ranks are hosts of their own in one network namespace, which no delay divides."""
+    monkeypatch.setenv("PYCOLL_LINK", pinned)
+
+    def body(rank):
+        os.environ["PYCOLL_SITE"] = "aab"[rank]
+        socket.sethostname(f"host{rank}")
+        with pycoll.init() as world:
+            part, across = world.split(rank == 2), world.split(rank == 1)
+            assert rank == 1 or link_speed(across) == link_speed(world)
+            assert link_speed(world).round_trip >= 0.064
+            speed_probe.probe = None  # Later groups know it.
+            again = world.split(rank == 2)
+            if rank == 2:
+                return
+            assert set(part.allgather_object(link_speed(part))) == {link_speed(again), link_speed(part.dup())}
+            assert link_speed(part).round_trip < 0.064
+            assert not inside or link_speed(part).rate == inside
+            # torch's groups meet anew.
+            with pycoll.Communicator(make_group(GroupRendezvous(part, [0, 1]), part._settings)) as met:
+                assert link_speed(met) == link_speed(part)
+
+    on_distant_hosts([0, 0, 1], body, "4mbit", "35ms")
+
+
+@on_hosts
+@pytest.mark.slow
+def test_a_link_that_is_too_long_for_a_probe_is_learned_and_no_sum_changes(monkeypatch):
+    monkeypatch.setenv("PYCOLL_LOG", "info")
+    monkeypatch.setenv("PYCOLL_LOSSLESS", "off")
+
+    def body(rank):
+        with pycoll.init() as comm:
+            x, sums, algorithms = np.random.default_rng(rank).standard_normal(14_000, np.float32), set(), []
+            while "pairwise" not in algorithms:
+                assert len(algorithms) <= 32
+                sums.add(comm.allreduce(x.copy()).tobytes())
+                algorithms.append(comm.events()[-1]["algorithm"])
+            assert algorithms[0] == "direct"
+            assert len(sums) == len(set(comm.allgather_object(tuple(algorithms)))) == 1
+
+    logged = on_distant_hosts([0, 1, 2], body, "2mbit", "35ms")
+    assert "PYCOLL_LINK=16Mbit/s+,64ms" in logged
+    assert 0.3 < float(re.findall(r"carries about (\S+) Mbit/s", logged)[-1]) < 2.5  # A busy machine lowers it.
+
+
+@on_hosts
+@pytest.mark.slow
+def test_buckets_on_a_distant_link_send_no_more_than_they_must(monkeypatch):
+    torch = pytest.importorskip("torch")
+    monkeypatch.setenv("PYCOLL_LINK", "16Mbit/s+,128ms")
+
+    def body(_):
+        with pycoll.init() as comm:
+            weights = {f"w{i}": torch.nn.Parameter(torch.ones(512, 512)) for i in range(3)}
+            inner = torch.optim.SGD(weights.values(), 0.1)
+            optimizer = pycoll.DistributedOptimizer(inner, weights.items(), comm, codec="elias:2")
+            before = comm.stats()["wire_bytes"]
+            sum((each * torch.randn(each.shape)).sum() for each in weights.values()).backward()
+            optimizer.step()
+            payloads = 3 * 512 * 512 // 4
+            assert payloads < comm.stats()["wire_bytes"] - before < 1.6 * payloads  # One shot would send them thrice.
+
+    run_on_hosts([0, 1, 2, 3], body)

@@ -1,6 +1,7 @@
 #include "transport/tcp/data/outgoing.h"
 
 #include <algorithm>
+#include <bitset>
 #include <utility>
 
 #include "core/deadline.h"
@@ -167,12 +168,25 @@ bool Outgoing::begin_batch(Stream& stream) {
   return stream.chunks;
 }
 
+// In the order of their posting, a call's second round would queue behind the first rounds of all later calls.
+// Each tag keeps its order. Short messages delay nobody, and let later calls agree meanwhile.
+Outgoing::Message* Outgoing::next_message() {
+  Message* next = nullptr;
+  uint32_t first_place = kTags;
+  std::bitset<kTags> seen;
+  for (Message& message : sending_) {
+    if ((message.begun && message.given == message.bytes.size()) || seen[message.tag]) continue;
+    if (!oldest_tag_ || message.bytes.size() < kShort) return &message;
+    seen[message.tag] = true;
+    if (const uint32_t place = (message.tag - *oldest_tag_) % kTags; place < first_place)
+      next = &message, first_place = place;
+  }
+  return next;
+}
+
 bool Outgoing::begin_chunk(Stream& stream) {
-  if (stream.pause > 0) return false;
-  const auto next = std::find_if(sending_.begin(), sending_.end(), [](const Message& message) {
-    return !message.begun || message.given < message.bytes.size();
-  });
-  if (next == sending_.end()) return false;
+  Message* const next = stream.pause > 0 ? nullptr : next_message();
+  if (!next) return false;
   // Of a message that is alone each stream has an equal part: after a pause none may send more than some 14 KB at once.
   size_t most = stream.chunk;
   if (keeps_ && sending_.size() == 1) most = std::min(most, std::max(kLeast, next->bytes.size() / streams_.size()));
@@ -218,6 +232,7 @@ double Outgoing::link_rate() {
 }
 
 void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy) {
+  if (round_trip_ == 0) note_round_trip(stream);
   stream.batch[stream.chunks++] = {frame, copy->bytes};
   stream.copy = copy;
   stream.kept.drop(stream.arrived());
@@ -233,7 +248,9 @@ void Outgoing::look() {
   bool stuck = true;
   for (const auto& stream : streams_) {
     if (!stream->connection) continue;
-    stream->kept.drop(stream->arrived());
+    const uint64_t arrived = stream->arrived();
+    note_arrivals(*stream, arrived);
+    stream->kept.drop(arrived);
     if (stream->kept.since(now) == now) {
       stuck &= stream->pause > 0;
       continue;
@@ -244,6 +261,19 @@ void Outgoing::look() {
   // Where those that are not slow bring nothing, as their line is cut, the slow ones have to.
   for (const auto& stream : streams_)
     if (stuck) stream->pause = 0;
+}
+
+void Outgoing::note_round_trip(Stream& stream) {
+  const double seconds = stream.connection->on_socket(&Socket::round_trip);
+  if (seconds > 0 && (round_trip_ == 0 || seconds < round_trip_)) round_trip_ = seconds;
+  if (round_trip_ > 0 && round_trip_ < nearest_) meter_ = nullptr;
+}
+
+void Outgoing::note_arrivals(Stream& stream, uint64_t arrived) {
+  if (arrived <= stream.metered) return;
+  const uint64_t bytes = arrived - std::exchange(stream.metered, arrived);
+  note_round_trip(stream);
+  if (meter_) meter_->arrive(bytes, stream.progress().round_trip - round_trip_, Deadline::now());
 }
 
 // What another stream should have brought long ago, as this one has brought what it was given much later.
@@ -278,12 +308,14 @@ bool Outgoing::write(Stream& stream) {
   const bool is_lent = lends_ && !stream.copy && stream.compressed.empty();
   const auto memory = is_lent ? Connection::Memory::lent : Connection::Memory::transient;
   std::optional<size_t> put;
+  const double began = meter_ ? Deadline::now() : 0;
   try {
     put = stream.connection->write(std::span(from).first(parts), memory);
   } catch (const Socket::Broken& error) {
     return lose(error.what());
   }
   if (!put) return stream.writable = false;
+  if (meter_) meter_->give(*put, round_trip_, began);
   stream.given += *put;
   stream.written += *put;
   size_t whole = 0;

@@ -65,6 +65,12 @@ class Outgoing final : public SharedWindow::Sender {
   void share();
   // From now on long chunks wait for room in this window.
   void join(SharedWindow& window) { window_ = &window; }
+  // From now on, where chunks are kept, the messages with this tag go first, and then those of the tags that follow it.
+  void prefer(const uint32_t& oldest_tag) { oldest_tag_ = &oldest_tag; }
+  // From now on the meter learns what is sent and what arrives, unless the peer is nearer than so many seconds.
+  void feed(RateMeter& meter, double nearest) { meter_ = &meter, nearest_ = nearest; }
+  // Seconds to the peer and back, without queues, where chunks are kept; 0 before the first one.
+  double round_trip() const override { return round_trip_; }
 
   // Why messages will never be sent, in the system's words; null if nothing stands in their way.
   const char* broken() const { return sending_.empty() ? nullptr : broken_; }
@@ -98,6 +104,7 @@ class Outgoing final : public SharedWindow::Sender {
     std::shared_ptr<Kept::Copy> copy{};   // of the chunk, where they are kept
     std::vector<std::byte> compressed{};  // Where they are not kept, only the last chunk of a batch can be compressed.
     uint64_t given = 0;                   // bytes, to the system
+    uint64_t metered = 0;               // of those, that the meter knows to have arrived
     Kept kept{};
     double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
     uint64_t arrived() const { return given - std::min<uint64_t>(given, connection ? connection->unanswered() : 0); }
@@ -106,11 +113,14 @@ class Outgoing final : public SharedWindow::Sender {
 
   void write_in_turns();
   bool begin_batch(Stream& stream);
+  Message* next_message();
   bool begin_chunk(Stream& stream);
   void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
   bool should_compress(Coding coding, size_t bytes);
   double link_rate();
   void look();
+  void note_round_trip(Stream& stream);
+  void note_arrivals(Stream& stream, uint64_t arrived);
   bool begin_late(Stream& stream, double times_patience);
   bool write(Stream& stream);
   bool lose(const char* why);
@@ -123,6 +133,9 @@ class Outgoing final : public SharedWindow::Sender {
   bool keeps_ = false, lends_ = false, compresses_ = false, limits_compressed_ = false;
   double looked_ = 0;  // when, for chunks that take long
   SharedWindow* window_ = nullptr;
+  const uint32_t* oldest_tag_ = nullptr;
+  RateMeter* meter_ = nullptr;
+  double round_trip_ = 0, nearest_ = 0;
   LinkRate link_rate_;
   size_t sampled_ = 0;  // The streams give its samples in turns.
   const char* broken_ = nullptr;

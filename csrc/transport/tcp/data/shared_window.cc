@@ -25,12 +25,21 @@ constexpr double kStalledTargets = 2;
 
 // The expected rate is rounded, so the window starts at half of it.
 void SharedWindow::expect(double rate, double round_trip, bool is_lower_bound) {
-  round_trip_ = round_trip;
-  target_ = kTargetTrips * round_trip + kScheduling;
-  if (const double least = std::max(kSmallestWindow, rate * target_ / 2); least != least_) {
-    window_ = least_ = least;
-    trials_ = is_lower_bound ? kTrials : 0;
+  lengthen(round_trip);
+  const bool is_metered = is_lower_bound && meter_ && meter_->is_full();
+  least_ = std::max(kSmallestWindow, (is_metered ? meter_->rate() : rate) * target_ / 2);
+  if (rate != expected_ || is_metered != is_metered_) {
+    window_ = least_;
+    trials_ = is_lower_bound && !is_metered ? kTrials : 0;
   }
+  expected_ = rate, is_metered_ = is_metered;
+  window_ = std::max(window_, least_);
+}
+
+// The expected round trip is rounded down, so the longest of the senders' counts.
+void SharedWindow::lengthen(double round_trip) {
+  round_trip_ = std::max(round_trip_, round_trip);
+  target_ = kTargetTrips * round_trip_ + kScheduling;
 }
 
 bool SharedWindow::admit(Sender& sender, size_t bytes, double now) {
@@ -87,6 +96,7 @@ void SharedWindow::refresh(double now) {
   in_flight_ = 0;
   for (Account& account : accounts_) {
     const Backlog backlog = account.sender->backlog();
+    lengthen(account.sender->round_trip());
     if (backlog.arrived > account.arrived) delivered_ += double(backlog.arrived - account.arrived), account.moved = now;
     account.arrived = backlog.arrived, account.waiting = backlog.waiting;
     if (now - account.moved < kStalledTargets * target_) in_flight_ += double(backlog.waiting);

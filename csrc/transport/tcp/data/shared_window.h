@@ -9,6 +9,7 @@
 #include <deque>
 #include <vector>
 
+#include "transport/rate_meter.h"
 #include "transport/tcp/data/flows.h"
 
 namespace pycoll::tcp {
@@ -19,6 +20,8 @@ class SharedWindow {
   class Sender {
    public:
     virtual Backlog backlog() const = 0;
+    // Seconds to its peer and back, without queues; 0 if it does not know.
+    virtual double round_trip() const { return 0; }
     // Asks admit() for each chunk that it could send now.
     virtual void write() = 0;
 
@@ -28,6 +31,8 @@ class SharedWindow {
 
   // rate: bytes a second that this rank expects of the link. If it gets more, the window grows.
   void expect(double rate, double round_trip, bool is_lower_bound = false);
+  // From now on, the rate at which the meter has found the link full replaces a lower bound.
+  void follow(const RateMeter& meter) { meter_ = &meter; }
 
   // Whether the sender may send so many bytes now. If not, resume() gives it its turn.
   bool admit(Sender& sender, size_t bytes, double now);
@@ -48,12 +53,16 @@ class SharedWindow {
     uint64_t arrived, waiting;  // as in Backlog
     double moved;               // when bytes last arrived
   };
+  void lengthen(double round_trip);
   void refresh(double now);
   bool is_open() const;
   bool has_room(const Sender& sender) const;
 
   std::vector<Account> accounts_;  // of the senders with bytes in flight
   std::deque<Sender*> waiting_;
+  const RateMeter* meter_ = nullptr;
+  double expected_ = 0;
+  bool is_metered_ = false;  // The meter's rate replaces that.
   double round_trip_ = 0, target_ = 0;  // The window is to arrive within `target_`.
   double least_ = 0, window_ = 0, in_flight_ = 0, refreshed_ = 0;
   int trials_ = 0;  // samples until the window limits anything

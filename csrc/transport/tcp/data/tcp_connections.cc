@@ -11,6 +11,8 @@ using tcp::Name;
 using Use = tcp::Description::Use;
 
 constexpr double kLookAtFlows = 0.002;  // seconds between two looks at what goes to near peers
+// A peer whose round trip is below this share of the longest one does not show the rate of the long link.
+constexpr double kFarShare = 1.0 / 3;
 constexpr uint32_t kReadable = EPOLLIN | EPOLLRDHUP;
 
 }  // namespace
@@ -28,7 +30,12 @@ void TcpTransport::connect(int peer, Traffic traffic) {
   Channel& channel = this->channel(peer, traffic);
   channel.outgoing.keep();
   channel.width = near ? tcp::Width::near(routes) : tcp::Width(tcp::Socket::can_be_steady(), routes);
-  if (!near && traffic == Traffic::collective && size() > 2) channel.outgoing.join(window_);
+  if (!near && traffic == Traffic::collective) {
+    channel.outgoing.prefer(oldest_tag_);
+    if (size() > 2) channel.outgoing.join(window_);
+    window_.follow(meter_);
+  }
+  if (!near && tcp::Socket::reports_send_queue()) channel.outgoing.feed(meter_, kFarShare * round_trip_);
   shares_ = true;
   share(peer, traffic);
 }
@@ -68,7 +75,8 @@ void TcpTransport::look_at_width(int peer, Traffic traffic) {
   const double now = Deadline::now();
   if (now - channel.looked < kAgain) return;
   channel.looked = now;
-  if (!channel.width.look(channel.outgoing.progress(), round_trip_)) return;
+  const double round_trip = std::max(round_trip_, channel.outgoing.round_trip());  // The group's is rounded down.
+  if (!channel.width.look(channel.outgoing.progress(), round_trip)) return;
   if (channel.width.is_steady() && channel.outgoing.follows_losses()) {
     channel.width = tcp::Width(false, link_->rails(peers_.address(peer).rank));
     return share(peer, traffic);
@@ -78,7 +86,7 @@ void TcpTransport::look_at_width(int peer, Traffic traffic) {
   if (channel.outgoing.streams() == before) return;
   log_info(concat("tcp: ", channel.outgoing.streams(), " connections carry what goes from rank ", rank(), " to rank ",
                   peer, ": half as many sent ", int(channel.width.goodput() * 8e-6),
-                  " Mbit/s, as packets were lost over a round trip of ", int(round_trip_ * 1000), " ms"));
+                  " Mbit/s, as packets were lost over a round trip of ", int(round_trip * 1000), " ms"));
 }
 
 void TcpTransport::add_stream(int peer, Traffic traffic, Use use) {

@@ -14,6 +14,7 @@
 #include <mutex>
 #include <set>
 
+#include "core/deadline.h"
 #include "core/error.h"
 
 namespace pycoll::tcp {
@@ -123,6 +124,7 @@ Socket Socket::connect(const Address& to, const std::string& interface) {
   if (!interface.empty())
     setsockopt(socket.fd(), SOL_SOCKET, SO_BINDTODEVICE, interface.data(), socklen_t(interface.size()));
   if (!socket || (::connect(socket.fd(), to.raw(), to.bytes()) != 0 && errno != EINPROGRESS)) throw broken();
+  socket.descriptor_->dialed = Deadline::now();
   return socket;
 }
 
@@ -145,7 +147,9 @@ void Socket::reset() {
 bool Socket::is_connected() const {
   sockaddr_storage raw;
   socklen_t bytes = sizeof raw;
-  return getpeername(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) == 0;
+  if (getpeername(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) != 0) return false;
+  if (const double dialed = descriptor_->dialed.exchange(0)) descriptor_->round_trip = Deadline::now() - dialed;
+  return true;
 }
 
 void Socket::end_writing() {
@@ -175,8 +179,15 @@ std::pair<int, int> Socket::unanswered_attempts() const {
   return {now.tcpi_retransmits, now.tcpi_probes};
 }
 
+// gVisor has only the smoothed round trip, which queues and delayed acknowledgements lengthen. Without even that, the
+// time that connect() took remains.
 double Socket::round_trip() const {
-  return info(fd()).tcpi_min_rtt * 1e-6;
+  if (!descriptor_) return 0;
+  const tcp_info now = info(fd());
+  if (now.tcpi_min_rtt) return now.tcpi_min_rtt == ~0u ? 0 : now.tcpi_min_rtt * 1e-6;
+  const double smoothed = now.tcpi_rtt * 1e-6, least = descriptor_->round_trip;
+  if (smoothed > 0 && (least == 0 || smoothed < least)) descriptor_->round_trip = smoothed;
+  return descriptor_->round_trip;
 }
 
 double Socket::patience() const {  // RFC 6298

@@ -4,6 +4,7 @@
 #include <sys/types.h>
 #include <sys/uio.h>
 
+#include <atomic>
 #include <memory>
 #include <optional>
 #include <span>
@@ -78,7 +79,7 @@ class Socket {
   size_t segment_bytes() const;
   // How many retransmissions, and how many zero-window probes, have had no answer.
   std::pair<int, int> unanswered_attempts() const;
-  // Seconds that a packet takes there and back, as measured so far.
+  // Seconds that a packet takes there and back, the least so far; 0 if nothing has been timed.
   double round_trip() const;
   // Seconds after which an answer is late, as the system would judge if it could send again at any moment.
   double patience() const;
@@ -129,6 +130,9 @@ class Socket {
     explicit Descriptor(int fd);
     ~Descriptor();
     const int fd;
+    // For systems that keep no minimum of the round trip: when connect() began, until the socket is connected, and the
+    // shortest round trip that has been seen.
+    mutable std::atomic<double> dialed = 0, round_trip = 0;
   };
 
   explicit Socket(int fd);

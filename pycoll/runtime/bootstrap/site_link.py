@@ -1,0 +1,37 @@
+"""The link inside this process's site, which groups that stay in it have instead of the job's (docs/algorithms.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ..environment.link_speed import LinkSpeed, PinnedSpeed
+from .roster import Roster, found_site
+
+
+@dataclass
+class _SiteLink:
+    site: str = ""  # It is empty until the process has been in a group of several sites.
+    round_trip: float = 0.0  # to the farthest rank of the site that the kernel has timed
+    speed: LinkSpeed | None = None  # None until a group inside the site has probed it
+
+    def note(self, roster: Roster, rank: int, tcp_ranks: Sequence[int]) -> None:
+        """To be called for each new group, once its sites are known. tcp_ranks: in the roster's TCP link, if used."""
+        sites = roster.site_of()
+        if roster.outer_speed and roster.speed:
+            self.speed = roster.speed
+        if not (any(sites) and roster.speed):
+            return
+        # Each search numbers its sites anew.
+        name = roster.peers[rank].site
+        if (site := f"{name} {found_site['search'] * (name == found_site['site'])}") != self.site:
+            self.site, self.round_trip, self.speed = site, 0.0, None
+        near = [other for i, other in enumerate(tcp_ranks) if sites[i] == sites[rank] and i != rank]
+        if roster.tcp_link and near:
+            self.round_trip = max(map(roster.tcp_link.round_trip_to, near))
+
+    def known_speed(self, pinned: LinkSpeed | None) -> LinkSpeed | None:
+        return pinned.inside if isinstance(pinned, PinnedSpeed) else self.speed
+
+
+site_link = _SiteLink()
