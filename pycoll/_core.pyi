@@ -412,6 +412,7 @@ class Schedule:
         rank: int,
         per_host: int,
         link: tuple[float, float, bool],
+        sites: Sequence[int] = ...,
     ) -> None: ...
     @property
     def algo(self) -> str: ...

@@ -351,6 +351,13 @@ void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction 
   find_algorithm(Kind::allreduce, algo)->run({net, in, out, reduction, scratch});
 }
 
+void sum_entries(Net& net, Buffer entries, const Compression& how, int divisor, Scratch& scratch) {
+  if (how.algo != Algo::multilevel)
+    return dense_allreduce(net, how.algo, entries, entries, {ReduceOp::sum, divisor}, scratch);
+  multilevel_among(Kind::allreduce, net, how.owners, entries, kNoLayout, scratch);
+  complete(entries, divisor);
+}
+
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   how.feedback.report = {};
   const bool takes_one_shot = suits_one_shot(how.codec, in.count, net.size(), net.round_trip()) &&

@@ -28,7 +28,8 @@ struct Operands {
   size_t largest = 0;                  // alltoall: elements of the largest chunk of all ranks
   Levels* levels = nullptr;            // for a row with `two_levels`
   const pattern::Topology* topology = nullptr;
-  Transport* node = nullptr;  // It joins the ranks of this node, if anything but `net` does.
+  Transport* node = nullptr;    // It joins the ranks of this node, if anything but `net` does.
+  bool has_slow_hosts = false;  // slow_hosts_of() the topology
 };
 
 using Condition = bool (*)(const SelectionInput&);

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "algo/handshake.h"
+#include "algo/lone_hosts.h"
 #include "transport/transport.h"
 
 namespace pycoll::algo {
@@ -63,9 +64,21 @@ Algo instead_of_nccl(const SelectionInput& q) {
   return are_many(q.ranks) && !(q.kind == Kind::reduce_scatter && is_half(q.dtype)) ? Algo::circulant : Algo::pairwise;
 }
 
+// Whether slow hosts own no chunk when all hosts exchange payloads.
+bool spares_slow_hosts(const SelectionInput& q) {
+  return q.slow_hosts > 0 && !are_many(q.nodes);
+}
+
 // Inside a node, memory is faster than a codec.
-bool encodes_between_nodes(const SelectionInput& q) {
-  return q.has_levels() && !q.intra_node;
+Algo with_codec(const SelectionInput& q) {
+  const Algo asked = on_one_level(q.kind, q.asked), wish = q.named();
+  if (q.has_levels() && !q.intra_node) {
+    // Named in a call, "hierarchical" would work between the sites.
+    if (spares_slow_hosts(q) && (wish == Algo::automatic || wish == Algo::multilevel)) return Algo::multilevel;
+    return q.kind == Kind::allreduce || q.even_nodes ? Algo::hierarchical : Algo::multilevel;
+  }
+  if (spares_slow_hosts(q) && !q.has_levels() && is_summed_by_default(*q.codec, q.kind, asked)) return Algo::multilevel;
+  return for_payloads(*q.codec, q.kind, q.count(), q.ranks, asked);
 }
 
 // PYCOLL_ALGO and tuned tables cover calls of any size, and over messages only short ones can be direct.
@@ -79,6 +92,7 @@ bool is_usable(const Algorithm* row, const SelectionInput& q) {
 
 bool prefers_one_shot(const SelectionInput& q) {
   if (!is_one_shot(q) || (suits_multilevel(q) && !q.codec)) return false;
+  if (q.codec && spares_slow_hosts(q) && forwarding_pays(q.codec->most_bytes(q.count()), q.link)) return false;
   if (q.codec) return one_shot_pays(*q.codec, q.count(), q.ranks, q.link, true);
   if (q.is_hidden && q.ranks > 2 && q.link.round_trip >= kHighRoundTrip) return false;
   if (needs_16_bit_sums(q) && q.link.round_trip < kHighRoundTrip) return false;
@@ -93,9 +107,7 @@ Algo preferred(const SelectionInput& q, const Table& tuned) {
   const bool is_short = q.is_invariant ? leaders_follow_tree(q) : goes_through_leaders(q) && !q.is_alltoallv;
   if ((wish == Algo::automatic || wish == Algo::multilevel) && is_short) return Algo::multilevel;
   if (wish == Algo::automatic && prefers_one_shot(q)) return Algo::direct;
-  if (q.codec && encodes_between_nodes(q))
-    return q.kind == Kind::allreduce || q.even_nodes ? Algo::hierarchical : Algo::multilevel;
-  if (q.codec) return for_payloads(*q.codec, q.kind, q.count(), q.ranks, on_one_level(q.kind, q.asked));
+  if (q.codec) return with_codec(q);
   if (q.asked != Algo::automatic) return q.asked;
   if (const Algorithm* row = for_any_size(q, q.setting); is_usable(row, q) && row->by_setting) return row->algo;
   if (q.has_sites() && suits_multilevel(q)) return Algo::multilevel;  // A tuned table knows nothing of sites.
@@ -116,6 +128,16 @@ bool dense_sums_pay_inside_sites(const SelectionInput& q) {
   return (inside - 1) / inside / q.site_speedup + ratio * (q.sites - 1) / q.sites < flat;
 }
 
+bool encodes_only_between_sites(const SelectionInput& q) {
+  // If slow hosts are all that lies outside one site, dense sums inside it would take nothing off their links. An
+  // allgather between unequal sites has no dense part, and only forwards payloads.
+  if (spares_slow_hosts(q) && q.slow_hosts == q.sites - 1)
+    return q.kind == Kind::allgather && !q.even_sites &&
+           forwarding_pays(q.codec->most_bytes(q.count() / size_t(q.ranks)), q.link);
+  // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
+  return !q.codec->properties().is_sparse && (std::isinf(q.site_speedup) || dense_sums_pay_inside_sites(q));
+}
+
 bool works_between_sites(const SelectionInput& q) {
   if (!q.has_sites() || q.medium == Medium::shared || !row_between_sites(q.kind, Algo::hierarchical)) return false;
   const Algo wish = q.named();
@@ -124,9 +146,7 @@ bool works_between_sites(const SelectionInput& q) {
   if (q.bytes < (is_named || !q.codec ? kMinBytesBetweenSites : kShortBytes)) return false;
   if (q.sites == q.nodes && (q.kind == Kind::allreduce || q.codec)) return false;  // Nodes have shared memory.
   if (!q.codec) return is_named || !q.has_several_leaders();
-  // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
-  const bool pays = !q.codec->properties().is_sparse && (std::isinf(q.site_speedup) || dense_sums_pay_inside_sites(q));
-  return (pays || is_named) && !q.intra_node;
+  return (is_named || encodes_only_between_sites(q)) && !q.intra_node;
 }
 
 const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {
@@ -182,6 +202,10 @@ Algo for_payloads(const codec::Codec& codec, Kind kind, size_t count, int ranks,
   if (const size_t width = codec.properties().summed_width; width && kind == Kind::allreduce)
     return asked != Algo::automatic ? asked : sum_inside_codec(codec.entries(count) * width, ranks);
   return are_many(ranks) && asked != Algo::pairwise ? Algo::circulant : Algo::pairwise;
+}
+
+bool is_summed_by_default(const codec::Codec& codec, Kind kind, Algo asked) {
+  return codec.properties().summed_width && kind == Kind::allreduce && asked == Algo::automatic;
 }
 
 Table::Table(std::vector<Rule> rules) : rules_(std::move(rules)) {

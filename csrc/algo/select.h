@@ -24,6 +24,8 @@ Algo between_leaders(const SelectionInput& input);
 Algo on_one_level(Kind kind, Algo asked);
 // How the payloads of `count` elements travel between `ranks` ranks on one level.
 Algo for_payloads(const codec::Codec& codec, Kind kind, size_t count, int ranks, Algo asked);
+// Whether a dense allreduce sums the codec's entries, and the call leaves its algorithm open.
+bool is_summed_by_default(const codec::Codec& codec, Kind kind, Algo asked);
 
 // One line of the measured table: `algo` is best for this kind, number of ranks and arrays, from `bytes` on.
 struct Rule {

@@ -38,6 +38,7 @@ struct SelectionInput {
   int sites = 1;
   bool even_sites = true;  // has_even_nodes() of the sites
   int largest_site = 1;    // in ranks
+  int slow_hosts = 0;      // slow_hosts_of()
   // Links inside sites were measured to be this many times as fast as those between them. Named sites have no limit.
   double site_speedup = HUGE_VAL;
   bool rounds_once = false;  // PYCOLL_ROUND_ONCE

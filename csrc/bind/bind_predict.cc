@@ -17,11 +17,12 @@ DType dtype_named(const std::string& name) {
 
 predict::Schedule record_schedule(const std::string& kind, size_t count, const std::string& dtype, py::handle algo,
                                   std::shared_ptr<codec::Codec> codec, int nodes, int per_node, double round_trip,
-                                  int rank, int per_host, std::tuple<double, double, bool> speed) {
+                                  int rank, int per_host, std::tuple<double, double, bool> speed,
+                                  std::vector<int> sites) {
   const auto link = LinkSpeed{std::get<0>(speed), std::get<1>(speed), std::get<2>(speed)};
   const predict::Collective collective{parse_kind(kind), count, dtype_named(dtype), parse_algo(algo), std::move(codec)};
   const py::gil_scoped_release unlocked;
-  const predict::Job job{nodes, per_node, round_trip, TcpTransport::pipeline_for(round_trip), per_host, link};
+  const predict::Job job{nodes, per_node, round_trip, TcpTransport::pipeline_for(round_trip), per_host, link, sites};
   return predict::record(job, collective, rank);
 }
 
@@ -51,7 +52,7 @@ void bind_predict(py::module_& m) {
   py::class_<predict::Schedule>(m, "Schedule", "What one rank would do in a collective over TCP.")
       .def(py::init(&record_schedule), py::arg("kind"), py::arg("count"), py::arg("dtype"), py::arg("algo"),
            py::arg("codec"), py::arg("nodes"), py::arg("per_node"), py::arg("round_trip"), py::arg("rank"),
-           py::arg("per_host"), py::arg("link"))
+           py::arg("per_host"), py::arg("link"), py::arg("sites") = std::vector<int>())
       .def_property_readonly("algo", [](const predict::Schedule& self) { return std::string(name_of(self.algo)); })
       .def("__len__", [](const predict::Schedule& self) { return self.events.size(); })
       .def("events", &schedule_events, "Each as (kind, peer or number of the task, bytes or its count, ticket).")

@@ -1,6 +1,7 @@
 #include "comm/dispatch.h"
 
 #include <algorithm>
+#include <numeric>
 #include <optional>
 
 #include "algo/local.h"
@@ -37,11 +38,13 @@ Dispatcher::Dispatcher(Routes routes, Planning planning, std::vector<int> node_o
       payloads_(stream),
       entries_(stream) {
   planning_.set_nodes(node_of_);
+  planning_.slow_hosts = algo::slow_hosts_of(topology_, planning_.order.link);
 }
 
 void Dispatcher::set_order(const SumOrder& order) {
   planning_.set_order(order);
   topology_ = {node_of_, order.site_of};
+  planning_.slow_hosts = algo::slow_hosts_of(topology_, order.link);
 }
 
 void Dispatcher::trim(size_t keep) {
@@ -66,7 +69,8 @@ algo::Operands Dispatcher::operands_of(Net& net, const Call& call) {
           .uneven = call.uneven,
           .largest = call.largest,
           .topology = &topology_,
-          .node = node_};
+          .node = node_,
+          .has_slow_hosts = planning_.slow_hosts > 0};
 }
 
 void Dispatcher::plan_early_sends(const Call& call, const algo::Algorithm& algorithm, Deadline deadline,
@@ -97,10 +101,21 @@ void Dispatcher::run_row(const Call& call, const algo::Algorithm& algorithm, Dea
   const auto enter = [&](algo::Levels* levels) {
     operands.levels = levels;
     if (!call.compression.codec) return algorithm.run(operands);
-    with_codec(call, algorithm.algo, [&](const auto& how) { algo::run_encoded(algorithm, operands, how); });
+    with_codec(call, algorithm.algo, [&](algo::Compression how) {
+      if (call.kind == Kind::allreduce && planning_.slow_hosts) how.owners = owners_for(algorithm);
+      algo::run_encoded(algorithm, operands, how);
+    });
   };
   const bool has_rails = algorithm.two_levels && (algorithm.algo != Algo::multilevel || call.compression.codec);
   has_rails ? on_levels(algorithm.between_sites, deadline, enter) : enter(nullptr);
+}
+
+// Among the ranks with which this one exchanges the payloads of an allreduce.
+algo::Owners Dispatcher::owners_for(const algo::Algorithm& algorithm) const {
+  if (algorithm.two_levels) return algo::owners_among(topology_, (algorithm.between_sites ? by_site_ : by_node_).rail);
+  std::vector<int> ranks(node_of_.size());
+  std::iota(ranks.begin(), ranks.end(), 0);
+  return algo::owners_among(topology_, ranks);
 }
 
 // Sums run in rank order and are rounded once.

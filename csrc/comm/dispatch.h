@@ -56,6 +56,7 @@ class Dispatcher {
  private:
   void run_row(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, EarlySends* sent);
   algo::Compression compression_of(const Call& call, Algo chosen);
+  algo::Owners owners_for(const algo::Algorithm& algorithm) const;
   template <class Run>
   void on_levels(bool of_sites, Deadline deadline, Run&& run);
 

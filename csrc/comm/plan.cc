@@ -117,6 +117,7 @@ algo::SelectionInput selection_input_of(const Call& call, const Planning& planni
           .sites = planning.sites,
           .even_sites = planning.even_sites,
           .largest_site = planning.largest_site,
+          .slow_hosts = planning.slow_hosts,
           .site_speedup = planning.order.site_speedup,
           .rounds_once = planning.order.rounds_once,
           .averages = call.op == ReduceOp::avg,

@@ -29,6 +29,7 @@ struct Planning {
   int sites = 1, largest_site = 1;  // The second counts ranks.
   bool even_sites = true;
   int largest_node = 1;  // in ranks
+  int slow_hosts = 0;    // algo::slow_hosts_of()
 
   void set_nodes(const std::vector<int>& node_of);
   void set_order(const SumOrder& wanted);

@@ -1,6 +1,9 @@
 #include "predict/schedule.h"
 
+#include <numeric>
+
 #include "algo/local.h"
+#include "algo/lone_hosts.h"
 #include "comm/runner.h"
 #include "core/dry_run.h"
 #include "core/error.h"
@@ -47,6 +50,9 @@ void check(const Job& job, const Collective& collective, int rank) {
   constexpr int64_t kMostRanks = 1 << 24;  // that a ticket of Net has room for
   PYCOLL_CHECK(job.nodes > 0 && job.per_node > 0 && int64_t(job.nodes) * job.per_node <= kMostRanks, "record: got ",
                job.nodes, " nodes of ", job.per_node, " ranks, wanted 1 to ", kMostRanks, " ranks");
+  const bool are_whole = job.per_host == 0 && std::ranges::all_of(job.sites, [](int nodes) { return nodes > 0; }) &&
+                         std::accumulate(job.sites.begin(), job.sites.end(), int64_t(0)) == job.nodes;
+  PYCOLL_CHECK(job.sites.empty() || are_whole, "record: wanted sites that divide the ", job.nodes, " nodes among them");
   PYCOLL_CHECK(rank >= 0 && rank < job.ranks(), "record: got rank ", rank, ", wanted one of ", job.ranks());
   PYCOLL_CHECK(collective.kind == Kind::allreduce || collective.kind == Kind::allgather, "record: got ",
                name_of(collective.kind), ", wanted allreduce or allgather");
@@ -76,14 +82,20 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
     const int hosts = (job.per_node + job.per_host - 1) / job.per_host;
     for (int each = 0; int& node : node_of) node = node * hosts + each++ % job.per_node / job.per_host;
   }
+  if (!job.sites.empty()) {
+    std::vector<int> site_of;
+    for (int site = 0; const int nodes : job.sites) site_of.insert(site_of.end(), size_t(nodes * job.per_node), site++);
+    planning.set_order({site_of});
+  }
   planning.set_nodes(node_of);
   planning.order.link = job.link;
+  const pattern::Topology topology(node_of, planning.order.site_of);
+  planning.slow_hosts = algo::slow_hosts_of(topology, job.link);
 
   UntouchedCall untouched(collective, size_t(job.ranks()));
   PYCOLL_CHECK(algo::accepts(selection_input_of(untouched.call, planning)), "record: ", name_of(collective.algo),
                " is no algorithm for ", name_of(collective.kind), " by messages");
   const Plan plan = plan_of(untouched.call, planning);
-  const pattern::Topology topology(node_of, planning.order.site_of);
   const Range neighbours = topology.hosts[topology.host_of(rank)];
   UntouchedHost host(events, rank - int(neighbours.begin), int(neighbours.count));
   int rails = plan.path == Path::leaders;

@@ -15,6 +15,7 @@ struct Job {
   Pipeline pipeline;
   int per_host = 0;  // If not 0, each "node" is a site, whose hosts have so many ranks and share its link.
   LinkSpeed link = {};
+  std::vector<int> sites = {};  // Without `per_host`: how many nodes, in a row, each site has. Empty: there is one.
 
   int ranks() const { return nodes * per_node; }
 };

@@ -75,6 +75,22 @@ def test_a_site_sends_its_share_once_and_sparse_codecs_ignore_sites(count, hosts
     assert compressed(pycoll.TopK(0.01), MILLION, crowded, Speed(0), 0).algorithm == "hierarchical"
 
 
+@pytest.mark.parametrize(("sites", "per_node"), [((1, 2), 1), ((1, 1, 6), 1), ((1, 3), 2), ((1, 2, 2), 1)])
+def test_a_slow_host_is_predicted_to_send_one_payload(sites, per_node):
+    group = Group(Link(1e-4, 1e6, 1e6), sum(sites), per_node, inside=1e-12, sites=sites)
+    costs = {4e6: dense(MILLION.count, group, 0)}
+    for codec in map(pycoll.codec.parse, ("int8", "elias:2", "randomk:0.1")):
+        costs[pycoll.codec.most_bytes(codec, MILLION.count)] = compressed(codec, MILLION, group, Speed(0), 0)
+    for payload, cost in costs.items():
+        assert per_node * cost.bytes == pytest.approx(payload, rel=0.02)
+        assert cost.seconds == pytest.approx(cost.bytes / 1e6, rel=0.15)
+
+
+def test_sites_that_do_not_add_up_are_refused():
+    with pytest.raises(pycoll.InvalidArgument, match="wanted sites that divide the 4 nodes"):
+        dense(1000, Group(FREE, 4, sites=(1, 2)), 0)
+
+
 def benchmark(*results: Result) -> evidence.Benchmark:
     return evidence.LANGUAGE_MODEL._replace(results=results)
 

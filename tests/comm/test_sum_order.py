@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("ml_dtypes")
 
 from support.launch import available, run_forked, run_group, run_ranks
-from support.sum_order import check_invariant_sums, check_site_collectives, regrouped, tree_sum
+from support.sum_order import check_invariant_sums, check_site_collectives, check_slow_hosts, regrouped, tree_sum
 
 import pycoll
 from pycoll.cli.advise.speeds import group_of
@@ -104,6 +104,16 @@ def test_a_site_sends_an_array_once(tmp_path):
     on_ranks(5, body)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_a_slow_host_sends_a_list_of_arrays_once(dtype, tmp_path):
+    """Ranks 1 and 3 are sites of their own. With a chunk each, they would send 1.6 payloads."""
+
+    def body(comm):
+        check_slow_hosts(regrouped(comm, tmp_path, nodes=range(5), sites="01020"), [1, 3], dtype)
+
+    on_ranks(5, body)
+
+
 def test_a_codec_applies_between_sites_alone(tmp_path):
     """Each site's sum is a multiple of 127, which int8 carries exactly. The ranks' own numbers are not."""
 
@@ -124,6 +134,8 @@ def test_advise_measures_the_link_between_sites(tmp_path):
     def body(comm):
         group = group_of(regrouped(comm, tmp_path, nodes=range(5), sites="01010"), 0.001)
         assert (group.nodes, group.per_node, group.per_host) == (2, 2, 1)
+        group = group_of(regrouped(comm, tmp_path / "slow", nodes="01123", sites="01112"), 0.001)
+        assert (group.nodes, group.per_node, group.sites) == (4, 1, (1, 1, 2))
 
     on_ranks(5, body)
 

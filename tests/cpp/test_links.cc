@@ -2,6 +2,7 @@
 // its lower bound.
 #include <numeric>
 #include <random>
+#include <set>
 
 #include "../../tools/recording.h"
 #include "compressed.h"
@@ -86,9 +87,12 @@ class Cluster {
   }
   // The replay of the recording also fails if the call relies on a transport's buffers.
   void run(const std::function<void(Communicator&)>& body) {
+    run_all([&] { threads::run(size(), [&](int rank) { body(*comms[size_t(rank)]); }); });
+  }
+  void run_all(const std::function<void()>& ranks) {
     for (int rank = 0; rank < size(); ++rank)
       recording_.trace(rank).clear(), transports_[size_t(rank)]->headers.clear();
-    threads::run(size(), [&](int rank) { body(*comms[size_t(rank)]); });
+    ranks();
     messages_ = recording_.messages();
   }
   // Of the busiest link and direction in the last run.
@@ -103,6 +107,22 @@ class Cluster {
     for (const auto& transport : transports_)
       for (const int peer : transport->headers) add(transport->rank(), peer, 0, -1);
     return {std::ranges::max(links, {}, &Load::bytes).bytes, std::ranges::max(links, {}, &Load::messages).messages};
+  }
+  // Of the last run.
+  double bytes_from(int host) const {
+    double bytes = 0;
+    for (const Message& message : messages_)
+      if (hosts[size_t(message.from)] == host && hosts[size_t(message.to)] != host) bytes += double(message.bytes);
+    return bytes;
+  }
+  // Those that are a site by themselves, while others share one.
+  std::vector<int> lone_hosts() const {
+    std::map<int, std::set<int>> hosts_of;
+    for (size_t rank = 0; rank < hosts.size(); ++rank) hosts_of[sites[rank]].insert(hosts[rank]);
+    std::vector<int> lone;
+    for (const auto& [site, members] : hosts_of)
+      if (members.size() == 1 && hosts_of.size() < count_of(hosts)) lone.push_back(*members.begin());
+    return lone;
   }
   // The same hosts and sites, with one rank on each host.
   Cluster with_single_ranks() const {
@@ -225,9 +245,20 @@ TEST("long calls stay near the least bytes on every slow link") {
       const double whole = double(jobs::elements(cluster.size(), job) * size_of(dtype));
       const int root = int(job.count + 1) % cluster.size();
       const std::string what = job.name() + cluster.name();
-      on_hosts.add(cluster.load(cluster.hosts).bytes, whole * host_bound_of(kind, cluster, root), kSlack, what);
-      on_sites.add(cluster.load(cluster.sites).bytes, whole * bound_of(kind, cluster.sites, root), kSlack,
-                   "site " + what);
+      const std::vector<int> lone = cluster.lone_hosts();
+      if (!lone.empty() && count_of(cluster.sites) == 3 && (kind == Kind::allreduce || kind == Kind::allgather)) {
+        // The other links carry more, so that a lone host forwards nothing.
+        for (const int host : lone) {
+          const double own = double(std::ranges::count(cluster.hosts, host)) / cluster.size();
+          on_sites.add(cluster.bytes_from(host), whole * (kind == Kind::allreduce ? 1 : 2 * own), kSlack, what);
+        }
+        for (const Groups* groups : {&cluster.hosts, &cluster.sites})
+          on_hosts.add(cluster.load(*groups).bytes, 2 * whole, kSlack, what);
+      } else {
+        on_hosts.add(cluster.load(cluster.hosts).bytes, whole * host_bound_of(kind, cluster, root), kSlack, what);
+        on_sites.add(cluster.load(cluster.sites).bytes, whole * bound_of(kind, cluster.sites, root), kSlack,
+                     "site " + what);
+      }
       if (has_chunks(kind) && random() % 4 == 0) run_dense(cluster, kind, dtype, op, bytes, true);
     }
   }
@@ -330,8 +361,15 @@ TEST("payloads of codecs cross the slowest links once") {
     const auto codec = compressed::blocks(seed % 2 ? codec::ValueFormat::int8 : codec::ValueFormat::bf16);
     for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::allgather}) {
       const size_t count = run_encoded(cluster, kind, kLong + random() % (kLong << random() % 4), codec);
-      bytes.add(cluster.load(slowest).bytes, double(codec->most_bytes(count)) * encoded_bound_of(kind, slowest), kSlack,
-                concat(name_of(kind), " ", codec->describe(), "[", count, "]", cluster.name()));
+      const double whole = double(codec->most_bytes(count));
+      const std::string what = concat(name_of(kind), " ", codec->describe(), "[", count, "]", cluster.name());
+      if (cluster.lone_hosts().empty())
+        bytes.add(cluster.load(slowest).bytes, whole * encoded_bound_of(kind, slowest), kSlack, what);
+      for (const int host : cluster.lone_hosts()) {
+        const double own = double(std::ranges::count(cluster.hosts, host)) / cluster.size();
+        const double share = kind == Kind::allgather ? own * double(count_of(slowest) - 1) : 1;
+        bytes.add(cluster.bytes_from(host), whole * share, kSlack, what);
+      }
     }
     for (Cluster* each : {&cluster, &single}) run_encoded(*each, Kind::allreduce, 1000, codec);
     messages.add(cluster.load(cluster.hosts).messages, single.load(single.hosts).messages, 1, cluster.name());
@@ -343,9 +381,78 @@ TEST("payloads of codecs cross the slowest links once") {
 TEST("a codec is used inside found sites too, unless they are much faster than their links") {
   const auto codec = compressed::blocks(codec::ValueFormat::int8);
   for (const double speedup : {4.0, 64.0}) {
-    Cluster cluster({0, 1, 2, 3}, {{0, 0, 0, 1}, false, false, speedup}, true);
+    Cluster cluster({0, 1, 2, 3}, {{0, 0, 1, 1}, false, false, speedup}, true);
     const size_t count = run_encoded(cluster, Kind::allreduce, 1 << 16, codec);
     CHECK((cluster.load(cluster.hosts).bytes > 4.0 * double(count)) == (speedup > 4), "at a speedup of ", speedup);
+  }
+}
+
+// The hosts and the sites of the ranks.
+const std::pair<Groups, Groups> kWithSlowHosts[] = {
+    {{0, 1, 2}, {0, 0, 1}},
+    {{0, 1, 2, 3}, {0, 1, 1, 1}},
+    {{0, 1, 2, 3}, {0, 1, 0, 2}},
+    {{0, 0, 1, 1, 2, 2}, {0, 0, 1, 1, 0, 0}},
+    {{0, 1, 0, 2, 3, 2, 4}, {0, 0, 0, 1, 2, 1, 0}},
+    {{0, 1, 2, 3, 4, 5, 6, 7}, {0, 0, 1, 0, 0, 0, 2, 0}},
+};
+
+compressed::Result run_with_feedback(Cluster& cluster, const compressed::Wanted& wanted) {
+  compressed::Result result;
+  cluster.run_all([&] { result = compressed::run_on(cluster.comms, wanted); });
+  const int ranks = cluster.size();
+  const std::string what = concat(wanted.codec->describe(), "[", wanted.count, "]", cluster.name());
+  compressed::check_agreement(result, what);
+  compressed::check_conserved(result, compressed::exact_sum(ranks, wanted.count), ranks, compressed::rounding(ranks),
+                              what);
+  return result;
+}
+
+TEST("a slow host sends one payload of every codec, and residuals keep what is lost") {
+  constexpr size_t kCount = 100'003;
+  Ratios bytes;
+  for (size_t turn = 0; const auto& [hosts, sites] : kWithSlowHosts)
+    for (const auto& [name, codec] : compressed::all_codecs()) {
+      if (kQuick && ++turn % 3) continue;
+      Cluster cluster(hosts, {.site_of = sites, .link = {2e6, 0, false}}, true);
+      compressed::Wanted wanted{.codec = codec, .count = kCount, .op = ReduceOp::avg};
+      run_with_feedback(cluster, wanted);
+      // Tiles are never summed on their way. Top-k first agrees on its chunks, with up to 4096 counters on each rail.
+      const codec::Properties properties = codec->properties();
+      const double payloads = properties.tile ? double(count_of(sites) - 1) : 1;
+      const double counters = properties.allreduce == codec::Allreduce::top_k ? 8 << 10 : 0;
+      for (const int host : cluster.lone_hosts())
+        bytes.add(cluster.bytes_from(host), payloads * double(codec->most_bytes(kCount)) + counters, kSlack,
+                  name + cluster.name());
+      wanted.count = 2, wanted.intra_node = true;  // Some owners get no element.
+      run_with_feedback(cluster, wanted);
+    }
+  bytes.check("bytes");
+}
+
+TEST("with slow hosts, named and found sites give the same bits and bytes") {
+  for (const auto& [hosts, sites] : kWithSlowHosts)
+    for (const double round_trip : {0.0, 0.064}) {
+      std::vector<compressed::Result> results;
+      for (const double speedup : {2.0, HUGE_VAL}) {
+        Cluster cluster(hosts, {.site_of = sites, .site_speedup = speedup, .link = {2e6, round_trip, false}}, true);
+        const auto codec = compressed::blocks(codec::ValueFormat::int8);
+        results.push_back(run_with_feedback(cluster, {.codec = codec, .count = 70'000, .op = ReduceOp::avg}));
+        for (const int host : cluster.lone_hosts())
+          CHECK(cluster.bytes_from(host) < kSlack * double(codec->most_bytes(70'000)), cluster.name());
+      }
+      CHECK(compressed::same_bits(results[0].out[0], results[1].out[0]), "on ", hosts.size(), " ranks");
+      CHECK(results[0].wire_bytes == results[1].wire_bytes, "on ", hosts.size(), " ranks");
+    }
+}
+
+TEST("many lone hosts own no chunk only if they are near, since distance alone may have divided them") {
+  const auto codec = compressed::blocks(codec::ValueFormat::int8);
+  for (const double round_trip : {0.008, 0.016}) {
+    Cluster cluster({0, 1, 2, 3, 4}, {.site_of = {0, 0, 1, 2, 3}, .link = {2e6, round_trip, false}}, true);
+    const double payload = double(codec->most_bytes(run_encoded(cluster, Kind::allreduce, 1 << 16, codec)));
+    const double wanted = round_trip < 0.016 ? 3 : 1.5, got = cluster.load(cluster.sites).bytes / payload;
+    CHECK(std::abs(got - wanted) < 0.1, "the busiest site sent ", got, " payloads, wanted ", wanted);
   }
 }
 

@@ -11,7 +11,7 @@ from cuda_stand_in.arrays import DeviceArray, Stream
 pytest.importorskip("ml_dtypes")
 
 from support.launch import run_group
-from support.sum_order import check_invariant_sums, check_site_collectives, regrouped, tree_sum
+from support.sum_order import check_invariant_sums, check_site_collectives, check_slow_hosts, regrouped, tree_sum
 
 IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
 
@@ -37,5 +37,7 @@ def test_sums_on_devices(size, layout, tmp_path):
             assert (fixed.allreduce(moves["place"](parts[comm.rank])).get() == tree_sum(parts)).all()
         if layout:
             check_site_collectives(regrouped(comm, tmp_path / "b", **layout), 3, 5, **moves)
+            placed = regrouped(comm, tmp_path / "c", nodes=range(size), sites="01020")
+            check_slow_hosts(placed, [1, 3], "float32", **moves)
 
     run_group(size, body, timeout=400, op_timeout=120, transport="shm")

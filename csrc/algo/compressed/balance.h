@@ -18,16 +18,15 @@ class Balance {
   Balance(Net& net, std::span<const uint32_t> index, size_t entries, size_t count, Scratch& scratch)
       : net_(net), index_(index), entries_(entries), count_(count), scratch_(scratch) {}
 
-  // bounds[p] to bounds[p + 1] is rank p's.
-  std::vector<size_t> bounds() {
-    const size_t ranks = size_t(net_.size());
-    cuts_.assign(ranks - 1, {0, count_, 0});
+  Layout chunks(size_t parts) {
+    cuts_.assign(parts - 1, {0, count_, 0});
     for (size_t bins = kernels::first_balance_bins(entries_); refine(bins); bins = kernels::kLaterBalanceBins) {
     }
-    std::vector<size_t> bounds = {0};
-    for (const Cut& cut : cuts_) bounds.push_back(cut.begin);
-    bounds.push_back(count_);
-    return bounds;
+    Layout chunks;
+    const auto end_at = [&](size_t end) { chunks.push_back({total_of(chunks), end - total_of(chunks)}); };
+    for (const Cut& cut : cuts_) end_at(cut.begin);
+    end_at(count_);
+    return chunks;
   }
 
  private:
@@ -55,16 +54,17 @@ class Balance {
     const Buffer all{reinterpret_cast<std::byte*>(counts.data()), counts.size(), DType::u32};
     dense_allreduce(net_, Algo::automatic, all, all, {ReduceOp::sum}, scratch_);
     if (first) total_ = std::accumulate(counts.begin(), counts.end(), uint64_t(0));
+    const size_t parts = cuts_.size() + 1;
     bool open = false;
     for (size_t c = 0; c < cuts_.size(); ++c) {
       Cut& cut = cuts_[c];
-      const uint64_t wanted = total_ * (c + 1) / size_t(net_.size());
+      const uint64_t wanted = total_ * (c + 1) / parts;
       const uint32_t* const own = counts.data() + (first ? 0 : c * bins);
       size_t b = 0;
       while (b + 1 < bins && cut.below + own[b] <= wanted) cut.below += own[b++];
       const Range range = bin(cut, b, bins);
       cut = {range.begin, range.end(), cut.below};
-      open |= kernels::is_unbalanced(range.count, own[b], total_ / size_t(net_.size()));
+      open |= kernels::is_unbalanced(range.count, own[b], total_ / parts);
     }
     return open;
   }

@@ -11,6 +11,7 @@
 #include "algo/compressed/array_list.h"
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
+#include "algo/lone_hosts.h"
 #include "codec/codec.h"
 #include "codec/device_entries.h"
 #include "codec/feedback.h"
@@ -41,6 +42,7 @@ struct Compression {
   ArrayList* list = nullptr;
   // This exchange's share of the link, by which it chooses between one shot and two.
   LinkSpeed link = {};
+  Owners owners = {};  // of an allreduce, among the ranks that exchange payloads
 };
 
 // Where a segment is if the arrays are a list. Otherwise this has no data.
@@ -146,6 +148,8 @@ void shared_scale_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::S
                             const Compression& how, Scratch& scratch);
 void random_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::RandomK& codec, const Compression& how,
                       Scratch& scratch);
+// registry.cc: that sum, in place.
+void sum_entries(Net& net, Buffer entries, const Compression& how, int divisor, Scratch& scratch);
 
 // sum = in + residual, or `in` if the residual has no data. `sum` may be the residual itself.
 inline void add_residual(Buffer sum, ConstBuffer in, Buffer residual) {

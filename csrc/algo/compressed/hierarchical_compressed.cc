@@ -42,6 +42,7 @@ Layout chunks_of_rail(const Levels& levels, const Layout& layout) {
 // The same compression for this rank's rail, on `count` elements.
 Compression on_rail(const Levels& levels, Compression how, Kind kind, size_t count) {
   how.algo = for_payloads(how.codec, kind, count, levels.across ? levels.across->size() : levels.nodes, how.asked);
+  if (!how.owners.empty() && is_summed_by_default(how.codec, kind, how.asked)) how.algo = Algo::multilevel;
   how.link.rate /= levels.rails;
   return how;
 }
@@ -132,7 +133,8 @@ void uneven_allgather(const Operands& o, const Compression& how) {
                                  .wide = o.wide,
                                  .layout = layout,
                                  .topology = o.topology,
-                                 .node = o.node});
+                                 .node = o.node,
+                                 .has_slow_hosts = o.has_slow_hosts});
   };
   CirculantShots shots(o.net, o.layout, how, o.scratch);
   how.feedback.report.sent = shots.allgather(o.in, o.out, how.residual, exchange);

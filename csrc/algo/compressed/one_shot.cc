@@ -167,7 +167,10 @@ void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression&
   const Bytes own = all[layout[size_t(net.rank())]].span();
   write_payload(in, how.residual, net.rank(), how, own);
   report.encode = clock.lap(trace::Phase::encode);
-  relays(how) ? circulant_allgather(net, all, layout, scratch) : pairwise_allgather(net, all, layout);
+  if (!how.owners.empty() && forwarding_pays(how.codec.most_bytes(in.count), how.link))
+    multilevel_among(Kind::allgather, net, how.owners, all, layout, scratch);
+  else
+    relays(how) ? circulant_allgather(net, all, layout, scratch) : pairwise_allgather(net, all, layout);
   report.wire = clock.lap();
   Inputs payloads;
   for (const Range& range : layout) payloads.push_back(all.at(range.begin));

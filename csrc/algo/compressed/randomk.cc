@@ -64,7 +64,7 @@ void random_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::RandomK
   if (how.algo == Algo::direct)
     sum_on_peers(net, values, how.divisor, scratch);
   else
-    dense_allreduce(net, how.algo, values, values, {ReduceOp::sum, how.divisor}, scratch);
+    sum_entries(net, values, how, how.divisor, scratch);
   report.wire += clock.lap();
   codec::put_random(draw, out, values);
   report.decode += clock.lap(trace::Phase::decode);

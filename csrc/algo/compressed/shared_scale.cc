@@ -32,7 +32,7 @@ void shared_scale_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::S
   kernels::divide(scales, largest);
   codec::snap(codes, work, scales, codec.block(), largest);
   report.encode += clock.lap(trace::Phase::encode);
-  dense_allreduce(net, how.algo, codes, codes, {ReduceOp::sum}, scratch);
+  sum_entries(net, codes, how, 1, scratch);
   report.wire += clock.lap();
   codec::unsnap_into(out, codes, scales, codec.block(), how.divisor);
   report.decode += clock.lap(trace::Phase::decode);

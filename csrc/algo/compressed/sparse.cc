@@ -69,7 +69,8 @@ class Sparse {
   bool on_host() const { return in_.device.is_host(); }
   int rank() const { return net_.rank(); }
   size_t ranks() const { return size_t(net_.size()); }
-  Range owned(int rank) const { return {bounds_[size_t(rank)], bounds_[size_t(rank) + 1] - bounds_[size_t(rank)]}; }
+  size_t owners() const { return how_.owners.empty() ? ranks() : how_.owners.size(); }
+  Range owned(int rank) const { return chunks_[size_t(rank)]; }
   std::string from(int peer) const { return concat("from rank ", peer); }
 
   void select() {
@@ -79,7 +80,8 @@ class Sparse {
   }
 
   void divide() {
-    bounds_ = Balance(net_, index_, codec_.entries(in_.count), in_.count, scratch_).bounds();
+    Balance balance(net_, index_, codec_.entries(in_.count), in_.count, scratch_);
+    chunks_ = layout_for(how_.owners, balance.chunks(owners()), net_.size());
     report().wire += clock_.lap();
   }
 
@@ -143,7 +145,7 @@ class Sparse {
         continue;
       }
       for (size_t i = mine.begin; i < mine.end(); ++i) {
-        float& sum = sum_[index_[i] - bounds_[peer]];
+        float& sum = sum_[index_[i] - chunks_[peer].begin];
         sum = kernels::canonical(sum + value_[i]);
       }
     }
@@ -156,7 +158,7 @@ class Sparse {
   void reselect() {
     const Range own = owned(rank());
     const size_t k = codec_.entries(in_.count);
-    const size_t share = k == in_.count ? own.count : (k + ranks() - 1) / ranks();  // of everything, everything
+    const size_t share = k == in_.count ? own.count : (k + owners() - 1) / owners();  // of everything, everything
     index_.resize(std::min(share, sum_.size()));
     value_.resize(index_.size());
     kernels::TopkState cold;
@@ -210,7 +212,7 @@ class Sparse {
   std::span<float> sum_;  // of this rank's part: dense, or the values of merged_
   // Of a device's arrays. kept_ is for the residual, and has no index twice.
   codec::EntryList merged_, kept_;
-  std::vector<size_t> bounds_;
+  Layout chunks_;
   Stopwatch clock_;
 };
 

@@ -5,9 +5,12 @@
 // Cost of P ranks, S bytes encoded (a header of 32 bytes for each 64 Ki elements), chunk c_i of rank i, W = min(16,
 // P-1), k segments of the largest chunk: at most 2 ceil(k(P-1)/W) rounds, S + (P-2) c_r bytes sent by rank r.
 // An owner's own contribution is added as it is, unencoded. The owner keeps what its payload says, so all end alike.
+// A slow host (lone_hosts.h) has no chunk, and so sends S.
 //
 // The first shot alone is a reduce-scatter, of S - c_r bytes sent; the second an allgather, of (P-1) c_r. Each takes
 // half of the rounds. Many ranks take those of circulant_shots.cc.
+#include <bit>
+
 #include "algo/compressed/circulant_shots.h"
 #include "algo/compressed/compressed.h"
 #include "algo/compressed/stopwatch.h"
@@ -31,6 +34,26 @@ constexpr size_t kLeastChunk = 1024;
 size_t segment_for(const codec::Codec& codec, const Layout& layout, Device device) {
   if (codec.properties().selects_globally) return std::max<size_t>(largest_of(layout), 1);
   return device.is_host() ? kHostSegment : kDeviceSegment;
+}
+
+// A slow host only sends in the first shot, and only receives in the second. To use both directions of its link at
+// once, an allreduce then has this many segments, unless their payloads or elements would be too few. They remain
+// multiples of every codec's block.
+constexpr size_t kLeastSegments = 16, kLeastSegment = 4096;
+// To fill a long link, it has at most so many segments and bytes between its shots.
+constexpr size_t kMostLag = 64;
+constexpr double kMostBytesInLag = 4 << 20;
+
+size_t shortened(size_t segment, const codec::Codec& codec, const Layout& layout) {
+  segment = std::min(segment, std::max(std::bit_floor(largest_of(layout) / kLeastSegments), kLeastSegment));
+  while (segment < kHostSegment && codec.most_bytes(segment) < LinkSpeed::kMinSegment) segment *= 2;
+  return segment;
+}
+
+// `bytes` is what a slow host sends of one segment.
+size_t lag_to_fill(LinkSpeed link, size_t bytes) {
+  const double in_flight = link.is_lower_bound && link.round_trip > 0 ? kMostBytesInLag : link.rate * link.round_trip;
+  return std::min(size_t(std::min(in_flight, kMostBytesInLag)) / bytes, kMostLag);
 }
 
 // One operation. Its segments pass through a pipeline, so the memory that it takes does not grow with the array.
@@ -212,19 +235,26 @@ class TwoShot {
   const pattern::Rotation rotation_{net_.rank(), net_.size()};
   const bool on_host_ = scratch_.device().is_host();
   const size_t peers_ = size_t(net_.size() - 1), width_ = std::max<size_t>(peers_, 1);
-  const size_t segment_ = segment_for(how_.codec, layout_, scratch_.device());
+  const bool has_slow_hosts_ = !how_.owners.empty();
+  const size_t usual_segment_ = segment_for(how_.codec, layout_, scratch_.device());
+  const size_t segment_ = has_slow_hosts_ ? shortened(usual_segment_, how_.codec, layout_) : usual_segment_;
   const size_t most_ = kernels::round_up(how_.payloads.bytes(how_.codec, std::min(largest_of(layout_), segment_)), 64);
   // These count segments.
   const size_t segments_ = (largest_of(layout_) + segment_ - 1) / segment_;
-  const size_t in_flight_ = (kWindow + width_ - 1) / width_, lag_ = std::max(in_flight_, kLeastLag);
-  const size_t batch_ = std::min(how_.payloads.batch_for(segments_), std::max(lag_ / 2, kLeastLag));
+  const size_t in_flight_ = std::max((kWindow + width_ - 1) / width_,
+                                     has_slow_hosts_ ? lag_to_fill(how_.link, most_* how_.owners.size()) : 0);
+  const size_t lag_ = std::max(in_flight_, kLeastLag);
+  // A batch delays its first result.
+  const size_t batch_ =
+      std::min(how_.payloads.batch_for(has_slow_hosts_ ? segments_ / 4 : segments_), std::max(lag_ / 2, kLeastLag));
   size_t slots_ = 0, encoded_results_ = 0, completed_ = 0;
 
   Kind kind_ = Kind::none;
   ConstBuffer in_;
   Buffer out_, own_, own_residual_;  // own_ is the result of this rank's chunk.
   Bytes memory_;
-  Window window_{net_, on_host_ ? kWindow : width_};
+  // With room for all exchanges between the two shots of a segment, its result waits for no later terms.
+  Window window_{net_, has_slow_hosts_ ? 2 * width_ * (lag_ + 1) : on_host_ ? kWindow : width_};
   std::vector<size_t> terms_end_, results_end_;  // By segment, the exchanges begun at the end of each shot.
   size_t encoded_terms_ = 0, own_elements_ = 0;
   std::vector<codec::Part> parts_;
@@ -242,9 +272,9 @@ void with_shots(Net& net, const Layout& layout, const Compression& how, Scratch&
 
 void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   if (in.count == 0) return;
-  const size_t ranks = size_t(net.size());
-  const Layout layout =
-      relays(how) ? spread_layout(in.count, kLeastChunk, ranks) : layout_of(Partition{in.count, ranks});
+  const size_t ranks = size_t(net.size()), owners = how.owners.empty() ? ranks : how.owners.size();
+  const Layout layout = relays(how) ? spread_layout(in.count, kLeastChunk, ranks)
+                                    : layout_for(how.owners, layout_of(Partition{in.count, owners}), net.size());
   with_shots(net, layout, how, scratch, [&](auto&& shots) { shots.allreduce(in, out); });
 }
 

@@ -6,6 +6,7 @@
 // the ranks empty it. Several ranks of each host, the rails, each carry a stripe of a long block.
 //
 // Of S bytes and N hosts or sites, a link carries 2S(N-1)/N each way in an allreduce, and at most S in the others.
+// A slow host's (lone_hosts.h) carries S in an allreduce.
 // Sums run in rank order inside a host, then along the route. 16-bit floats are rounded at each hop.
 #include "pattern/multilevel.h"
 
@@ -14,6 +15,7 @@
 #include "algo/dense/float16_range.h"
 #include "algo/host_buffer.h"
 #include "algo/local.h"
+#include "algo/lone_hosts.h"
 #include "algo/select.h"
 
 namespace pycoll::algo {
@@ -45,14 +47,29 @@ size_t rails_for(const Topology& topology, size_t block_bytes) {
   return std::clamp<size_t>(block_bytes / kLeastStripe, 1, topology.smallest_host());
 }
 
-// The range of the sorted array that is at home on each host. An allreduce gives all sites equal shares.
+// Between two sites, each link carries the least that it can anyway.
+bool spares_slow_hosts(const Operands& o) {
+  return o.has_slow_hosts && o.topology->sites.size() > 2;
+}
+
+// Of an allreduce. They are equal, but a slow host has none.
+Layout shares_of_sites(const Operands& o, size_t count) {
+  const Layout& sites = o.topology->sites;
+  Owners owners;
+  for (size_t site = 0; site < sites.size(); ++site)
+    if (sites[site].count > 1 || !spares_slow_hosts(o)) owners.push_back(int(site));
+  return layout_for(owners, layout_of(Partition{count, owners.size()}), int(sites.size()));
+}
+
+// The range of the sorted array that is at home on each host.
 Layout shares_of(Kind kind, const Operands& o, const Layout& chunks, size_t count) {
   const Topology& topology = *o.topology;
+  const Layout of_sites = shares_of_sites(o, count);
   Layout shares(topology.hosts.size(), Range{0, 0});
   for (size_t host = 0; host < shares.size() && !rooted(kind); ++host) {
     const size_t site = range_at(topology.sites, host);
-    const Range hosts = topology.sites[site], of_site = Partition{count, topology.sites.size()}[site];
-    shares[host] = kind == Kind::allreduce ? part_of(of_site, host - hosts.begin, hosts.count)
+    const Range hosts = topology.sites[site];
+    shares[host] = kind == Kind::allreduce ? part_of(of_sites[site], host - hosts.begin, hosts.count)
                                            : joined(chunks, topology.hosts[host]);
   }
   if (rooted(kind)) shares[topology.host_of(o.root)].count = count;
@@ -70,6 +87,8 @@ pattern::Multilevel routes_of(Kind kind, const Operands& o, const Layout& chunks
   Spread top{Spread::chain};
   if (are_many(int(members)) || (rooted(kind) && members > 4 && !topology.has_sites())) {
     top = in_few_steps;
+  } else if (spares_slow_hosts(o) && (kind == Kind::allreduce || kind == Kind::allgather)) {
+    top = {Spread::star};  // In a chain, they would forward the others' pieces.
   } else if (!rooted(kind) && takes_star(whole.bytes(), int(members), round_trip)) {
     size_t largest = largest_of(shares);
     for (size_t site = 0; topology.has_sites() && site < members; ++site)

@@ -48,6 +48,7 @@ class Group:
     inside: seconds a byte of the array, for the copies of its reduce-scatter and its allgather inside a node. memory:
     seconds a byte of an allreduce where all ranks share memory, and so no link is used by dense ones; 0 if they do not.
     per_host: if not 0, the nodes are sites, whose hosts have so many ranks and share a link.
+    sites: the nodes of each site, if the first is a single node. Its rank 0 then stands for all, as the slowest.
     """
 
     link: Link
@@ -56,6 +57,7 @@ class Group:
     inside: float = 0.0
     memory: float = 0.0
     per_host: int = 0
+    sites: tuple[int, ...] = ()
 
     @property
     def ranks(self) -> int:
@@ -152,18 +154,16 @@ def _speed_of(group: Group) -> LinkSpeed:
 def record(call: Call, group: Group, rank: int = 0) -> _core.Schedule:
     """Raises InvalidArgument where the call would."""
     core, round_trip = call.codec.core if call.codec else None, 2 * group.link.latency
-    job = group.nodes, group.per_node, round_trip
-    return _core.Schedule(
-        call.kind, call.elements, call.dtype, call.algo, core, *job, rank, group.per_host, _speed_of(group)
-    )
+    job = group.nodes, group.per_node, round_trip, rank, group.per_host, _speed_of(group), group.sites
+    return _core.Schedule(call.kind, call.elements, call.dtype, call.algo, core, *job)
 
 
-_kept: dict[tuple[Call, int, int, int, float, LinkSpeed], _core.Schedule] = {}
+_kept: dict[tuple[Call, int, int, int, tuple[int, ...], float, LinkSpeed], _core.Schedule] = {}
 
 
 def schedule_of(call: Call, group: Group) -> _core.Schedule:
     """Rank 0's. The search for a break-even times the same ones again and again."""
-    key = call, group.nodes, group.per_node, group.per_host, group.link.latency, _speed_of(group)
+    key = call, group.nodes, group.per_node, group.per_host, group.sites, group.link.latency, _speed_of(group)
     if key not in _kept:
         if sum(map(len, _kept.values())) > MOST_KEPT:
             _kept.clear()
@@ -245,7 +245,7 @@ def replayed(call: Call, group: Group, speed: Speed, add: float) -> Cost:
     if group.nodes <= nodes:
         schedules = [record(call, group, rank) for rank in range(group.ranks)]
         return replace(_cost(partial(_core.Schedule.replay, schedules), group, speed, add), algorithm=schedules[0].algo)
-    half, whole = (replayed(call, replace(group, nodes=each), speed, add) for each in (nodes // 2, nodes))
+    half, whole = (replayed(call, replace(group, nodes=each, sites=()), speed, add) for each in (nodes // 2, nodes))
     added = max(whole.seconds - half.seconds, 0.0) * math.log2(group.nodes / nodes)
     return whole + Cost(wire=added, seconds=added)
 

@@ -275,6 +275,8 @@ def show(
     """The table, below what it was computed from."""
     print(workload_line(buckets))
     where = f"{group.nodes} {group.place}s of {group.per_node} ranks" if group.per_node > 1 else f"{group.ranks} ranks"
+    if group.sites:
+        where += f" on {' + '.join(map(str, group.sites))} hosts"
     if group.ranks > 1:
         print(f"{where}, {link_line(group, 'measured' if group.link == measured.link else 'as specified')}")
     if group.memory:

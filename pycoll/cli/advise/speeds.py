@@ -25,6 +25,9 @@ MOST = 4 << 20  # elements that kernels are measured with: more than the caches 
 def group_of(comm: Any, seconds: float) -> Group:
     """The ranks, the link as they see it, and what is not done over it."""
     are_sites = 1 < len(set(site_of(comm))) < len(set(node_of(comm)))
+    hosts = Counter(site for site, _ in set(zip(site_of(comm), node_of(comm), strict=True)))
+    if are_sites and 1 in hosts.values():
+        return _with_lone_hosts(comm, tuple(sorted(hosts.values())), seconds)
     places = site_of(comm) if are_sites else comm.hosts
     ranks_of = Counter(places)
     if len(ranks_of) in (1, comm.size):
@@ -35,13 +38,25 @@ def group_of(comm: Any, seconds: float) -> Group:
         return Group(link_of(comm, seconds), comm.size, memory=memory)
     rails = min(ranks_of.values())
     node = comm.split(sorted(ranks_of).index(places[comm.rank]), comm.rank)
-    across = comm.split(node.rank if node.rank < rails else None, comm.rank)
     inside = _inside(comm, node, seconds)
+    per_host = min(Counter(node_of(comm)).values()) if are_sites else 0
+    return Group(_link_between(comm, node, rails, seconds), len(ranks_of), rails, inside=inside, per_host=per_host)
+
+
+def _with_lone_hosts(comm: Any, sites: tuple[int, ...], seconds: float) -> Group:
+    """Some host is a site by itself. All hosts then count, and not only as many of each site as the smallest has."""
+    rails = min(Counter(node_of(comm)).values())
+    inside = _inside(comm, comm.split(node_of(comm)[comm.rank], comm.rank), seconds) if rails > 1 else 0.0
+    link = _link_between(comm, comm.split(site_of(comm)[comm.rank], comm.rank), rails, seconds)
+    return Group(link, sum(sites), rails, inside=inside, sites=sites)
+
+
+def _link_between(comm: Any, place: Any, rails: int, seconds: float) -> Link:
+    """The slowest that the first ranks of each node or site see, so many at once. place: this rank's."""
+    across = comm.split(place.rank if place.rank < rails else None, comm.rank)
     own = link_of(across, seconds) if across else Link(0.0, math.inf, math.inf)
     slow = [slowest(comm, x) for x in (own.latency, 1 / own.bandwidth, 1 / own.spread)]
-    link = Link(slow[0], 1 / slow[1], 1 / slow[2])
-    per_host = min(Counter(node_of(comm)).values()) if are_sites else 0
-    return Group(link, len(ranks_of), rails, inside=inside, per_host=per_host)
+    return Link(slow[0], 1 / slow[1], 1 / slow[2])
 
 
 def _inside(comm: Any, node: Any, seconds: float) -> float:
