@@ -6,13 +6,13 @@ from typing import NoReturn
 
 import firewall
 import forks
-from hosts import LAUNCHER, Hosts, missing
+from hosts import LAUNCHER, Hosts, Link, missing
 
 from pycoll.comm import world
 
 from .waiting import DEADLINE
 
-__all__ = ["LAUNCHER", "Forks", "Hosts", "firewall", "missing", "run_on_hosts", "sent_by_host"]
+__all__ = ["LAUNCHER", "Forks", "Hosts", "Link", "firewall", "missing", "run_on_hosts", "sent_by_host"]
 
 
 class Forks(forks.Forks):

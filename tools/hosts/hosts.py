@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 import packets
 
@@ -46,25 +46,36 @@ class Result:
     stderr: str
 
 
+class Link(NamedTuple):
+    """A far host's own link. up, down: bits a second. queue: the seconds that each direction's queue holds."""
+
+    up: float
+    down: float
+    queue: float
+
+
 class Hosts:
     """`count` hosts with links of `rate` ("1gbit", "none"), up inside a `with`.
 
-    delay: one way ("25ms"), for hosts far from each other. Then packets can be lost, too: `loss` ("0.1%").
+    delay: one way ("25ms"), for hosts far from each other. Then packets can be lost, too: `loss` ("0.1%"), and `links`
+    can take the place of the common rate.
     """
 
-    def __init__(self, count: int, rate: str = "none", delay: str = "", loss: str = "") -> None:
+    def __init__(
+        self, count: int, rate: str = "none", delay: str = "", loss: str = "", links: Sequence[Link] = ()
+    ) -> None:
         if (delay and rate == "none") or (loss and not delay):
             raise ValueError(f"hosts with delay {delay!r}, loss {loss!r}: a delay needs a rate, and a loss a delay")
-        if delay and "," in rate:
-            raise ValueError(f"hosts with delay {delay!r} and rates {rate!r}: far hosts have one interface")
-        self.count, self.rate, self.delay, self.loss = count, rate, delay, loss
+        if links and not delay:
+            raise ValueError("hosts with links of their own need a delay")
+        self.count, self.rate, self.delay, self.loss, self.links = count, rate, delay, loss, links
         self.group = f"pc{os.getpid()}h"  # of this process alone, so that two users do not meet
         self._filters = itertools.count(1)
 
     def __enter__(self) -> Hosts:
         sweep()
         try:
-            links = [self.rate, self.delay, self.loss or "0"]
+            links = [self.rate, self.delay, self.loss or "0", *(":".join(map(str, link)) for link in self.links)]
             subprocess.run([SCRIPT, "up", self.group, str(self.count), *links], check=True, timeout=60)
         except BaseException:  # also when we are interrupted
             self.__exit__()

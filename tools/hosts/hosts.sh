@@ -3,6 +3,7 @@
 #   hosts.sh up NAME COUNT RATE [DELAY [LOSS]]   hosts.sh up lab 4 1gbit; RATE may be "none"
 #                         "1gbit,1gbit" gives each host eth0 and eth1, of networks of their own
 #                         hosts.sh up lab 4 100mbit 25ms 0.1%: far from each other, DELAY one way; needs a C++ compiler
+#                         further arguments give far hosts unequal links: 2e6:20e6:0.5 is bit/s up, down, seconds of queue
 #   hosts.sh in HOST COMMAND...           runs a command on lab0, lab1, ...: with that host name, and its own /dev/shm and $TMPDIR
 #   hosts.sh rate NAME COUNT RATE         changes the rate of near hosts' first link
 #   hosts.sh stop NAME                    ends what still runs on them
@@ -57,7 +58,7 @@ join_far() { # by a program, which goes with the namespace of the switch
   ${CXX:-c++} -O2 -std=c++20 -o "$built" "$(dirname "$0")/wire.cc"
   delay=${delay/us/e-6} rate=${rate/gbit/e9}
   exec {line}< <(exec ip netns exec "$name-switch" "$built" \
-    "$name" "$count" "${rate/mbit/e6}" "${delay/ms/e-3}" "${loss/\%/e-2}" 2>&1)
+    "$name" "$count" "${rate/mbit/e6}" "${delay/ms/e-3}" "${loss/\%/e-2}" "${@:5}" 2>&1)
   read -r -t 30 -u "$line" answer || true
   rm "$built"
   [ "$answer" = ready ] || { echo "hosts.sh: $answer" >&2; return 1; }
@@ -74,7 +75,10 @@ up() {
   ip netns add "$name-switch"
   for ((i = 0; i < count; i++)); do ip netns add "$name$i"; done
   if [ -n "${4:-}" ]; then
-    join_far "$name" "$count" "$4" "${5:-0}"
+    # Further networks are near, and the kernel lists them first.
+    for ((line = 1; line < ${#rates[@]}; line++)); do join "$name" "$count" "$line" "${rates[line]}"; done
+    rate=${rates[0]}
+    join_far "$name" "$count" "$4" "${5:-0}" "${@:6}"
   else
     for line in "${!rates[@]}"; do join "$name" "$count" "$line" "${rates[line]}"; done
   fi
@@ -134,5 +138,5 @@ case ${1:-} in
   rate) shift && change_rate "$@" ;;
   stop) stop $(spaces "$2" | grep -v -- -switch) ;;
   down) down "$2" ;;
-  *) sed -n '2,10s/^# \?//p' "$0" >&2; exit 2 ;;
+  *) sed -n '2,11s/^# \?//p' "$0" >&2; exit 2 ;;
 esac

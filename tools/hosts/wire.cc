@@ -1,8 +1,10 @@
 // Joins hosts by long lines: a switch in user space that delays and loses packets, as few kernels have netem.
-//   wire NAME COUNT BITS DELAY LOSS   bits a second, seconds one way, share of packets: wire lab 4 1e9 0.025 0.001
+//   wire NAME COUNT BITS DELAY LOSS [UP:DOWN:QUEUE...]
+//   in bits a second, seconds one way and a share of packets: wire lab 4 1e9 0.025 0.001
 // The network namespaces NAME0, NAME1, ... get an interface eth0 each, by which they reach each other. It prints
 // "ready" and carries packets until it is killed. Each host has a line up and a line down, with queues that hold what
-// the line carries in a round trip, but at least 128 KiB.
+// the line carries in a round trip, but at least 128 KiB. UP:DOWN:QUEUE gives a host other rates, and queues of so many
+// seconds.
 #include <arpa/inet.h>
 #include <fcntl.h>
 #include <linux/if_tun.h>
@@ -137,10 +139,10 @@ int make_interface(const std::string& space, int home) {
 
 class Switch {
  public:
-  Switch(const std::string& name, size_t count, double rate, double delay, double loss)
-      : delay_(delay), loss_(loss), up_(count, Line(rate, std::max(kLeastQueue, rate * 2 * delay))), down_(up_) {
+  Switch(const std::string& name, std::vector<Line> up, std::vector<Line> down, double delay, double loss)
+      : delay_(delay), loss_(loss), up_(std::move(up)), down_(std::move(down)) {
     const int home = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
-    for (size_t i = 0; i < count; ++i) hosts_.push_back({make_interface(name + std::to_string(i), home), POLLIN, 0});
+    for (size_t i = 0; i < up_.size(); ++i) hosts_.push_back({make_interface(name + std::to_string(i), home), POLLIN, 0});
     close(home);
   }
 
@@ -220,14 +222,29 @@ class Switch {
   std::mt19937 random_{1};
 };
 
+int usage() {
+  std::fprintf(stderr, "usage: wire NAME COUNT BITS DELAY LOSS [UP:DOWN:QUEUE...]\n");
+  return 2;
+}
+
 }  // namespace
 
 int main(int argc, char** argv) {
-  if (argc != 6) {
-    std::fprintf(stderr, "usage: wire NAME COUNT BITS DELAY LOSS\n");
-    return 2;
+  if (argc < 6) return usage();
+  const double rate = std::atof(argv[3]) / 8, delay = std::atof(argv[4]);
+  std::vector<Line> up, down;
+  for (int host = 0; host < std::atoi(argv[2]); ++host) {
+    if (6 + host >= argc) {
+      up.emplace_back(rate, std::max(kLeastQueue, rate * 2 * delay));
+      down.push_back(up.back());
+      continue;
+    }
+    double up_bits = 0, down_bits = 0, queue = 0;
+    if (std::sscanf(argv[6 + host], "%lf:%lf:%lf", &up_bits, &down_bits, &queue) != 3) return usage();
+    up.emplace_back(up_bits / 8, up_bits / 8 * queue);
+    down.emplace_back(down_bits / 8, down_bits / 8 * queue);
   }
-  Switch wire(argv[1], size_t(std::atoi(argv[2])), std::atof(argv[3]) / 8, std::atof(argv[4]), std::atof(argv[5]));
+  Switch wire(argv[1], std::move(up), std::move(down), delay, std::atof(argv[5]));
   const sched_param urgent{.sched_priority = 1};  // where it may, before those whom it serves
   sched_setscheduler(0, SCHED_RR, &urgent);
   prctl(PR_SET_TIMERSLACK, 1);

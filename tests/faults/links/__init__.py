@@ -1,0 +1,1 @@
+"""Jobs with default settings on random networks."""
