@@ -58,6 +58,11 @@ def site_of(comm: Communicator) -> list[int]:
     return comm._roster.site_of()
 
 
+def site_speedup(comm: Communicator) -> float:
+    """How many times as fast the links inside sites are as those between them; infinite if that is not known."""
+    return comm._roster.site_speedup()
+
+
 def link_speed(comm: Channel) -> LinkSpeed | None:
     """As it was found when the group was made, the same on all ranks; None if no link divides them."""
     comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.

@@ -43,7 +43,7 @@ def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
     if found.doubt and comm.rank == 0:
         log.warning("init: the search for sites gave up, so name each host's site with PYCOLL_SITE: %s", found.doubt)
     if any(site_of) and comm.rank == 0:
-        setting = setting_for(site_of, comm.hosts, [comm.world_rank(rank) for rank in range(comm.size)])
+        setting = setting_for(site_of, comm.hosts, [comm.world_rank(rank) for rank in range(comm.size)], found.speedup)
         log.warning(
             "init: slow links divide the hosts into %s; %s repeats this", counted(max(site_of) + 1, "site"), setting
         )

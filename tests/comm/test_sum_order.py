@@ -129,6 +129,16 @@ def test_a_codec_applies_between_sites_alone(tmp_path):
     on_ranks(4, body)
 
 
+def test_a_codec_applies_inside_named_sites_that_are_hardly_faster(tmp_path):
+    def body(comm):
+        os.environ["PYCOLL_SITES"] = "0,1/2,3/speedup=2"
+        placed, x = regrouped(comm, tmp_path, nodes=range(4)), np.ones(65_536, np.float32)
+        placed.allreduce(x, codec="int8")
+        assert site_of(placed) == [0, 0, 1, 1] and placed.events()[-1]["wire_bytes"] < x.nbytes / 2
+
+    on_ranks(4, body)
+
+
 @pytest.mark.slow
 def test_advise_measures_the_link_between_sites(tmp_path):
     def body(comm):

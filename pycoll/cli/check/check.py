@@ -17,7 +17,7 @@ import numpy as np
 
 from ...base.quantities import in_mbit
 from ...comm import init
-from ...comm.internal import disable_default_compression, link_speed, site_of
+from ...comm.internal import disable_default_compression, link_speed, site_of, site_speedup
 from ...elastic.slowness.links import Link, Pair, side_by_side, tournament
 from ...elastic.slowness.odd_links import OddLink, odd_links, rates_of
 from ...elastic.slowness.survey import LOOKS, survey
@@ -83,7 +83,7 @@ def main(args: argparse.Namespace) -> int:
         if comm.rank == 0:
             show(figures, links, odd)
             if any(sites := site_of(comm)):
-                print(f"{max(sites) + 1} sites: {setting_for(sites, comm.hosts, range(comm.size))}")
+                print(f"{max(sites) + 1} sites: {setting_for(sites, comm.hosts, range(comm.size), site_speedup(comm))}")
             if speed := link_speed(comm):
                 print(speed)
             if crowded and links["inside hosts"]:

@@ -193,9 +193,9 @@ def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[
 
 
 def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
-    """What an earlier search has measured, if any of these sites come from it."""
-    reused = (fact["found_site"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
-    return min((found["speedup"] or math.inf for found in reused), default=math.inf)
+    """What PYCOLL_SITES says, or an earlier search has measured if any of these sites come from it."""
+    reused = (fact["found_site"]["speedup"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
+    return min(filter(None, [*reused, *(fact["site_speedup"] for fact in facts)]), default=math.inf)
 
 
 def _known_speed(facts: list[dict[str, Any]], *, is_admission: bool) -> LinkSpeed | None:
@@ -360,6 +360,7 @@ def _gather_facts(
         },
         "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),
         "site_entries": own_entries(settings.sites),
+        "site_speedup": settings.site_speedup,
         "found_site": dict(found_site),
         "found_speed": dict(found_speed),
         "own_site": site_link.site,

@@ -19,7 +19,7 @@ from ..security.key import Key
 from . import variables
 from .job_key import clear_key, job_key
 from .link_speed import LinkSpeed, pinned_speed
-from .sites import Listed, listed_sites
+from .sites import Listed, listed_sites, listed_speedup
 from .trace_settings import TraceSettings
 from .tuning import Rule, algorithm_names, load_rules
 
@@ -129,7 +129,7 @@ class Settings:
     lossless: "on", "off" or "auto", if the user has chosen a mode of lossless compression.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
-    it logs on rank 0, or "". invariant: sums follow one tree. site, sites: see sites.py.
+    it logs on rank 0, or "". invariant: sums follow one tree. site, sites, site_speedup: see sites.py.
     message_buffer: bytes that a rank holds of messages that have no receive yet. speed: of the link, if pinned.
     avoids_mpi: an MPI has started the ranks, but the user has not chosen it to carry data between machines.
     """
@@ -164,6 +164,7 @@ class Settings:
     round_once: bool = False
     site: str = ""
     sites: Listed = ()
+    site_speedup: int = 0
     message_buffer: int = 32 << 20
     speed: LinkSpeed | None = None
     avoids_mpi: bool = False
@@ -236,6 +237,7 @@ class Settings:
             round_once=bool(variables.flag("PYCOLL_ROUND_ONCE")),
             site=variables.text("PYCOLL_SITE"),
             sites=listed_sites(variables.text("PYCOLL_SITES")),
+            site_speedup=listed_speedup(variables.text("PYCOLL_SITES")),
             message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),
             speed=pinned_speed(variables.text("PYCOLL_LINK")),
             avoids_mpi=bool(variables.text("PYCOLL_RUN_NO_MPI")),

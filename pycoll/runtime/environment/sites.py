@@ -1,5 +1,6 @@
 """The sites that a user names, by PYCOLL_SITE on each host or by PYCOLL_SITES for all (docs/sums.md)."""
 
+import math
 import re
 import socket
 from collections import Counter
@@ -13,17 +14,28 @@ from ...base.logger import log
 from ...errors import InvalidArgument
 
 Listed = tuple[tuple[str, ...], ...]
+_SPEEDUP = "/speedup="
+_FEW_HOSTS = 16  # pattern::kFewRanks
 
 
 def listed_sites(text: str) -> Listed:
     """The host names, addresses or ranks of each site. Raises InvalidArgument."""
     if not text:
         return ()
-    sites = tuple(map(_entries, text.lower().split("/")))
-    words = [word.strip() for word in re.split("[,/]", text.lower())]
+    hosts = text.lower().partition(_SPEEDUP)[0]
+    sites = tuple(map(_entries, hosts.split("/")))
+    words = [word.strip() for word in re.split("[,/]", hosts)]
     if "" in words or all(len(set(each)) < len(each) for each in (words, list(chain(*sites)))):
         raise InvalidArgument(f'PYCOLL_SITES is "{text}", wanted each host or rank once, as in a,b/c,d')
     return sites
+
+
+def listed_speedup(text: str) -> int:
+    """How many times as fast the links inside the sites are; 0 if PYCOLL_SITES does not say. Raises InvalidArgument."""
+    _, is_given, factor = text.lower().partition(_SPEEDUP)
+    if is_given and not re.fullmatch(r"[1-9][0-9]{0,8}", factor):
+        raise InvalidArgument(f'PYCOLL_SITES is "{text}", wanted a whole factor at its end, as in a,b/c,d{_SPEEDUP}4')
+    return int(factor or 0)
 
 
 def _entries(site: str) -> tuple[str, ...]:
@@ -87,10 +99,16 @@ def _quoted(names: list[str]) -> str:
     return ", ".join(f'"{name}"' for name in names[:4]) + (f" and {len(names) - 4} more" if names[4:] else "")
 
 
-def setting_for(site_of: Sequence[int], hosts: Sequence[str], ranks: Sequence[int]) -> str:
-    """The variable that names these sites: by hosts, or by ranks if a host name occurs in several."""
+def setting_for(site_of: Sequence[int], hosts: Sequence[str], ranks: Sequence[int], speedup: float = math.inf) -> str:
+    """The variable that names these sites: by hosts, or by ranks if a host name occurs in several.
+
+    It has the speedup, unless one or two slow hosts are all that lies outside one site: no codec then depends on it.
+    """
     has_unique_names = len(set(zip(site_of, hosts, strict=True))) == len(set(hosts))
     sites: dict[int, dict[str, None]] = {}
     for site, name in zip(site_of, hosts if has_unique_names else map(str, ranks), strict=True):
         sites.setdefault(site, {})[name] = None
-    return "PYCOLL_SITES=" + "/".join(",".join(names) for names in sites.values())
+    *smaller, largest = sorted(map(len, sites.values()))
+    has_only_slow_hosts = smaller in ([1], [1, 1]) and largest + len(smaller) <= _FEW_HOSTS
+    end = "" if has_only_slow_hosts or math.isinf(speedup) else f"{_SPEEDUP}{speedup:.0f}"
+    return "PYCOLL_SITES=" + "/".join(",".join(names) for names in sites.values()) + end

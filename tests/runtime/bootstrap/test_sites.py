@@ -17,6 +17,7 @@ from pycoll.runtime.bootstrap.roster import Peer, Roster
 from pycoll.runtime.environment.hostlist import parse_hosts, place
 from pycoll.runtime.environment.sites import (
     listed_sites,
+    listed_speedup,
     own_entries,
     own_site,
     setting_for,
@@ -135,8 +136,8 @@ def test_the_speedup_follows_the_rates_and_not_the_delay(between, delay, wanted)
 
 
 def test_later_groups_keep_the_speedup():
-    member = {"site": "", "found_site": {"speedup": 8.0}}
-    newcomer = {"site": "rome", "found_site": {"speedup": 0}}
+    member = {"site": "", "site_speedup": 0, "found_site": {"speedup": 8.0}}
+    newcomer = {"site": "rome", "site_speedup": 0, "found_site": {"speedup": 0}}
     sites = ["found 0", "found 0", "found 1", "rome"]
     peers = [Peer(None, "", "", None, False, site=site) for site in sites]
     roster = Roster(peers, "", None, found_speedup=_speedup_of([member] * 3 + [newcomer], sites))
@@ -219,6 +220,20 @@ def test_the_logged_setting_repeats_the_sites(hosts, monkeypatch):
         named.append(own_site("", listed, rank))
     assert named[0] == named[2] != named[1] == named[3]
     assert own_site("paris", listed, 0) == "paris"
+
+
+@pytest.mark.parametrize(
+    ("site_of", "wanted"),
+    [([0, 0, 1, 1], "a,b/c,d/speedup=4"), ([0, 0, 0, 1], "a,b,c/d"), ([0, 1, 0, 2], "a,c/b/d")],
+)
+def test_the_logged_setting_has_the_speedup_where_codecs_depend_on_it(site_of, wanted):
+    assert setting_for(site_of, "abcd", range(4), 4.0) == f"PYCOLL_SITES={wanted}"
+
+
+@pytest.mark.parametrize("factor", ["", "0", "fast", "4/e", "1e999"])
+def test_a_wrong_speedup_is_refused(factor):
+    with pytest.raises(InvalidArgument, match="wanted a whole factor"):
+        listed_speedup(f"a,b/c,d/speedup={factor}")
 
 
 @pytest.fixture
