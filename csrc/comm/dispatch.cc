@@ -185,7 +185,8 @@ algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
           sums_,
           wide_,
           call.list,
-          planning_.order.link};
+          planning_.order.link,
+          call.is_hidden};
 }
 
 ConstBytes Dispatcher::encode(const Call& call) {

@@ -162,7 +162,7 @@ preemption: $(addprefix $(OPENMPI)/,demo test) ## 100 random fault sequences of 
 	cd tests && $(CURDIR)/.venv/bin/python -m faults.preemption $(PREEMPTION)
 
 networks: $(addprefix $(OPENMPI)/,build demo test) ## calls and training on 60 random networks; root; NETWORKS="--help" lists the options
-	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m faults.links $(NETWORKS)
+	cd tests && OMP_NUM_THREADS=1 $(CURDIR)/.venv/bin/python -m faults.links $(NETWORKS)
 
 faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, chosen by a seed; FAULTS="--help" lists the options
 	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 $(CURDIR)/.venv/bin/python -m faults $(FAULTS)

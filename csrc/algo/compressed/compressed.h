@@ -42,7 +42,8 @@ struct Compression {
   ArrayList* list = nullptr;
   // This exchange's share of the link, by which it chooses between one shot and two.
   LinkSpeed link = {};
-  Owners owners = {};  // of an allreduce, among the ranks that exchange payloads
+  bool is_hidden = false;  // Later calls hide its latency, so only its bytes count.
+  Owners owners = {};      // of an allreduce, among the ranks that exchange payloads
 };
 
 // Where a segment is if the arrays are a list. Otherwise this has no data.

@@ -4,8 +4,6 @@ Every rank announces what it knows of its own host, and then finds for each othe
 resolved by those who call them, since a host's own name may lead elsewhere on that host, as to 127.0.1.1 on Debian.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

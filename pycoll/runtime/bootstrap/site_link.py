@@ -1,7 +1,5 @@
 """The link inside this process's site, which groups that stay in it have instead of the job's (docs/algorithms.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 
