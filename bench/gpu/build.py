@@ -31,8 +31,8 @@ def missing() -> str:
         return "no nvcc, neither in PATH nor in /usr/local/cuda/bin"
     if not shutil.which("c++"):
         return "no C++ compiler: no c++ in PATH (Debian: apt-get install g++)"
-    if not Path(sysconfig.get_path("include"), "Python.h").exists():
-        return f"no Python.h in {sysconfig.get_path('include')} (Debian: apt-get install python3-dev)"
+    if not Path(include := sysconfig.get_path("include"), "Python.h").exists():
+        return f"no Python.h in {include} (Debian: apt-get install python{sysconfig.get_python_version()}-dev)"
     return ""
 
 

@@ -32,25 +32,27 @@ def renamed(state: Any, own: Mapping[str, Any]) -> Any:
     return result
 
 
-def move_to_live_meshes(states: Any, model: Any) -> None:
-    """Gives each DTensor the model's DeviceMesh of the same ranks, since another torch's pickle of it may not work."""
+def move_to_live_meshes(states: Mapping[str, Any], things: Mapping[str, Any]) -> None:
+    """Gives each DTensor the things' DeviceMesh of the same ranks, since another torch's pickle of it may not work."""
 
     def key(mesh: Any) -> str:
         return repr((mesh.mesh.tolist(), mesh.mesh_dim_names))
 
-    saved = list(filter(is_dtensor, tree_flatten(states)[0]))
-    if not saved or model is None:
-        return
-    meshes = {each.device_mesh for each in tree_flatten(model.state_dict())[0] if is_dtensor(each)}
-    live = {key(mesh): mesh for mesh in meshes}
-    for tensor in saved:
+    sharded = [things[name] for name, state in states.items() if _dtensors_in(state)]
+    own = [parameters_of(each) if isinstance(each, torch.optim.Optimizer) else each.state_dict() for each in sharded]
+    live = {key(mesh): mesh for mesh in {tensor.device_mesh for tensor in _dtensors_in(own)}}
+    for tensor in _dtensors_in(states):
         set_mesh(tensor, live.get(key(tensor.device_mesh), tensor.device_mesh))
+
+
+def _dtensors_in(state: Any) -> list[Any]:
+    return list(filter(is_dtensor, tree_flatten(state)[0]))
 
 
 def check_shards(what: str, state: Any, thing: Any, rank: int, size: int, saved_ranks: int) -> None:
     """Raises InvalidArgument unless DTensors are sharded as they were: a rank reads only the shard that it saved."""
     advice = "torch.distributed.checkpoint can reshard"
-    for tensor in filter(is_dtensor, tree_flatten(state)[0]):
+    for tensor in _dtensors_in(state):
         if rank >= saved_ranks or tensor.device_mesh.mesh.max() >= size:
             raise InvalidArgument(
                 f"Snapshot: rank {rank} got DTensors (fully_shard?) of {saved_ranks} ranks for '{what}', wanted those "

@@ -197,7 +197,7 @@ class Snapshot:
                     return None
                 raise
         with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
-            move_to_live_meshes(states, self._state.model)
+            move_to_live_meshes(states, objects)
             for name, stateful in objects.items():
                 stateful.load_state_dict(states.pop(name))
         if not found.has_diverged:

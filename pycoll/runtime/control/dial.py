@@ -232,9 +232,12 @@ class _Calls:
     def reason(self) -> str:
         if self.lookups and self.why is self._no_answer:
             return f"the name {next(iter(self.lookups.values())).host} was not resolved in time"
-        if self._has_stalled and not isinstance(self.why, Refused):  # A post-quantum key fills whole packets.
-            return "no response to the handshake, as when a process is stopped or an MTU is set too high"
-        return self.why.strerror or str(self.why)
+        last = self.why.strerror or str(self.why)
+        if not self._has_stalled or isinstance(self.why, Refused):
+            return last
+        # A post-quantum key fills whole packets.
+        stall = "no response to the handshake, as when a process is stopped or an MTU is set too high"
+        return stall if self.why is self._no_answer else f"{stall}; another attempt: {last}"
 
     def renew(self, addresses: Sequence[str], *, anew: bool) -> None:
         for call in list(self.under_way) if anew else ():
