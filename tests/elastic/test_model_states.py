@@ -1,6 +1,7 @@
 """Models that are wrapped, sharded, without storage or partly frozen, in snapshots, handovers, servers and clients."""
 
 import importlib
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -121,6 +122,35 @@ def test_dtensors_resume_as_they_were_sharded_or_are_refused(tmp_path: Path) -> 
 
     run_group(2, two)
     run_group(1, one)
+
+
+class Holder:
+    """Keeps the tensor that it is given."""
+
+    def __init__(self) -> None:
+        self.tensor = fully_shard(network())[0].weight.detach()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"tensor": self.tensor}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.tensor = state["tensor"]
+
+
+@pytest.mark.slow
+def test_dtensors_outside_the_model_get_a_live_mesh(tmp_path: Path) -> None:
+    def body(comm: Any) -> None:
+        dist.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
+        saved, resumed = Holder(), Holder()
+        mesh = resumed.tensor.device_mesh
+        with closing(pycoll.Snapshot(network(), directory=tmp_path / "run", other=saved)) as snapshot:
+            snapshot.save(1)
+        with closing(pycoll.Snapshot(network(), directory=tmp_path / "run", other=resumed)) as snapshot:
+            assert snapshot.load() == 1
+        assert resumed.tensor.device_mesh is mesh
+        assert torch.equal(resumed.tensor.full_tensor(), saved.tensor.full_tensor())
+
+    run_group(2, body)
 
 
 def test_gradients_that_cannot_be_saved_are_refused(tmp_path: Path) -> None:
