@@ -190,7 +190,9 @@ class TcpLink:
     # data go to at the same time, those of its machine at which it does not listen, and the prefix of a shared port.
     def connect(
         self,
-        places: Sequence[tuple[str, Sequence[str], int, Sequence[str], Sequence[str], bytes, Sequence[tuple[str, int]]]],
+        places: Sequence[
+            tuple[str, Sequence[str], int, Sequence[str], Sequence[str], bytes, Sequence[tuple[str, int]]]
+        ],
         interfaces: Sequence[str],
         first_new: int = 0,
     ) -> None: ...

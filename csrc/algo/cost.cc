@@ -164,9 +164,11 @@ Cost dissemination_cost(const SelectionInput& q) {
 }
 
 // Tiles keep every rank's entries either way. A codec that selects from the whole array has to agree on owners first.
-bool one_shot_pays(const codec::Codec& codec, size_t count, int ranks, LinkSpeed link, bool in_handshake) {
+bool one_shot_pays(const codec::Codec& codec, size_t count, int ranks, LinkSpeed link, bool in_handshake,
+                   bool is_hidden) {
   const codec::Properties properties = codec.properties();
   if (properties.tile) return true;
+  if (is_hidden) link.round_trip = 0;
   // Such a call is one of many in a step, and its bytes hold up the next one too. So they count twice.
   link.rate /= 2;
   const double rounds = are_many(ranks) ? ceil_log2(ranks) : 1, messages = are_many(ranks) ? rounds : ranks - 1;

@@ -28,8 +28,9 @@ Cost direct_cost(const SelectionInput& input);
 Cost dissemination_cost(const SelectionInput& input);
 
 // Whether an allreduce with a codec is faster in one shot than in two. With `in_handshake`, one shot would travel
-// while the ranks compare their calls.
-bool one_shot_pays(const codec::Codec& codec, size_t count, int ranks, LinkSpeed link, bool in_handshake);
+// while the ranks compare their calls. If it `is_hidden`, round trips cost nothing.
+bool one_shot_pays(const codec::Codec& codec, size_t count, int ranks, LinkSpeed link, bool in_handshake,
+                   bool is_hidden);
 
 // Bytes of a segment of the double tree. It balances the number of messages against the time that fills the pipeline.
 size_t tree_segment(Kind kind, size_t bytes, int ranks, LinkSpeed link);

@@ -360,9 +360,8 @@ void sum_entries(Net& net, Buffer entries, const Compression& how, int divisor, 
 
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   how.feedback.report = {};
-  const LinkSpeed link = how.is_hidden ? LinkSpeed{how.link.rate, 0, false} : how.link;
   const bool takes_one_shot = suits_one_shot(how.codec, in.count, net.size(), net.round_trip()) &&
-                              one_shot_pays(how.codec, in.count, net.size(), link, false);
+                              one_shot_pays(how.codec, in.count, net.size(), how.link, false, how.is_hidden);
   const auto allreduce =
       takes_one_shot ? one_shot_allreduce : kCompressedAllreduces[size_t(how.codec.properties().allreduce)];
   const bool has_segments = allreduce == two_shot_allreduce || allreduce == coarse_allreduce;

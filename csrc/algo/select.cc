@@ -93,7 +93,7 @@ bool is_usable(const Algorithm* row, const SelectionInput& q) {
 bool prefers_one_shot(const SelectionInput& q) {
   if (!is_one_shot(q) || (suits_multilevel(q) && !q.codec)) return false;
   if (q.codec && spares_slow_hosts(q) && forwarding_pays(q.codec->most_bytes(q.count()), q.link)) return false;
-  if (q.codec) return one_shot_pays(*q.codec, q.count(), q.ranks, q.link, true);
+  if (q.codec) return one_shot_pays(*q.codec, q.count(), q.ranks, q.link, true, q.is_hidden);
   if (q.is_hidden && q.ranks > 2 && q.link.round_trip >= kHighRoundTrip) return false;
   if (needs_16_bit_sums(q) && q.link.round_trip < kHighRoundTrip) return false;
   return q.ranks == 1 || cheapest(q, true) == Algo::direct;

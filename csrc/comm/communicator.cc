@@ -175,7 +175,8 @@ bool Communicator::learns_after(uint64_t collective) const {
   return !sharers_.empty() && is_time_to_agree(collective - set_up_);
 }
 
-// The agreement is a part of the call, and so waits for slower ranks as the call does. A mismatch skips it on all ranks.
+// The agreement is a part of the call, and so waits for slower ranks as the call does. A mismatch skips it on all
+// ranks.
 [[gnu::noinline]] void Communicator::run_and_learn(Call& call, bool repeats, Deadline deadline) {
   on_host_.run(call, repeats, deadline, false);
   Net net(messages(), deadline);

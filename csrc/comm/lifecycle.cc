@@ -41,8 +41,8 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
                                                        [this] { return is_stalled(); }})) {
   // One wait has to end for the messages of both transports.
   if (tags_ > 1 && (hybrid_ || node_size() == 1 || node_size() == size()))
-    overlap_ = std::make_unique<Overlap>(Routes{messages(), hybrid_ ? node_.get() : nullptr}, on_host_.planning(),
-                                         node_of_);
+    overlap_ =
+        std::make_unique<Overlap>(Routes{messages(), hybrid_ ? node_.get() : nullptr}, on_host_.planning(), node_of_);
   // A peer may need a message sent or received before it reaches the collective that this rank waits in.
   const auto move_messages = [this] {
     engine_->start_messages();

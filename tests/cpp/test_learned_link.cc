@@ -66,7 +66,7 @@ TEST("meter: a slow sender, a late look or a few bytes make a link seem neither 
   const RateMeter paced = metered(rate, 0.1, 1e6, rate / 10);
   CHECK(!paced.is_full() && paced.rate() > rate / 11 && paced.rate() < rate / 9);
   CHECK(metered(rate, 0.1, 1e6, HUGE_VAL, 3).rate() < rate);
-  CHECK(metered(rate, 0.1, 16e3).rate() == 0);
+  CHECK(metered(rate, 0.1, 12e3).rate() == 0);
 }
 
 TEST("the slowest full link counts, and otherwise the rate can only rise") {

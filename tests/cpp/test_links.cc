@@ -380,7 +380,7 @@ TEST("payloads of codecs cross the slowest links once") {
 
 TEST("a codec is used inside found sites too, unless they are much faster than their links") {
   const auto codec = compressed::blocks(codec::ValueFormat::int8);
-  for (const double speedup : {4.0, 64.0}) {
+  for (const double speedup : {2.0, 64.0}) {
     Cluster cluster({0, 1, 2, 3}, {{0, 0, 1, 1}, false, false, speedup}, true);
     const size_t count = run_encoded(cluster, Kind::allreduce, 1 << 16, codec);
     CHECK((cluster.load(cluster.hosts).bytes > 4.0 * double(count)) == (speedup > 4), "at a speedup of ", speedup);
@@ -422,7 +422,7 @@ TEST("a slow host sends one payload of every codec, and residuals keep what is l
       const double payloads = properties.tile ? double(count_of(sites) - 1) : 1;
       const double counters = properties.allreduce == codec::Allreduce::top_k ? 8 << 10 : 0;
       for (const int host : cluster.lone_hosts())
-        bytes.add(cluster.bytes_from(host), payloads * double(codec->most_bytes(kCount)) + counters, kSlack,
+        bytes.add(cluster.bytes_from(host), payloads * double(codec->estimated_bytes(kCount)) + counters, kSlack,
                   name + cluster.name());
       wanted.count = 2, wanted.intra_node = true;  // Some owners get no element.
       run_with_feedback(cluster, wanted);

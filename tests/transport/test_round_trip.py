@@ -27,7 +27,7 @@ from pycoll import _core
 links = [_core.TcpLink(bytes(32), rank, 2, ({NEVER}, {NEVER}), ["127.0.0.1"]) for rank in range(2)]
 for link in links:
     link.lingers = False
-    link.connect([("here", ["127.0.0.1"], each.port, [], [], b"") for each in links], [])
+    link.connect([("here", ["127.0.0.1"], each.port, [], [], b"", []) for each in links], [])
 assert not any(link.await_joined({DEADLINE}) for link in links)
 print(max(link.round_trip for link in links))
 print(max(link.round_trip for link in links))

@@ -114,12 +114,12 @@ def test_a_transfer_over_mpi_does_so():
     program = f"""import numpy, pycoll
 comm = pycoll.init({DEADLINE}, "mpi")
 comm.barrier()
-comm.gather(numpy.ones({len(lasting(3))}, numpy.uint8), root=0, timeout={2 * TIMEOUT})
-comm.barrier(timeout={2 * TIMEOUT})"""
+comm.gather(numpy.ones({len(lasting(2))}, numpy.uint8), root=0, timeout={TIMEOUT})
+comm.barrier(timeout={TIMEOUT})"""
     with Hosts(3, "1gbit") as hosts:
         hosts.slow_way(1, 0, RATE)
         result = hosts.run(hosts.ranks(Path(sys.prefix), 1, [sys.executable, "-c", program]), DEADLINE)
-    assert result.returncode == 0, result
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.sweep

@@ -142,7 +142,8 @@ class Switch {
   Switch(const std::string& name, std::vector<Line> up, std::vector<Line> down, double delay, double loss)
       : delay_(delay), loss_(loss), up_(std::move(up)), down_(std::move(down)) {
     const int home = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
-    for (size_t i = 0; i < up_.size(); ++i) hosts_.push_back({make_interface(name + std::to_string(i), home), POLLIN, 0});
+    for (size_t i = 0; i < up_.size(); ++i)
+      hosts_.push_back({make_interface(name + std::to_string(i), home), POLLIN, 0});
     close(home);
   }
 

@@ -48,7 +48,9 @@ def check_training(comm, network):
     width = int((network.slowest / 16) ** 0.5)
     model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(4)))
     inner = torch.optim.SGD(model.parameters(), 0.1)
-    optimizer = pycoll.DistributedOptimizer(inner, model.named_parameters(), codec="auto", on_failure=network.on_failure)
+    optimizer = pycoll.DistributedOptimizer(
+        inner, model.named_parameters(), codec="auto", on_failure=network.on_failure
+    )
     before = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
     torch.manual_seed(comm.rank)
     for _ in range(5):

@@ -1,5 +1,6 @@
 """A job has one description of its link, which all its ranks share, and so do its groups unless they stay in a site."""
 
+import logging
 import os
 import re
 import socket
@@ -156,6 +157,7 @@ def test_a_link_that_is_too_long_for_a_probe_is_learned_and_no_sum_changes(monke
     monkeypatch.setenv("PYCOLL_LOSSLESS", "off")
 
     def body(rank):
+        logging.basicConfig(force=True, level=logging.INFO)  # pytest's handlers would swallow the log.
         with pycoll.init() as comm:
             x, sums, algorithms = np.random.default_rng(rank).standard_normal(14_000, np.float32), set(), []
             while "pairwise" not in algorithms:
@@ -181,10 +183,9 @@ def test_buckets_on_a_distant_link_send_no_more_than_they_must(monkeypatch):
             weights = {f"w{i}": torch.nn.Parameter(torch.ones(512, 512)) for i in range(3)}
             inner = torch.optim.SGD(weights.values(), 0.1)
             optimizer = pycoll.DistributedOptimizer(inner, weights.items(), comm, codec="elias:2")
-            before = comm.stats()["wire_bytes"]
             sum((each * torch.randn(each.shape)).sum() for each in weights.values()).backward()
             optimizer.step()
             payloads = 3 * 512 * 512 // 4
-            assert payloads < comm.stats()["wire_bytes"] - before < 1.6 * payloads  # One shot would send them thrice.
+            assert payloads < optimizer.stats()["wire_bytes"] < 1.6 * payloads  # One shot would send them thrice.
 
     run_on_hosts([0, 1, 2, 3], body)

@@ -1,5 +1,6 @@
 """Data take the network that the job was started on, however the hosts got their addresses there."""
 
+import logging
 import os
 import shutil
 import socket
@@ -58,7 +59,7 @@ def run(hosts, places, body):
     """The ranks' busy devices, and their log."""
     with Forks(hosts, places, body) as ranks:
         ends = ranks.wait(2 * DEADLINE)
-    assert all(end.returncode == 0 for end in ends), ends
+    assert all(end.returncode == 0 for end in ends), "".join(end.stderr for end in ends)
     return [end.stdout.strip() for end in ends], "".join(end.stderr for end in ends)
 
 
@@ -66,6 +67,7 @@ def started_with(variables):
     """The body of ranks that get variables(rank)."""
 
     def body(rank):
+        logging.basicConfig(force=True)  # pytest's handlers would swallow the log.
         os.environ.update(variables(rank))
         with pycoll.init(DEADLINE) as comm:
             send_to_all(comm)
@@ -209,7 +211,7 @@ def joined_by_the_last(folder, size, variables, outside=str):
             (folder / "join").write_text(comm.join_address)
         while comm.size < size:
             time.sleep(0.02)
-            comm.grow()
+            comm = comm.grow()
         send_to_all(comm)
         comm.close()
 

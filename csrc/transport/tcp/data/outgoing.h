@@ -104,7 +104,7 @@ class Outgoing final : public SharedWindow::Sender {
     std::shared_ptr<Kept::Copy> copy{};   // of the chunk, where they are kept
     std::vector<std::byte> compressed{};  // Where they are not kept, only the last chunk of a batch can be compressed.
     uint64_t given = 0;                   // bytes, to the system
-    uint64_t metered = 0;               // of those, that the meter knows to have arrived
+    uint64_t metered = 0;                 // of those, that the meter knows to have arrived
     Kept kept{};
     double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
     uint64_t arrived() const { return given - std::min<uint64_t>(given, connection ? connection->unanswered() : 0); }

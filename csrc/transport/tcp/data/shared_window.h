@@ -62,7 +62,7 @@ class SharedWindow {
   std::deque<Sender*> waiting_;
   const RateMeter* meter_ = nullptr;
   double expected_ = 0;
-  bool is_metered_ = false;  // The meter's rate replaces that.
+  bool is_metered_ = false;             // The meter's rate replaces that.
   double round_trip_ = 0, target_ = 0;  // The window is to arrive within `target_`.
   double least_ = 0, window_ = 0, in_flight_ = 0, refreshed_ = 0;
   int trials_ = 0;  // samples until the window limits anything
