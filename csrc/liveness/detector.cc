@@ -92,10 +92,10 @@ void Detector::handle(const Reply& event, double now) {
   update(event.rank, now);
 }
 
-// The host of a stopped peer goes on acknowledging, so the delay counts from the unanswered ping at the latest.
 void Detector::handle(const Sampled& event, double now) {
   Peer& peer = at(event.rank);
-  peer.delayed_until = std::max(peer.delayed_until, std::min(now, peer.unanswered_since) + event.delay);
+  if (event.delay >= peer.longest_delay || now >= peer.delayed + timers::kQueueMemory)
+    peer.longest_delay = event.delay, peer.delayed = now;
   if (event.moved > peer.unanswered_since) peer.moved = event.moved;
   if (peer.unanswered_since != kNever) update(event.rank, now);
 }
@@ -243,8 +243,14 @@ double Detector::silent_since(const Peer& peer) const {
   return std::max(peer.unanswered_since, peer.moved - reply_timeout(peer));
 }
 
+// The host of a stopped peer goes on acknowledging, so the delay counts from the unanswered ping.
+double Detector::queued_until(const Peer& peer) const {
+  const bool is_recent = peer.unanswered_since < peer.delayed + timers::kQueueMemory;
+  return peer.unanswered_since + (is_recent ? timers::kQueueGrowth * peer.longest_delay : 0);
+}
+
 double Detector::suspected_at(const Peer& peer) const {
-  return std::max({overdue_at(peer), peer.delayed_until, peer.moved + timers::kSample + reply_timeout(peer)});
+  return std::max({overdue_at(peer), queued_until(peer), peer.moved + timers::kSample + reply_timeout(peer)});
 }
 
 double Detector::unreachable_at(const Peer& peer) const {
@@ -315,7 +321,7 @@ Health Detector::health(int rank, double now) const {
   const Peer& peer = at(rank);
   Health health = peer.health;
   if (health.is_silent()) health.silence = std::min(now, peer.due) - silent_since(peer);
-  health.delay = std::max(0.0, peer.delayed_until - now);
+  health.delay = now < peer.delayed + timers::kQueueMemory ? peer.longest_delay : 0;
   return health;
 }
 

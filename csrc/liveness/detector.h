@@ -157,8 +157,8 @@ class Detector {
     double pinged = -kNever, pinged_by_tcp = -kNever, pinged_by_relay = -kNever, replied = -kNever;
     double next_heartbeat = 0, disconnected = 0;
     double round_trip = 0, slowest_reply = 0;
-    double delayed_until = -kNever;  // Until then, a reply may still be in a queue.
-    double moved = -kNever;          // when data last moved while a ping was on its way
+    double longest_delay = 0, delayed = -kNever;  // of the queues lately, and when it was sampled
+    double moved = -kNever;                       // when data last moved while a ping was on its way
     double due = kNever;
 
     bool has(SocketStatus status) const { return control == status || sentinel == status; }
@@ -172,6 +172,7 @@ class Detector {
   PeerState judge(const Peer& peer, double now) const;
   void enter(int rank, PeerState state, double now);
   double reply_timeout(const Peer& peer) const;
+  double queued_until(const Peer& peer) const;
   double overdue_at(const Peer& peer) const { return peer.unanswered_since + reply_timeout(peer); }
   double silent_since(const Peer& peer) const;
   double suspected_at(const Peer& peer) const;

@@ -132,13 +132,23 @@ TEST("a peer is alive while its data arrive, and silent from the last of them") 
   CHECK(watcher.state() == PeerState::suspected && watcher.silence() < 1.5, watcher.silence());
 }
 
-TEST("a reply gets the time that the queues took, and no more") {
+TEST("a reply gets twice the time that the queues have lately taken, and no more") {
   Watcher watcher;
-  watcher.handle(Detector::Sampled{1, 10}), watcher.handle(Detector::Awaited{1});
+  watcher.handle(Detector::Sampled{1, 5}), watcher.handle(Detector::Sampled{1, 0.1});
+  watcher.handle(Detector::Awaited{1});
   watcher.pass(9.9);
   CHECK(watcher.state(1) == PeerState::alive && watcher.state(2) == PeerState::suspected);
   watcher.pass(0.2);
   CHECK(watcher.state() == PeerState::suspected && watcher.silence() > 10);
+}
+
+TEST("a queue is forgotten after a while") {
+  Watcher watcher;
+  watcher.handle(Detector::Sampled{1, 5});
+  while (watcher.now < timers::kQueueMemory) watcher.pass(0.1), watcher.handle(Detector::Reply{1, Detector::Via::tcp});
+  watcher.handle(Detector::Awaited{1});
+  watcher.pass(1);
+  CHECK(watcher.state() == PeerState::suspected);
 }
 
 TEST("the acknowledgements and last data of a stopped peer's host do not shorten its silence") {
