@@ -53,6 +53,8 @@ def fork_program(proxy):
     """Returns in a fork; this process tells the proxy how that one ends, or kills it if the proxy ends first."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     message, fds, _, _ = socket.recv_fds(proxy, MOST_BYTES, MOST_FILES)
+    if not message:  # The proxy was killed first.
+        os._exit(0)
     program = marshal.loads(message)
     if program["circumstances"] != circumstances():
         os._exit(0)
