@@ -56,8 +56,8 @@ class Bucket:
         if self.is_hidden and isinstance(channel, Communicator) and _trades_bytes(channel, encoding):
             arrays = x if isinstance(x, list) else [x]
             if arrays[0].is_cpu:
-                options = encoding and chunk_encoding("allreduce", **encoding)
-                return call(channel, "allreduce", *[arrays] * 3, wait, **self.operator, **options, is_hidden=True)
+                options = {**self.operator, **(encoding and chunk_encoding("allreduce", **encoding))}
+                return call(channel, "allreduce", arrays, arrays, arrays, wait, **options, is_hidden=True)
         return channel.allreduce(x, **self.operator, out=self.out, wait=wait, **encoding)
 
 
