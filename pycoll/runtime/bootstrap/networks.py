@@ -62,8 +62,8 @@ def _named_hosts(
     if forwarded:
         named = [*(named or peer.hosts[:1]), *forwarded]
     if chosen := own.external or (own.hosts if own.interfaces else ()):  # The user's choice here holds for the pair.
-        beside = [host for host in (*named, *peer.hosts) if source(host) in chosen]
-        return [host for host in named if host in beside] or beside[:1] or named
+        routed = [host for host in (*named, *peer.hosts) if source(host) in chosen]
+        return [host for host in named if host in routed] or routed[:1] or named
     return named
 
 

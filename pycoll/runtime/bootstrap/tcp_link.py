@@ -189,8 +189,8 @@ def _gather_places(
         for rank, fact, other in zip(layout.ranks, facts, spaces, strict=True)
         if not space or other != space
     }
-    beside_first = {rank for rank, other in zip(layout.ranks, spaces, strict=True) if other == spaces[0]}
-    named = networks.named_hosts(announced, far, beside_first)
+    on_first_host = {rank for rank, other in zip(layout.ranks, spaces, strict=True) if other == spaces[0]}
+    named = networks.named_hosts(announced, far, on_first_host)
     if not _endpoints[link].host:
         _endpoints[link] = _endpoints[link]._replace(host=networks.own_host(announced, far.values()))
     for rank, fact, doors in zip(layout.ranks, facts, all_doors, strict=True):
