@@ -26,9 +26,9 @@ WakePipes::~WakePipes() {
   for (const auto& [address, fd] : opened_) close(fd);
 }
 
-int WakePipes::create(Address& own) {
-  PYCOLL_CHECK_AS(TransportError, pipe2(own_, O_NONBLOCK | O_CLOEXEC) == 0,
-                  "shared memory: creating a pipe failed: ", std::strerror(errno));
+int WakePipes::create(Address& own, int world_rank) {
+  PYCOLL_CHECK_AS(TransportError, pipe2(own_, O_NONBLOCK | O_CLOEXEC) == 0, "shared memory: rank ", world_rank,
+                  " cannot create a pipe: ", std::strerror(errno));
   own.fd = own_[1];
   own.inode = inode_of_pipe(own_[1]);
   return own_[0];

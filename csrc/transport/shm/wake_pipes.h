@@ -17,7 +17,7 @@ class WakePipes {
 
   ~WakePipes();
   // Returns the end to read from. Raises TransportError.
-  int create(Address& own);
+  int create(Address& own, int world_rank);
   // If the pipe cannot be opened, its rank wakes up at its next check for failures. Any thread may call this.
   void wake(int pid, const Address& address);
 
