@@ -56,14 +56,7 @@ void fill_layouts(Call& call, int rank, int size, const std::optional<std::vecto
   const Checks checks(call, rank, size);
   const bool at_root = rank == call.root;
   const size_t me = size_t(rank);
-  call.uneven = counts || received_counts;
   switch (call.kind) {
-    case Kind::allreduce:
-      if (call.pieces_in.empty()) checks.want(call.out.count, call.in.count, "an out array");
-      return;
-    case Kind::reduce:
-      if (call.pieces_in.empty() && at_root) checks.want(call.out.count, call.in.count, "an out array");
-      return;
     case Kind::reduce_scatter:
       call.layout = counts ? checks.uneven(*counts, "counts") : checks.even(checks.chunk_of(call.in.count));
       checks.want(call.in.count, total_of(call.layout), "an array");
@@ -96,7 +89,11 @@ void fill_layouts(Call& call, int rank, int size, const std::optional<std::vecto
 
 void set_counts(Call& call, int rank, int size, const std::optional<std::vector<size_t>>& counts,
                 const std::optional<std::vector<size_t>>& received_counts) {
-  fill_layouts(call, rank, size, counts, received_counts);
+  call.uneven = counts || received_counts;
+  if (call.kind != Kind::allreduce && call.kind != Kind::reduce)
+    fill_layouts(call, rank, size, counts, received_counts);
+  else if (call.pieces_in.empty() && (call.kind == Kind::allreduce || rank == call.root))
+    Checks(call, rank, size).want(call.out.count, call.in.count, "an out array");
   check_overlap(call, rank);
 }
 

@@ -27,8 +27,8 @@ TOLERANCE = 0.1
 
 # The interpreter's own instructions are in the count, so a record is of these versions. The parts are what was retired
 # in libpycoll, in its bindings, and in all else: Python, NumPy, the C library.
-VERSIONS = {"Python": "3.11", "NumPy": "2.4", "compiler": "GNU 12"}
-RECORDED = {"core": 1183, "binding": 556, "rest": 908}
+VERSIONS = {"Python": "3.14", "NumPy": "2.6", "compiler": "GNU 12"}
+RECORDED = {"core": 1183, "binding": 614, "rest": 822}
 DEPENDS_ON = {"core": {"compiler"}, "binding": {"compiler", "Python"}, "rest": {"Python", "NumPy"}}
 EVENTS = 190  # of the core's, at most, that are saved where no event is written
 
