@@ -91,7 +91,8 @@ class GradientAveraging(Strategy):
             codec.launch()
         for bucket in self._buckets:
             bucket.wait()
-        order.wait()
+        with auto.timer.paused() if (auto := self._reducer.auto) else nullcontext():
+            order.wait()  # This lasts until the slowest rank has its means.
         if codec:
             codec.wait()
 

@@ -14,6 +14,7 @@ from support.namespaces import missing, run_on_hosts, sent_by_host  # noqa: E402
 
 import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
+from pycoll.optim.buckets.order import BucketOrder  # noqa: E402
 from pycoll.training.gradients.auto import auto_codec, step_timer  # noqa: E402
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
@@ -101,6 +102,24 @@ def test_it_follows_a_link_that_slows_down_and_recovers(front_end, monkeypatch):
             # A dense element has four bytes, and one of the mildest codec has one.
             each = statistics.median(after - before for before, after in pairwise(counts[-6:]))
             assert (each > 2 * WIDTH**2) == is_dense, (rate, counts)
+
+    run_on_hosts((0, 1), body)
+
+
+def test_the_wait_for_the_order_of_buckets_is_not_taken_for_computation(monkeypatch):
+    clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
+    for module in auto_codec, step_timer:
+        monkeypatch.setattr(module, "time", clock)
+    wait, decide, steps = BucketOrder.wait, auto_codec.AutoCodec.decide, []
+    monkeypatch.setattr(BucketOrder, "wait", lambda order: (wait(order), setattr(clock, "now", clock.now + 100)))
+    monkeypatch.setattr(auto_codec.AutoCodec, "decide", lambda *given: steps.append(given[-1].step) or decide(*given))
+
+    def body(rank):
+        model, optimizer = wrapped(torch.nn.Linear(WIDTH, WIDTH))
+        clock.now += 0.25
+        loss_of(model, rank, 0).backward()
+        optimizer.step()
+        assert [step.compute for step in steps] == [0.25]
 
     run_on_hosts((0, 1), body)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -76,6 +77,14 @@ class StepTimer:
         """Forgets the steps that have ended. paused: seconds of the present one that were not spent on training."""
         self._steps.clear()
         self._paused += paused
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """For a wait that is neither computation nor a bucket's. On a GPU, the device may be computing meanwhile."""
+        begin = time.perf_counter()
+        yield
+        if self._device is None:
+            self._paused += time.perf_counter() - begin
 
     def _now(self) -> Any:
         if self._device is None:
