@@ -140,7 +140,9 @@ class _Rank:
         self._prefix = b"" if self._prefix else _PREFIX
         self._fronts = [] if self._pair.rank else [self._relay.before(place[2], self._prefix) for place in places]
         ports = self._pair.allgather([front.getsockname()[1] for front in self._fronts])[0]
-        return [(*place[:2], port, [], [], self._prefix.decode()) for place, port in zip(places, ports, strict=True)]
+        return [
+            (*place[:2], port, [], [], self._prefix.decode(), []) for place, port in zip(places, ports, strict=True)
+        ]
 
     def case(self, kind: str) -> str:
         if self._comm is None:

@@ -1,6 +1,7 @@
 """Shards and servers step as one process does, or refuse an optimizer that couples what they would divide."""
 
 import copy
+import random
 from functools import partial
 
 import pytest
@@ -45,7 +46,7 @@ class Sign(torch.optim.SGD):
 class Noisy(torch.optim.SGD):
     def step(self, closure=None):
         for parameter in (p for group in self.param_groups for p in group["params"]):
-            parameter.data.add_(torch.randn_like(parameter))
+            parameter.data.add_(random.SystemRandom().random())  # The other rank's thread seeds torch's generator.
 
 
 class NeedsSetUp(torch.optim.SGD):
