@@ -82,10 +82,8 @@ std::string Communicator::warm_up() {
   std::string found;
   try {
     found = (node_ ? node_ : world_)->warm_up(Deadline::after(timeout_));
-  } catch (const PeerFailed&) {
-    // Other nodes may be using the group already, and would blame this rank for leaving it.
-    announce(Failure::from(std::current_exception()));
-    throw;
+  } catch (const Error&) {
+    fail();  // Otherwise the others would blame this rank for leaving the group.
   }
   WaitClock::subscribe(engine_);  // From here on, only the engine uses the transports.
   return found;
