@@ -187,7 +187,13 @@ TEST("the number of connections") {
   const size_t first = width.streams();
   CHECK(step(0, kRoundTrip) == first);      // nothing is lost
   CHECK(step(5, 2 * kRoundTrip) == first);  // the line is full
+  CHECK(step(700, kRoundTrip) == first);    // a tenth is lost, so its short queue overflows
   CHECK(step(5, kRoundTrip) == 2 * first && width.goodput() == 1e7);
   for (int i = 0; i < 9; ++i) step(5, kRoundTrip);
   CHECK(width.streams() == tcp::Width::kMost);
+}
+
+TEST("the first connections to all hosts together are few") {
+  CHECK(tcp::Width(false, 1, 1).streams() == 8 && tcp::Width(false, 1, 2).streams() == 4);
+  CHECK(tcp::Width(false, 1, 7).streams() == 2 && tcp::Width(false, 2, 100).streams() == 4);
 }

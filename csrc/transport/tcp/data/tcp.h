@@ -94,6 +94,7 @@ class TcpTransport final : public Transport, private Wakeup {
   Ticket queue(int peer, TypedBytes bytes, Traffic traffic);
   tcp::Coding coding_of(TypedBytes bytes) const;
   void release_headers();
+  tcp::Width far_width(int peer, bool steady);
   void take_offer(int peer, Traffic traffic);
   void connect(int peer, Traffic traffic);
   void share(int peer, Traffic traffic);

@@ -29,7 +29,7 @@ void TcpTransport::connect(int peer, Traffic traffic) {
   }
   Channel& channel = this->channel(peer, traffic);
   channel.outgoing.keep();
-  channel.width = near ? tcp::Width::near(routes) : tcp::Width(tcp::Socket::can_be_steady(), routes);
+  channel.width = near ? tcp::Width::near(routes) : far_width(peer, tcp::Socket::can_be_steady());
   if (!near && traffic == Traffic::collective) {
     channel.outgoing.prefer(oldest_tag_);
     if (size() > 2) channel.outgoing.join(window_);
@@ -38,6 +38,11 @@ void TcpTransport::connect(int peer, Traffic traffic) {
   if (!near && tcp::Socket::reports_send_queue()) channel.outgoing.feed(meter_, kFarShare * round_trip_);
   shares_ = true;
   share(peer, traffic);
+}
+
+tcp::Width TcpTransport::far_width(int peer, bool steady) {
+  const size_t hosts = size_t(std::max(1, size() / sharers_ - 1));
+  return tcp::Width(steady, link_->rails(peers_.address(peer).rank), hosts);
 }
 
 void TcpTransport::take_offer(int peer, Traffic traffic) {
@@ -78,7 +83,7 @@ void TcpTransport::look_at_width(int peer, Traffic traffic) {
   const double round_trip = std::max(round_trip_, channel.outgoing.round_trip());  // The group's is rounded down.
   if (!channel.width.look(channel.outgoing.progress(), round_trip)) return;
   if (channel.width.is_steady() && channel.outgoing.follows_losses()) {
-    channel.width = tcp::Width(false, link_->rails(peers_.address(peer).rank));
+    channel.width = far_width(peer, false);
     return share(peer, traffic);
   }
   const size_t before = channel.outgoing.streams();

@@ -3,7 +3,8 @@
 // Most systems take a lost packet for a full line: the connection halves its speed, and over a long way it takes long
 // to get it back. At a loss of p it sends sqrt(3/2p) packets a round trip (Mathis and others 1997, "The macroscopic
 // behavior of the TCP congestion avoidance algorithm"), however fast the line is. So there are more of them, until
-// together they fill it, which shows in a longer round trip: packets queue before it.
+// together they fill it, which shows in a longer round trip: packets queue before it. Where the queue is too short for
+// that, it shows in many losses.
 #pragma once
 #include <algorithm>
 #include <cstddef>
@@ -18,8 +19,11 @@ class Width {
 
   Width() = default;
   // steady: the connections' speed does not follow losses, and a few will do. routes: that they share.
-  explicit Width(bool steady, size_t routes = 1)
-      : streams_(std::min(kMost, (steady ? 2 : 8) * routes)), most_(steady ? streams_ : kMost), steady_(steady) {}
+  // hosts: the other ones, whose connections pass this host's line too.
+  explicit Width(bool steady, size_t routes = 1, size_t hosts = 1)
+      : streams_(std::min(kMost, (steady ? kFew : std::max(kFew, kFirstOnLine / hosts)) * routes)),
+        most_(steady ? streams_ : kMost),
+        steady_(steady) {}
   // Near peers: one a route.
   static Width near(size_t routes) {
     Width width;
@@ -39,17 +43,24 @@ class Width {
     ++looks_;
     const double busy = all.busy - before_.busy;
     if (busy < std::max(kLeast, kRoundTrips * shortest)) return false;
-    const bool lossy = all.repeated > before_.repeated, full = round_trips_ > kQueued * shortest * looks_;
-    goodput_ = std::max(0.0, double(all.arrived) - double(before_.arrived)) / busy;  // less if a stream has broken
+    // Both are less if a stream has broken.
+    const double arrived = std::max(0.0, double(all.arrived) - double(before_.arrived));
+    const double repeated = double(all.repeated) - double(before_.repeated);
+    const bool full = round_trips_ > kQueued * shortest * looks_ || repeated * kPacket > kOverflowing * arrived;
+    goodput_ = arrived / busy;
     before_ = all;
     round_trips_ = looks_ = 0;
-    if (lossy && !full) streams_ = std::min(2 * streams_, most_);
+    if (repeated > 0 && !full) streams_ = std::min(2 * streams_, most_);
     return true;
   }
 
  private:
+  static constexpr size_t kFew = 2, kFirstOnLine = 8;       // connections to a peer, and to all hosts together
   static constexpr double kLeast = 0.25, kRoundTrips = 10;  // seconds, or round trips, between two decisions
   static constexpr double kQueued = 1.25;                   // times the shortest round trip: the line is full
+  // So it is if this share of the packets is lost. A connection then has seven in flight, and further ones would leave
+  // each too few to notice a loss before its timeout.
+  static constexpr double kOverflowing = 0.03, kPacket = 1448;
 
   size_t streams_ = 1, most_ = 1;
   bool steady_ = false;
