@@ -106,6 +106,25 @@ TEST("shared window: it shrinks below a lower bound once the meter has found the
   CHECK(link.longest_queue < 0.2, link.longest_queue);
 }
 
+TEST("shared window: on a metered link it is paced, also where it is too large to limit anything") {
+  for (const double rate : {2e6, 2e7}) {
+    SimulatedLink link{rate};
+    RateMeter meter;
+    meter.give(uint64_t(rate), kRoundTrip, 0);
+    meter.arrive(uint64_t(rate), 0.5, 1 + kRoundTrip);
+    link.window.follow(meter);
+    link.window.expect(2e6, kRoundTrip, true);
+    const size_t bytes = size_t(rate * kRoundTrip / 4) / kChunk * kChunk;  // All seven take 1.75 round trips.
+    auto peers = peers_of(link, 7, bytes);
+    const double begin = link.now;
+    for (Peer& peer : peers) peer.write();
+    while (link.window.has_waiting()) link.window.resume(link.now += kTick);
+    // The first burst, and a fifth of the rest, have to queue.
+    CHECK(link.longest_queue < 0.75 * kRoundTrip, link.longest_queue, " at ", rate);
+    CHECK(link.free - begin < 1.05 * 7 * double(bytes) / rate, link.free - begin, " at ", rate);
+  }
+}
+
 TEST("shared window: a single peer is left to TCP") {
   SimulatedLink link{2.5e6};
   link.window.expect(2e6, kRoundTrip);

@@ -20,6 +20,9 @@ constexpr int kTrials = 4;
 constexpr double kUnqueuedTrips = 1.25, kSampleWeight = 0.25;
 // A peer that takes nothing for so many times the target is not waited for. Its bytes are not on the link.
 constexpr double kStalledTargets = 2;
+// Bytes leave at this multiple of the metered rate, which can therefore still rise, after a burst of this share of a
+// round trip.
+constexpr double kPacingGain = 1.25, kBurstTrips = 0.25;
 
 }  // namespace
 
@@ -44,7 +47,7 @@ void SharedWindow::lengthen(double round_trip) {
 
 bool SharedWindow::admit(Sender& sender, size_t bytes, double now) {
   if (in_flight_ >= window_ && !is_open()) refresh(now);
-  if (!has_room(sender) || (has_waiting() && waiting_.front() != &sender)) {
+  if (!has_room(sender, now) || (has_waiting() && waiting_.front() != &sender)) {
     if (std::ranges::find(waiting_, &sender) == waiting_.end()) waiting_.push_back(&sender);
     return false;
   }
@@ -52,12 +55,17 @@ bool SharedWindow::admit(Sender& sender, size_t bytes, double now) {
   if (std::ranges::find(accounts_, &sender, &Account::sender) == accounts_.end())
     accounts_.push_back({&sender, sender.backlog().arrived, 0, now});
   in_flight_ += double(bytes);
+  if (is_metered_) {
+    const double burst = kBurstTrips * round_trip_;  // A single peer, which is not held back, owes no more either.
+    next_release_ =
+        std::clamp(next_release_, now - burst, now + burst) + double(bytes) / (kPacingGain * meter_->rate());
+  }
   return true;
 }
 
 void SharedWindow::resume(double now) {
   refresh(now);
-  while (has_waiting() && has_room(*waiting_.front())) {
+  while (has_waiting() && has_room(*waiting_.front(), now)) {
     Sender* const next = waiting_.front();
     const double before = in_flight_;
     next->write();
@@ -82,9 +90,9 @@ bool SharedWindow::is_open() const {
   return window_ >= std::max(kOpenWindow, kOpenPerPeer * double(accounts_.size()));
 }
 
-bool SharedWindow::has_room(const Sender& sender) const {
-  return in_flight_ < window_ || trials_ > 0 || is_open() ||
-         (accounts_.size() == 1 && accounts_.front().sender == &sender);
+bool SharedWindow::has_room(const Sender& sender, double now) const {
+  if (accounts_.size() == 1 && accounts_.front().sender == &sender) return true;
+  return now >= next_release_ && (in_flight_ < window_ || trials_ > 0 || is_open());
 }
 
 // The time that a full window takes to arrive shows the link's rate, or else that the link could have taken more.

@@ -3,6 +3,7 @@
 // Each connection on its own believes that it has the link to itself. Together they would release several times what
 // the link and its queue hold, and the packets that are lost at the end of a message cost a timeout. So the bytes that
 // have not arrived are limited to what the link carries in a few round trips. A single peer is left to TCP.
+// A window that leaves at once can still overflow the queue, so it is paced where the link's rate has been metered.
 #pragma once
 #include <algorithm>
 #include <cstdint>
@@ -56,7 +57,7 @@ class SharedWindow {
   void lengthen(double round_trip);
   void refresh(double now);
   bool is_open() const;
-  bool has_room(const Sender& sender) const;
+  bool has_room(const Sender& sender, double now) const;
 
   std::vector<Account> accounts_;  // of the senders with bytes in flight
   std::deque<Sender*> waiting_;
@@ -65,7 +66,8 @@ class SharedWindow {
   bool is_metered_ = false;             // The meter's rate replaces that.
   double round_trip_ = 0, target_ = 0;  // The window is to arrive within `target_`.
   double least_ = 0, window_ = 0, in_flight_ = 0, refreshed_ = 0;
-  int trials_ = 0;  // samples until the window limits anything
+  double next_release_ = 0;  // of a paced chunk
+  int trials_ = 0;           // samples until the window limits anything
   // Since the window became full at `filled_`, `delivered_` of these bytes have arrived. 0 bytes: nothing is timed.
   double timed_ = 0, delivered_ = 0, filled_ = 0;
 };
