@@ -41,6 +41,13 @@ class Kept {
     }
     return nullptr;
   }
+  // The first that ends behind so many bytes of the connection, and that no other one sends; null if there is none.
+  Chunk* behind(uint64_t bytes) {
+    for (Chunk& chunk : chunks_)
+      if (chunk.end > bytes && !chunk.elsewhere) return &chunk;
+    return nullptr;
+  }
+  bool is_empty() const { return chunks_.empty(); }
   // When the first was begun; now, if there is none.
   double since(double now) const { return chunks_.empty() ? now : chunks_.front().begun; }
 

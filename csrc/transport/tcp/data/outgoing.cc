@@ -17,6 +17,7 @@ constexpr double kSoon = 0.02;
 constexpr double kSlow = 0.25;     // of the mean speed
 constexpr int kLongestPause = 64;  // calls of share()
 constexpr double kLook = 0.002;    // seconds between two looks for what takes long
+constexpr double kProbe = 0.2;     // seconds for which BBR probes the round trip
 constexpr double kUrgent = 4;  // times the patience after which it comes before what is new: the peer may wait for it
 constexpr size_t kShort = 4 << 10;             // bytes that are not worth a stream's turn
 constexpr size_t kAtOnce = 1 << 20;            // bytes of a batch
@@ -185,7 +186,7 @@ Outgoing::Message* Outgoing::next_message() {
 }
 
 bool Outgoing::begin_chunk(Stream& stream) {
-  Message* const next = stream.pause > 0 ? nullptr : next_message();
+  Message* const next = stream.takes_chunks() ? next_message() : nullptr;
   if (!next) return false;
   // Of a message that is alone each stream has an equal part: after a pause none may send more than some 14 KB at once.
   size_t most = stream.chunk;
@@ -261,6 +262,21 @@ void Outgoing::look() {
   // Where those that are not slow bring nothing, as their line is cut, the slow ones have to.
   for (const auto& stream : streams_)
     if (stuck) stream->pause = 0;
+  look_for_probes(now);
+}
+
+// A collective would wait for a stream that probes the round trip, so the others take over what it has not sent yet.
+// An idle one ends its probe only when it sends again.
+void Outgoing::look_for_probes(double now) {
+  for (const auto& stream : streams_) {
+    const bool is_idle = stream->kept.is_empty();
+    if (!is_idle) stream->loaded = now;
+    const bool may_probe = stream->connection && (!is_idle || (stream->held_from && now - stream->loaded < kProbe));
+    const auto in_flight = may_probe ? stream->connection->on_socket(&Socket::in_flight_while_probing) : std::nullopt;
+    stream->held_from = in_flight ? std::optional(stream->metered + *in_flight) : std::nullopt;
+  }
+  if (std::ranges::none_of(streams_, [](const auto& stream) { return stream->takes_chunks(); }))
+    for (const auto& stream : streams_) stream->held_from.reset();
 }
 
 void Outgoing::note_round_trip(Stream& stream) {
@@ -278,11 +294,12 @@ void Outgoing::note_arrivals(Stream& stream, uint64_t arrived) {
 
 // What another stream should have brought long ago, as this one has brought what it was given much later.
 bool Outgoing::begin_late(Stream& stream, double times_patience) {
-  if (!keeps_ || stream.pause > 0) return false;
+  if (!keeps_ || !stream.takes_chunks()) return false;
   const double since = stream.kept.since(Deadline::now());
   for (const auto& owner : streams_) {
-    Kept::Chunk* const late =
-        owner.get() == &stream ? nullptr : owner->kept.late(since - times_patience * owner->patience);
+    if (owner.get() == &stream) continue;
+    Kept::Chunk* late = owner->kept.late(since - times_patience * owner->patience);
+    if (!late && owner->held_from) late = owner->kept.behind(*owner->held_from);
     if (!late) continue;
     late->elsewhere = true;
     Frame frame = late->frame;

@@ -107,6 +107,10 @@ class Outgoing final : public SharedWindow::Sender {
     uint64_t metered = 0;                 // of those, that the meter knows to have arrived
     Kept kept{};
     double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
+    // So many of its bytes have left, if it is probing the round trip while another stream can send.
+    std::optional<uint64_t> held_from{};
+    double loaded = 0;  // when it last had chunks that had not arrived
+    bool takes_chunks() const { return pause == 0 && !held_from; }
     uint64_t arrived() const { return given - std::min<uint64_t>(given, connection ? connection->unanswered() : 0); }
     Progress progress() const { return connection ? connection->on_socket(&Socket::progress) : Progress(); }
   };
@@ -119,6 +123,7 @@ class Outgoing final : public SharedWindow::Sender {
   bool should_compress(Coding coding, size_t bytes);
   double link_rate();
   void look();
+  void look_for_probes(double now);
   void note_round_trip(Stream& stream);
   void note_arrivals(Stream& stream, uint64_t arrived);
   bool begin_late(Stream& stream, double times_patience);

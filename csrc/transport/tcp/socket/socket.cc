@@ -1,5 +1,6 @@
 #include "transport/tcp/socket/socket.h"
 
+#include <linux/inet_diag.h>
 #include <linux/sockios.h>
 #include <linux/tcp.h>  // that of the C library does not know the shortest round trip
 #include <netinet/in.h>
@@ -196,6 +197,18 @@ double Socket::patience() const {  // RFC 6298
   // While acknowledgements arrive and report no loss, data is only queued, and a second copy would queue behind it.
   const bool is_flowing = now.tcpi_sacked == 0 && now.tcpi_lost == 0 && now.tcpi_last_ack_recv * 1e-3 < seconds;
   return is_flowing ? 8 * seconds : seconds;
+}
+
+// In no other state is BBR's window without a gain.
+std::optional<size_t> Socket::in_flight_while_probing() const {
+  constexpr uint32_t kNoGain = 1 << 8;
+  tcp_cc_info control{};
+  socklen_t size = sizeof control;
+  if (getsockopt(fd(), IPPROTO_TCP, TCP_CC_INFO, &control, &size) != 0 || size != sizeof control.bbr ||
+      control.bbr.bbr_cwnd_gain != kNoGain)
+    return {};
+  const size_t waiting = unanswered();
+  return waiting - std::min<size_t>(waiting, info(fd()).tcpi_notsent_bytes);
 }
 
 size_t Socket::unanswered() const {

@@ -83,6 +83,9 @@ class Socket {
   double round_trip() const;
   // Seconds after which an answer is late, as the system would judge if it could send again at any moment.
   double patience() const;
+  // Every ten seconds BBR measures the round trip, and keeps only four packets in flight for 0.2 s or more. While it
+  // does, this gives the bytes that have left and not yet arrived.
+  std::optional<size_t> in_flight_while_probing() const;
   // Bytes written that have not arrived, as far as this side knows.
   size_t unanswered() const;
   // False on kernels without SIOCOUTQ, such as gVisor's, where unanswered() is always 0.
