@@ -60,10 +60,10 @@ class Multilevel {
   Range own{};    // the pieces that are at home on this host
   std::vector<Step> steps;
 
-  // shares: the range of the array that is at home on each host. Each is cut into `parts` pieces, which enter a larger
-  // site by different hosts.
-  Multilevel(const Topology& topology, size_t host, const Layout& shares, size_t parts, Spread inside, Spread between)
-      : sites_(topology.sites),
+  // sites: as in Topology. shares: the range of the array that is at home on each host. Each is cut into `parts`
+  // pieces, which enter a larger site by different hosts.
+  Multilevel(Layout sites, size_t host, const Layout& shares, size_t parts, Spread inside, Spread between)
+      : sites_(std::move(sites)),
         host_(host),
         site_(range_at(sites_, host)),
         inside_(inside),
@@ -115,7 +115,7 @@ class Multilevel {
     steps[step].hops.push_back({host, is_outgoing, {pieces.size(), 1}});
   }
 
-  const Layout& sites_;
+  const Layout sites_;
   const size_t host_, site_;
   const Spread inside_, between_;
   const size_t period_;

@@ -47,9 +47,17 @@ size_t rails_for(const Topology& topology, size_t block_bytes) {
   return std::clamp<size_t>(block_bytes / kLeastStripe, 1, topology.smallest_host());
 }
 
+// If only slow hosts lie outside one site, they can exchange their chunks of an allreduce straight with the owners.
+// Their links carry no more for that, and a sum takes two steps instead of six.
+bool takes_one_star(const Operands& o) {
+  const auto is_shared = [](Range site) { return site.count > 1; };
+  return o.has_slow_hosts && o.net.round_trip() >= kHighRoundTrip && !are_many(int(o.topology->hosts.size())) &&
+         std::ranges::count_if(o.topology->sites, is_shared) == 1;
+}
+
 // Between two sites, each link carries the least that it can anyway.
 bool spares_slow_hosts(const Operands& o) {
-  return o.has_slow_hosts && o.topology->sites.size() > 2;
+  return o.has_slow_hosts && (o.topology->sites.size() > 2 || takes_one_star(o));
 }
 
 // Of an allreduce. They are equal, but a slow host has none.
@@ -79,6 +87,9 @@ Layout shares_of(Kind kind, const Operands& o, const Layout& chunks, size_t coun
 pattern::Multilevel routes_of(Kind kind, const Operands& o, const Layout& chunks, ConstBuffer whole) {
   const Topology& topology = *o.topology;
   const Layout shares = shares_of(kind, o, chunks, whole.count);
+  const size_t host = topology.host_of(o.net.rank());
+  if (kind == Kind::allreduce && takes_one_star(o))
+    return {{{0, shares.size()}}, host, shares, 1, {Spread::star}, {Spread::star}};
   const size_t members = topology.has_sites() ? topology.sites.size() : shares.size();
   const size_t largest_site = largest_of(topology.sites);
   const Spread in_few_steps{rooted(kind) ? Spread::two_trees : Spread::binomial};
@@ -96,12 +107,14 @@ pattern::Multilevel routes_of(Kind kind, const Operands& o, const Layout& chunks
     const bool is_even = largest * members <= whole.count + whole.count / 20;
     if (is_even && (kind == Kind::allreduce || !topology.has_sites())) top = {Spread::star};
   }
-  const bool has_large_site = are_many(int(largest_site));
-  const Spread inside = !topology.has_sites() ? top : has_large_site ? in_few_steps : Spread{Spread::chain};
+  // A site's hosts may be as far from each other as from the rest, if only their rates set them apart.
+  const bool is_far = o.net.round_trip() >= kHighRoundTrip && !rooted(kind);
+  const Spread in_small_site{is_far ? Spread::star : Spread::chain};
+  const Spread inside = !topology.has_sites() ? top : are_many(int(largest_site)) ? in_few_steps : in_small_site;
   size_t parts = topology.has_sites() ? std::min<size_t>(largest_site, kFewRanks) : 1;
   // A root runs ahead of its chain. Several connections would share a link unevenly, and each block needs all of them.
   if (rooted(kind)) parts = top.shape == Spread::chain && inside.shape == Spread::chain ? 1 : 2;
-  return {topology, topology.host_of(o.net.rank()), shares, parts, inside, top};
+  return {topology.sites, host, shares, parts, inside, top};
 }
 
 class BlockPipeline {
