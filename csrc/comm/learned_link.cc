@@ -4,6 +4,7 @@
 #include <cmath>
 
 #include "algo/collectives.h"
+#include "algo/handshake.h"
 #include "core/log.h"
 
 namespace pycoll {
@@ -17,6 +18,22 @@ bool adds_in_rank_order(const Plan& plan) {
   return plan.algo() == Algo::direct || plan.algo() == Algo::pairwise;
 }
 
+struct Metered {
+  double rate = 0, full = 0;
+};
+
+// It prolongs a call on a distant link, so few ranks take one latency for it.
+std::vector<Metered> allgather_meters(Net& net, const RateMeter& meter) {
+  std::vector<Metered> meters(size_t(net.size()));
+  meters[size_t(net.rank())] = {meter.rate(), double(meter.is_full())};
+  const Buffer all{reinterpret_cast<std::byte*>(meters.data()), 2 * meters.size(), DType::f64};
+  const Layout layout = layout_of(Partition{all.count, meters.size()});
+  Scratch scratch;
+  net.size() <= algo::kMaxAllPairsRanks ? algo::pairwise_allgather(net, all, layout)
+                                        : algo::circulant_allgather(net, all, layout, scratch);
+  return meters;
+}
+
 std::string in_mbit(double rate) {
   const double mbit = rate * 8e-6;
   return concat(mbit < 10 ? std::round(10 * mbit) / 10 : std::round(mbit), " Mbit/s");
@@ -26,20 +43,16 @@ std::string in_mbit(double rate) {
 
 // The slowest link that has been full counts. If none has, the rate can only rise above that of init().
 double agree_on_rate(Net& net, const RateMeter& meter, const std::vector<int>& sharers) {
-  struct Link {
-    double rate = 0, full = 0;
-  };
-  std::vector<Link> links(size_t(std::ranges::max(sharers)) + 1);
-  links[size_t(sharers[size_t(net.rank())])] = {meter.rate(), double(meter.is_full())};
-  const Buffer all{reinterpret_cast<std::byte*>(links.data()), 2 * links.size(), DType::f64};
-  Scratch scratch;
-  algo::dense_allreduce(net, Algo::doubling, all, all, {ReduceOp::sum}, scratch);
-
+  std::vector<Metered> links(size_t(std::ranges::max(sharers)) + 1);
+  for (size_t rank = 0; const Metered& each : allgather_meters(net, meter)) {
+    Metered& link = links[size_t(sharers[rank++])];
+    link.rate += each.rate, link.full += each.full;
+  }
   const LinkSpeed before = net.speed();
-  const bool is_full = std::ranges::any_of(links, [](const Link& link) { return link.full > 0; });
-  std::erase_if(links, [&](const Link& link) { return (is_full ? link.full : link.rate) == 0; });
+  const bool is_full = std::ranges::any_of(links, [](const Metered& link) { return link.full > 0; });
+  std::erase_if(links, [&](const Metered& link) { return (is_full ? link.full : link.rate) == 0; });
   if (links.empty()) return before.learned;
-  const double slowest = std::ranges::min(links, {}, &Link::rate).rate;
+  const double slowest = std::ranges::min(links, {}, &Metered::rate).rate;
   const double rate = is_full ? slowest : std::max(slowest, before.rate);
   const bool is_first = is_full && before.learned == 0;
   if (!is_first && rate < kChange * before.best_rate() && before.best_rate() < kChange * rate) return before.learned;
