@@ -91,10 +91,10 @@ class GradientAveraging(Strategy):
             codec.launch()
         for bucket in self._buckets:
             bucket.wait()
-        with auto.timer.paused() if (auto := self._reducer.auto) else nullcontext():
-            order.wait()  # This lasts until the slowest rank has its means.
-        if codec:
-            codec.wait()
+        with self._reducer.untimed():
+            order.wait()
+            if codec:
+                codec.wait()
 
     # The step.
 

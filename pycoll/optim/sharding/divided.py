@@ -189,8 +189,12 @@ class DividedOptimizer(DataParallelOptimizer):
             each.present or (id(each.parameter) in self._zeroed and each.parameter.requires_grad) for each in entries
         )
         present = np.array([*own, *flags], np.uint8)
-        self._comm.allreduce(present, "max")
-        self._order.wait()
+        agreement = self._comm.allreduce(present, "max", wait=False)
+        for bucket in self._buckets:
+            bucket.wait()
+        with self._reducer.untimed():
+            agreement.wait()
+            self._order.wait()
         *somewhere, stale, overflowed, edited, unedited = present.tolist()
         self._overflowed, self._edits_differ = bool(overflowed), bool(edited and unedited)
         for entry, found in zip(entries, somewhere, strict=True):

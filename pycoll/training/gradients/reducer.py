@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from ...codec import Codec
@@ -228,6 +229,10 @@ class Reducer:
         if number is not None:
             self.auto.sent.setdefault(self._token, {})[number] = contents
         return self.auto.timer.note_bucket(contents.like, contents.elements, splits=contents.splits)
+
+    def untimed(self) -> AbstractContextManager[None]:
+        """Surrounds a wait for the slowest rank after this rank's buckets, which would count as computation."""
+        return self.auto.timer.paused() if self.auto else nullcontext()
 
     def adapt(
         self,

@@ -29,6 +29,10 @@ def wrapped(model):
     return model, pycoll.DistributedOptimizer(sgd(model), model.named_parameters(), codec="auto")
 
 
+def sharded(model):
+    return model, pycoll.ShardedOptimizer(sgd(model), model.named_parameters(), codec="auto")
+
+
 def hooked(model):
     torch.distributed.init_process_group("pycoll")
     model = torch.nn.parallel.DistributedDataParallel(model)
@@ -106,7 +110,8 @@ def test_it_follows_a_link_that_slows_down_and_recovers(front_end, monkeypatch):
     run_on_hosts((0, 1), body)
 
 
-def test_the_wait_for_the_order_of_buckets_is_not_taken_for_computation(monkeypatch):
+@pytest.mark.parametrize("front_end", [wrapped, sharded])
+def test_the_wait_for_the_order_of_buckets_is_not_taken_for_computation(front_end, monkeypatch):
     clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
     for module in auto_codec, step_timer:
         monkeypatch.setattr(module, "time", clock)
@@ -115,7 +120,7 @@ def test_the_wait_for_the_order_of_buckets_is_not_taken_for_computation(monkeypa
     monkeypatch.setattr(auto_codec.AutoCodec, "decide", lambda *given: steps.append(given[-1].step) or decide(*given))
 
     def body(rank):
-        model, optimizer = wrapped(torch.nn.Linear(WIDTH, WIDTH))
+        model, optimizer = front_end(torch.nn.Linear(WIDTH, WIDTH))
         clock.now += 0.25
         loss_of(model, rank, 0).backward()
         optimizer.step()
