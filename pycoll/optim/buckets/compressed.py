@@ -55,7 +55,7 @@ class CompressedBucket(BucketBase):
                 self._correct_momentum(self._state.velocity)
         view = self._state
         bucket = Bucket(self._memory, view, self._matrices, step=view.step, number=self._number)
-        bucket.is_hidden = len(reducer.store.views) > 1
+        bucket.is_hidden = self._number < len(reducer.store.views) - 1
         self._work = reducer.start(bucket)
         reducer.count_step(view)
 
