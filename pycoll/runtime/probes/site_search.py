@@ -66,7 +66,7 @@ class _Search:
         self._ping()
         regions, nearest = self._regions(), min(self._trips.values())
         if nearest > _TOO_FAR and not any(regions):
-            return Found(regions, doubt="all hosts are too far apart to time their links quickly")
+            return Found(regions)
         self._survey(regions, _SURVEY if nearest < FAR else 2)
         for _ in range(12 + 2 * self._hosts.bit_length()):
             regions = self._regions()

@@ -127,7 +127,10 @@ def test_a_search_that_gives_up_says_why():
     late.uplinks[0], late.is_late = 10, lambda: True
     found = late.search()
     assert found.site_of == numbered("000111") and "did not settle" in found.doubt
-    assert "too far apart" in Simulated("012", 1000, 100, 0.08).search().doubt
+
+
+def test_hosts_that_are_all_distant_need_no_names():
+    assert Simulated("012", 1000, 100, 0.08).search()[::2] == ([0, 0, 0], "")
 
 
 @pytest.mark.parametrize(("between", "delay", "wanted"), [(88, 0, 8), (11, 0.02, 64), (1000, 0.02, 1)])
