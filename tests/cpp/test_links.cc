@@ -20,8 +20,8 @@ constexpr double kSlack = 1.15;
 class RecordingTransport final : public counted::CountingTransport {
  public:
   RecordingTransport(std::shared_ptr<queues::Post> post, int rank, std::vector<counted::Mailbox>& boxes,
-                     std::vector<Event>& events)
-      : CountingTransport(std::move(post), rank, boxes, 0), events_(events) {}
+                     std::vector<Event>& events, double round_trip)
+      : CountingTransport(std::move(post), rank, boxes, round_trip), events_(events) {}
 
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override {
     return note(Event::Kind::post_send, peer, bytes.size(), CountingTransport::post_send(peer, bytes, traffic));
@@ -61,7 +61,7 @@ struct Load {
 
 class Cluster {
  public:
-  Cluster(Groups host_of, SumOrder order, bool shares_memory)
+  Cluster(Groups host_of, SumOrder order, bool shares_memory, double round_trip = 0)
       : hosts(std::move(host_of)), sites(order.site_of), boxes_(hosts.size()), recording_(size()) {
     const auto post = std::make_shared<queues::Post>();
     std::vector<std::shared_ptr<Segment>> segments(count_of(hosts));
@@ -73,7 +73,7 @@ class Cluster {
       if (place == 0) segments[size_t(host)] = Segment::local(ShmTransport::segment_bytes(neighbours, true));
       const auto node =
           std::make_shared<ShmTransport>(segments[size_t(host)], place, threads::members(0, neighbours), 1);
-      transports_.push_back(std::make_shared<RecordingTransport>(post, rank, boxes_, recording_.trace(rank)));
+      transports_.push_back(std::make_shared<RecordingTransport>(post, rank, boxes_, recording_.trace(rank), round_trip));
       comms.push_back(std::make_shared<Communicator>(shares_memory ? node : nullptr, transports_.back(), options));
       comms.back()->set_order(order);
     }
@@ -115,6 +115,8 @@ class Cluster {
       if (hosts[size_t(message.from)] == host && hosts[size_t(message.to)] != host) bytes += double(message.bytes);
     return bytes;
   }
+  // The longest chain of messages in the last run.
+  int rounds() const { return std::ranges::max(messages_, {}, &Message::round).round; }
   // Those that are a site by themselves, while others share one.
   std::vector<int> lone_hosts() const {
     std::map<int, std::set<int>> hosts_of;
@@ -162,7 +164,7 @@ Cluster random_cluster(std::mt19937& random, unsigned hosts, unsigned most_ranks
   if (random() % 2) std::ranges::shuffle(host_of, random);
   for (const int host : host_of) site_of.push_back(site_of_host[size_t(host)]);
   return {
-      in_order_of_appearance(host_of), {.site_of = in_order_of_appearance(site_of), .link = link}, random() % 4 != 0};
+      in_order_of_appearance(host_of), {.site_of = in_order_of_appearance(site_of), .link = link}, random() % 4 != 0, link.round_trip};
 }
 
 bool has_chunks(Kind kind) {
@@ -444,6 +446,37 @@ TEST("with slow hosts, named and found sites give the same bits and bytes") {
       CHECK(compressed::same_bits(results[0].out[0], results[1].out[0]), "on ", hosts.size(), " ranks");
       CHECK(results[0].wire_bytes == results[1].wire_bytes, "on ", hosts.size(), " ranks");
     }
+}
+
+TEST("sites on a distant link give the right results") {
+  for (unsigned seed = 0; seed < kLayouts; ++seed) {
+    std::mt19937 random(seed);
+    Cluster cluster = random_cluster(random, 3 + seed % 6, 3, 3, {2e6, 0.032, false});
+    for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::allgather}) {
+      const DType dtype = std::array{DType::f32, DType::bf16, DType::i64}[random() % 3];
+      const ReduceOp op = reduces(kind) && random() % 2 ? ReduceOp::avg : ReduceOp::sum;
+      run_dense(cluster, kind, dtype, op, kLong + random() % (kLong << 5), has_chunks(kind) && random() % 2);
+    }
+  }
+}
+
+TEST("a slow host among distant ones sends its array once, and a call's rounds do not grow with the hosts") {
+  constexpr size_t kBytes = 64 << 10;  // This is one block.
+  for (const int hosts : {4, 8}) {
+    Groups each(size_t(hosts), 0), sites = each;
+    std::iota(each.begin(), each.end(), 0);
+    sites.back() = 1;
+    Cluster cluster(each, {.site_of = sites, .link = {2e6, 0.032, false}}, false, 0.032);
+    // The leaders compare the calls in three rounds. A sum and its result then take one each.
+    run_dense(cluster, Kind::allreduce, DType::f32, ReduceOp::sum, kBytes);
+    CHECK(cluster.rounds() <= 3 + 2, cluster.rounds(), " rounds on ", hosts, " hosts");
+    CHECK(cluster.bytes_from(hosts - 1) < kSlack * kBytes, cluster.bytes_from(hosts - 1));
+    // The others cross a site, the slow link, and a site.
+    for (const Kind kind : {Kind::reduce_scatter, Kind::allgather}) {
+      run_dense(cluster, kind, DType::f32, ReduceOp::sum, kBytes);
+      CHECK(cluster.rounds() <= 3 + 3, cluster.rounds(), " rounds of ", name_of(kind), " on ", hosts, " hosts");
+    }
+  }
 }
 
 TEST("many lone hosts own no chunk only if they are near, since distance alone may have divided them") {
