@@ -159,13 +159,15 @@ def two_bit_losses() -> dict[str, float]:
 
 def conditions() -> str:
     found = {name: stored(name) for name in RUNS}
-    place, torch = found["calls"]["environment"], found["finetune"]["environment"]["torch"]
+    place = found["calls"]["environment"]
+    builds = found["finetune"]["environment"]["torch"], *(found[name]["versions"]["torch"] for name in ("fsdp", "ddp"))
+    torch = " or ".join(dict.fromkeys(build.partition("+")[0] for build in builds))
     mpi = re.findall(r"\d+\.\d+\.\d+", found["calls"]["versions"]["openmpi"])
     commits = list(dict.fromkeys(document["environment"]["commit"][:7] for document in found.values()))
     return (
         f"The README's tables were measured at commit{'s' * (len(commits) > 1)} {', '.join(commits)} "
         f"on {place['cores']} cores of an {place['machine']}, "
-        f"with torch {torch.partition('+')[0]}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
+        f"with torch {torch}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
     )
 
 
