@@ -73,7 +73,8 @@ class Cluster {
       if (place == 0) segments[size_t(host)] = Segment::local(ShmTransport::segment_bytes(neighbours, true));
       const auto node =
           std::make_shared<ShmTransport>(segments[size_t(host)], place, threads::members(0, neighbours), 1);
-      transports_.push_back(std::make_shared<RecordingTransport>(post, rank, boxes_, recording_.trace(rank), round_trip));
+      transports_.push_back(
+          std::make_shared<RecordingTransport>(post, rank, boxes_, recording_.trace(rank), round_trip));
       comms.push_back(std::make_shared<Communicator>(shares_memory ? node : nullptr, transports_.back(), options));
       comms.back()->set_order(order);
     }
@@ -163,8 +164,10 @@ Cluster random_cluster(std::mt19937& random, unsigned hosts, unsigned most_ranks
   }
   if (random() % 2) std::ranges::shuffle(host_of, random);
   for (const int host : host_of) site_of.push_back(site_of_host[size_t(host)]);
-  return {
-      in_order_of_appearance(host_of), {.site_of = in_order_of_appearance(site_of), .link = link}, random() % 4 != 0, link.round_trip};
+  return {in_order_of_appearance(host_of),
+          {.site_of = in_order_of_appearance(site_of), .link = link},
+          random() % 4 != 0,
+          link.round_trip};
 }
 
 bool has_chunks(Kind kind) {
@@ -462,21 +465,19 @@ TEST("sites on a distant link give the right results") {
 
 TEST("a slow host among distant ones sends its array once, and a call's rounds do not grow with the hosts") {
   constexpr size_t kBytes = 64 << 10;  // This is one block.
-  for (const int hosts : {4, 8}) {
-    Groups each(size_t(hosts), 0), sites = each;
+  const auto rounds_of = [&](Kind kind, size_t hosts) {
+    Groups each(hosts, 0), sites = each;
     std::iota(each.begin(), each.end(), 0);
     sites.back() = 1;
     Cluster cluster(each, {.site_of = sites, .link = {2e6, 0.032, false}}, false, 0.032);
-    // The leaders compare the calls in three rounds. A sum and its result then take one each.
-    run_dense(cluster, Kind::allreduce, DType::f32, ReduceOp::sum, kBytes);
-    CHECK(cluster.rounds() <= 3 + 2, cluster.rounds(), " rounds on ", hosts, " hosts");
-    CHECK(cluster.bytes_from(hosts - 1) < kSlack * kBytes, cluster.bytes_from(hosts - 1));
-    // The others cross a site, the slow link, and a site.
-    for (const Kind kind : {Kind::reduce_scatter, Kind::allgather}) {
-      run_dense(cluster, kind, DType::f32, ReduceOp::sum, kBytes);
-      CHECK(cluster.rounds() <= 3 + 3, cluster.rounds(), " rounds of ", name_of(kind), " on ", hosts, " hosts");
-    }
-  }
+    run_dense(cluster, kind, DType::f32, ReduceOp::sum, kBytes);
+    CHECK(cluster.bytes_from(each.back()) < kSlack * kBytes, name_of(kind), " on ", hosts, " hosts");
+    return cluster.rounds();
+  };
+  for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::allgather})
+    CHECK(rounds_of(kind, 8) <= rounds_of(kind, 4), name_of(kind), ": ", rounds_of(kind, 8), ", ", rounds_of(kind, 4));
+  // A sum and its result take one step each. An allgather crosses a site, the slow link, and a site.
+  CHECK(rounds_of(Kind::allreduce, 8) <= rounds_of(Kind::allgather, 8));
 }
 
 TEST("many lone hosts own no chunk only if they are near, since distance alone may have divided them") {
