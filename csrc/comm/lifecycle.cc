@@ -58,7 +58,18 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
 }
 
 std::unique_ptr<HybridTransport> Communicator::make_hybrid(const Options& options) {
-  if (node_size() == 1 || node_size() == size() || !world_->watch_node(*node_)) return nullptr;
+  if (node_size() == 1 || node_size() == size()) return nullptr;
+  try {
+    if (!world_->watch_node(*node_)) return nullptr;
+  } catch (const TransportError& error) {
+    // The others have their group by now, and would only see this rank leave it.
+    Peers& all = world_->peers();
+    const std::string text = concat("creating a group: ", error.what(), "; ", all.status(all.rank()));
+    const Failure failure{Failure::Kind::transport, -1, "", "", text};
+    node_->peers().announce(failure);
+    all.announce(failure);
+    failure.raise();
+  }
   return std::make_unique<HybridTransport>(*world_, *node_, options.node_of, [this] { return p2p_.has_operations(); });
 }
 
