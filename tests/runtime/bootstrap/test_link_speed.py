@@ -185,7 +185,8 @@ def test_buckets_on_a_distant_link_send_no_more_than_they_must(monkeypatch):
             optimizer = pycoll.DistributedOptimizer(inner, weights.items(), comm, codec="elias:2")
             sum((each * torch.randn(each.shape)).sum() for each in weights.values()).backward()
             optimizer.step()
-            payloads = 3 * 512 * 512 // 4
-            assert payloads < optimizer.stats()["wire_bytes"] < 1.6 * payloads  # One shot would send them thrice.
+            # Two shots send 1.5 payloads. Nothing hides the last bucket's latency, so it takes one shot, of three.
+            payloads = (1.5 + 1.5 + 3) * 512 * 512 / 4
+            assert payloads < optimizer.stats()["wire_bytes"] < 1.05 * payloads
 
     run_on_hosts([0, 1, 2, 3], body)
