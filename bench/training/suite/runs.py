@@ -19,7 +19,8 @@ AUTO_CODECS = tuple(f"{DENSE} codec={codec}" for codec in ("int8", "int4", "elia
 WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
 TWO_BITS, ROTATED, ONE_BIT = (f"{WITH_VECTORS} codec=elias:{bits}" for bits in (2, 1.7, 1))
 LOW_RANK = f"{DENSE} codec=lowrank:0.5"
-TORCH_POWERSGD = "torch-powersgd"  # It is DDP over Gloo with torch's hook, at the least rank that has half a bit.
+# This is DDP over Gloo with torch's hook, at the least rank that has half a bit, or at the rank after a colon.
+TORCH_POWERSGD = "torch-powersgd"
 
 
 def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:
@@ -60,9 +61,10 @@ def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[st
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     wrapped: list[Any] = []
     trainer = model
-    if method == TORCH_POWERSGD:
+    if method.startswith(TORCH_POWERSGD):
         training.start_process_group("gloo")
-        trainer, optimizers = training.ddp(model, "powersgd", _rank_of_half_a_bit(trained)), task.optimizers(model)
+        rank = int(method.partition(":")[2] or _rank_of_half_a_bit(trained))
+        trainer, optimizers = training.ddp(model, "powersgd", rank), task.optimizers(model)
     else:
         wrapped = optimizers = [_wrap(optimizer, method, comm) for optimizer in task.optimizers(model)]
 
