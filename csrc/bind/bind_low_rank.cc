@@ -114,7 +114,11 @@ class PyLowRank {
     place(&Matrix::basis, arrays.take(bases, short_count()), &Offsets::short_factor);
     place(&Matrix::projector, arrays.take(projectors, short_count()), &Offsets::short_factor);
     place(&Matrix::system, arrays.take<double>(systems, ends_.system, DType::f64), &Offsets::system);
-    run(arrays, Step::round_short, Step::round_basis);
+    run(arrays, Step::round_short, Step::multiply_rows);
+    const auto is_unfinished = [&](const Matrix& m) { return m.rank > bucket_.panel; };
+    for (bucket_.panel = 0; std::ranges::any_of(matrices_, is_unfinished); bucket_.panel += low_rank::kPanelRows)
+      run(arrays, Step::eliminate_panel, Step::eliminate_below);
+    run(arrays, Step::combine_rows, Step::round_basis);
   }
 
   void round_long(Array work, Array long_factors, Array errors, Array means) {
@@ -174,7 +178,8 @@ class PyLowRank {
   }
   void run_on_host(Step step) const {
     std::vector<size_t> ends;
-    for (const Matrix& m : matrices_) ends.push_back((ends.empty() ? 0 : ends.back()) + low_rank::tasks_of(step, m));
+    for (const Matrix& m : matrices_)
+      ends.push_back((ends.empty() ? 0 : ends.back()) + low_rank::tasks_of(step, bucket_, m));
     const size_t threads = residual_count_ < kParallelSlice ? 1 : codec_threads();
     run_in_parallel(ends.empty() ? 0 : ends.back(), threads, [&](size_t task, size_t) {
       const size_t i = size_t(std::ranges::upper_bound(ends, task) - ends.begin());

@@ -1,5 +1,7 @@
 #include "kernels/low_rank.h"
 
+#include <algorithm>
+
 #include "kernels/cpu/tables.h"
 #include "kernels/low_rank/common.h"
 
@@ -9,15 +11,16 @@ size_t work_count(const Matrix& m) {
   return 3 * long_side(m) + short_side(m) + Work::kScalars + (is_turned(m) ? 0 : size_t(strips_of(m)) * m.columns);
 }
 
-uint32_t tasks_of(Step step, const Matrix& m) {
+uint32_t tasks_of(Step step, const Bucket& bucket, const Matrix& m) {
   switch (step) {
     case Step::measure: return strips_of(m);
     case Step::add_gradient: return (m.residual ? strips_of(m) : 0) + (m.mean ? m.rank : 0);
     case Step::scale_short: return m.rank + 1;
     case Step::round_basis: return uint32_t((short_side(m) + kPiece - 1) / kPiece);
     case Step::round_long: return uint32_t((long_side(m) + kPiece - 1) / kPiece);
+    case Step::eliminate_panel: return m.rank > bucket.panel;
+    case Step::eliminate_below: return m.rank - std::min(m.rank, bucket.panel + kPanelRows);
     case Step::decide:
-    case Step::eliminate:
     case Step::weigh_long: return 1;
     default: return m.rank;
   }

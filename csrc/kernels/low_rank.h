@@ -17,9 +17,10 @@ enum class Step : uint8_t {
   decide,        // the residual's bound, and the weights of the short side
   add_gradient,  // residual += gradient
   scale_short,   // before the first allreduce
-  round_short,   // These five make the mean of the short factors orthonormal.
+  round_short,   // These six make the mean of the short factors orthonormal.
   multiply_rows,
-  eliminate,
+  eliminate_panel,  // These two run in turn, once for each panel of rows.
+  eliminate_below,
   combine_rows,
   round_basis,
   round_long,  // after the second allreduce
@@ -54,12 +55,16 @@ struct Bucket {
   float bound;  // A residual that is more than so many times as long as the gradient is cleared. 0 means never.
   bool is_first_rule;
   bool keeps_errors;  // The residual takes all that encoding has lost of the long factor.
+  uint32_t panel = 0;  // the first row of the panel that is being eliminated
 };
+
+// Only the rows within a panel depend on each other. A consumer GPU has two float64 cores for such a task.
+inline constexpr uint32_t kPanelRows = 16;
 
 inline constexpr size_t kMatricesOfLaunch = 32;  // So many fit the parameters of a CUDA kernel.
 
 size_t work_count(const Matrix& matrix);
-uint32_t tasks_of(Step step, const Matrix& matrix);
+uint32_t tasks_of(Step step, const Bucket& bucket, const Matrix& matrix);
 
 // On the calling thread.
 void run_task(Step step, const Bucket& bucket, const Matrix& matrix, uint32_t task);

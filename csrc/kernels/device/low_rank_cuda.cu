@@ -104,7 +104,7 @@ void run_low_rank(low_rank::Step step, const low_rank::Bucket& bucket, std::span
       uint32_t tasks = 0;
       for (size_t i = 0; i < std::min(low_rank::kMatricesOfLaunch, matrices.size() - first); ++i) {
         launch.matrices[i] = matrices[first + i];
-        launch.ends[i] = tasks += low_rank::tasks_of(step, matrices[first + i]);
+        launch.ends[i] = tasks += low_rank::tasks_of(step, bucket, matrices[first + i]);
       }
       machine.run(tasks, launch);
     }

@@ -34,36 +34,44 @@ PYCOLL_DEVICE void multiply_rows(Team& team, const Matrix& m, uint32_t k) {
   team.each(rank, [=](size_t j) { row[rank + j] = j == k ? 1.0 : 0.0; });
 }
 
-// With G = L L', the right half of [G, I] becomes the inverse of L, rounded so that combine_rows() is exact.
+// Gaussian elimination of [G, I]: subtracts from row k the multiples of so many finished rows, from `first` on.
 template <class Team>
-PYCOLL_DEVICE void eliminate(Team& team, const Matrix& m) {
-  const size_t rank = m.rank, stride = 2 * rank;
-  double* const system = m.system;
-  for (size_t k = 1; k < rank; ++k) {
-    double* const row = system + k * stride;  // Its part of the lower triangle has room for the multiples.
-    team.each(k, [=](size_t i) { row[i] = system[i * stride + k] / system[i * stride + i]; });
-    team.sync();
-    team.fold(
-        rank, k, [=](size_t j) { return row[k + j]; },
-        [=](double rest, size_t i, size_t j) { return rest - row[i] * system[i * stride + k + j]; },
-        [=](size_t j, double rest) { row[k + j] = rest; });
-    team.sync();
-  }
+PYCOLL_DEVICE void eliminate_row(Team& team, const Matrix& m, size_t k, size_t first, size_t terms) {
+  const size_t stride = 2 * size_t(m.rank);
+  const double* const pivots = m.system + first * stride;
+  double *const row = m.system + k * stride, *const multiples = row + first;  // The lower triangle has room for them.
+  team.each(terms, [=](size_t i) { multiples[i] = pivots[i * stride + k] / pivots[i * stride + first + i]; });
+  team.sync();
+  team.fold(
+      m.rank + first + terms - k, terms, [=](size_t j) { return row[k + j]; },
+      [=](double rest, size_t i, size_t j) { return rest - multiples[i] * pivots[i * stride + k + j]; },
+      [=](size_t j, double rest) { row[k + j] = rest; });
+  team.sync();
+}
+
+template <class Team>
+PYCOLL_DEVICE void eliminate_panel(Team& team, const Matrix& m, uint32_t first) {
+  for (size_t k = first + 1; k < first + kPanelRows && k < m.rank; ++k) eliminate_row(team, m, k, first, k - first);
+}
+
+// With G = L L', makes the right half of row k that of the inverse of L, rounded so that combine_rows() is exact.
+template <class Team>
+PYCOLL_DEVICE const double* round_inverse(Team& team, const Matrix& m, uint32_t k) {
+  double* const row = m.system + size_t(k) * 2 * m.rank + m.rank;
+  const double root = sqrt(m.system[size_t(k) * 2 * m.rank + k]);
   const uint32_t bits = 53 - kGramBits - ceil_log2(m.rank);
-  for (size_t k = 0; k < rank; ++k) {
-    double* const row = system + k * stride + rank;
-    const double root = sqrt(system[k * stride + k]);
-    const auto upper_bits = [=](size_t j) { return uint32_t(as<uint64_t>(row[j] / root) >> 32) & 0x7fffffffu; };
-    const uint32_t exponent = team.reduce(k + 1, Largest{}, upper_bits) >> 20, least = 1023 - 60 + bits;
-    const double unit = as<double>(uint64_t((exponent > least ? exponent : least) - bits + 1) << 52);
-    team.each(k + 1, [=](size_t j) { row[j] = whole(row[j] / root / unit) * unit; });
-  }
+  const auto upper_bits = [=](size_t j) { return uint32_t(as<uint64_t>(row[j] / root) >> 32) & 0x7fffffffu; };
+  const uint32_t exponent = team.reduce(k + 1, Largest{}, upper_bits) >> 20, least = 1023 - 60 + bits;
+  const double unit = as<double>(uint64_t((exponent > least ? exponent : least) - bits + 1) << 52);
+  team.each(k + 1, [=](size_t j) { row[j] = whole(row[j] / root / unit) * unit; });
+  team.sync();
+  return row;
 }
 
 template <class Team>
 PYCOLL_DEVICE void combine_rows(Team& team, const Matrix& m, uint32_t k) {
   const size_t width = short_side(m);
-  const double* const inverse = m.system + size_t(k) * 2 * m.rank + m.rank;
+  const double* const inverse = round_inverse(team, m, k);
   const float* const rows = m.short_factor;
   float* const out = m.basis + k * width;
   team.fold(

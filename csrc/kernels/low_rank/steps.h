@@ -22,8 +22,10 @@ PYCOLL_DEVICE void run_step(Team& team, const Bucket& bucket, const Matrix& m, u
     round_short(team, m, task);
   } else if constexpr (step == Step::multiply_rows) {
     multiply_rows(team, m, task);
-  } else if constexpr (step == Step::eliminate) {
-    eliminate(team, m);
+  } else if constexpr (step == Step::eliminate_panel) {
+    eliminate_panel(team, m, bucket.panel);
+  } else if constexpr (step == Step::eliminate_below) {
+    eliminate_row(team, m, bucket.panel + kPanelRows + task, bucket.panel, kPanelRows);
   } else if constexpr (step == Step::combine_rows) {
     combine_rows(team, m, task);
   } else if constexpr (step == Step::round_basis) {
