@@ -38,6 +38,7 @@ class Feedback(_core.Feedback):
         self._noted: dict[str, Any] | None = None
         self._rule = 0.0, 1.0
         self._low_rank_rule = FIRST_RULE  # It loses nothing, as direct calls promise. Optimizers choose their own.
+        self._unfactored: set[int] = set()  # "lowrank" sends these arrays of the list as it sends narrow ones.
         super().__init__(self.residual)
 
     def _set_rule(self, bound: float, feed: float) -> None:

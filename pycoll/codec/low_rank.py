@@ -17,7 +17,7 @@ from .feedback import Feedback
 from .matrices import library_of, plain_arithmetic
 
 FACTOR_CODEC, NARROW_CODEC = Elias(3), Elias(2)
-_LEAST_SIDE = 64
+_LEAST_SIDE, _LEAST_ROW_BITS = 64, 16  # The second keeps the rank above 1.
 _BOUND_FACTOR = 2  # Factors leave more behind than a quantizer, so their residual may be so many times as long.
 _TYPES = ("float32", "float16", "bfloat16")
 
@@ -25,9 +25,14 @@ _TYPES = ("float32", "float16", "bfloat16")
 def rank_within(bits: float, shape: tuple[int, ...]) -> int:
     """The rank whose factors take at most so many bits for each element; 0 if the array is too narrow for factors."""
     rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
-    if min(rows, columns) < _LEAST_SIDE:
+    if min(rows, columns) < max(_LEAST_SIDE, _LEAST_ROW_BITS / bits):
         return 0
     return int(bits * rows * columns / (FACTOR_CODEC.bits * (rows + columns)))
+
+
+def bits_of(bits: float, shape: tuple[int, int]) -> float:
+    """What the factors of a matrix take under this budget. The short one has a further row, for its weights."""
+    return FACTOR_CODEC.bits * (rank_within(bits, shape) * sum(shape) + min(shape))
 
 
 class LowRankRun:
@@ -48,7 +53,7 @@ class LowRankRun:
         self._calls: list[tuple[Any, Feedback]] = []
         self._is_long_sent = self._is_done = False
         self._ends = [0, *itertools.accumulate(math.prod(array.shape) for array in inputs)]
-        ranks = [rank_within(how.bits, tuple(array.shape)) for array in inputs]
+        ranks = [0 if i in feedback._unfactored else rank_within(how.bits, x.shape) for i, x in enumerate(inputs)]
         self._factored = [i for i, rank in enumerate(ranks) if rank]
         self._bucket: FactoredBucket | None = None
         if self._factored:

@@ -37,8 +37,8 @@ class PowerSGD(Codec):
     factors itself.
 
     bits: a budget for each element instead of `rank`, above 0 and at most 2; the name is "lowrank:0.5". Factors are
-    then quantized to three bits, and each matrix gets the rank that fits. Arrays with a side below 64 take Elias(2).
-    Arrays may also be float16 or bfloat16, and ranks agree bit for bit on any processors.
+    then quantized to three bits, and each matrix gets the rank that fits. Arrays with a side below 64, or below
+    16 / bits, take Elias(2). Arrays may also be float16 or bfloat16, and ranks agree bit for bit on any processors.
     """
 
     rank: int = 4

@@ -101,6 +101,8 @@ class GradientMean:
             return
         lossy = [key for key, x in gradients.items() if self.reducer.takes(x)]
         contents = Contents(np.empty(0, np.float32), sum(means[key].size for key in lossy))
+        if self.auto:
+            self.reducer.choose_first([contents], self._describe)
         note_end = self.reducer.note_bucket(contents, 0) if self.auto else lambda: None
         if self.reset.shared:
             for key, mean in means.items():

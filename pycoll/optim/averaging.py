@@ -59,6 +59,7 @@ class GradientAveraging(Strategy):
         for bucket in self._buckets:
             bucket.check_untouched()
         self._finish_round()
+        match_strides(self._parameters.optimizer)
 
     def _finish_round(self) -> None:
         self._builder.before_launching()
@@ -80,12 +81,11 @@ class GradientAveraging(Strategy):
             has_overflowed = reducer.checks_overflow and not all_finite(self._parameters.gradients())
         finally:
             reducer.end_pass(has_overflowed=has_overflowed)
-        _match_strides(self._parameters.optimizer)
 
     def _allreduce(self) -> None:
         codec, order = self._builder.active, self._builder.order
         self._buckets.launch_rest()
-        self._group.after_launches()
+        self._after_launches()
         order.post(self._group.comm, self._buckets.arrived)
         if codec:
             codec.launch()
@@ -95,6 +95,9 @@ class GradientAveraging(Strategy):
             order.wait()
             if codec:
                 codec.wait()
+
+    def _after_launches(self) -> None:
+        self._group.after_launches()
 
     # The step.
 
@@ -129,6 +132,7 @@ class GradientAveraging(Strategy):
         self._buckets.is_averaged = False
 
     def end_step(self) -> None:
+        self._builder.after_choice()
         self._group.end_step(self._parameters.trained)
 
     # Around the step.
@@ -138,7 +142,6 @@ class GradientAveraging(Strategy):
         optimizer.zero_grad(set_to_none=set_to_none)
 
     def skip_step(self) -> None:
-        """Finishes the all-reduces of a backward pass whose gradients will not be used. Collective after one."""
         if self._buckets.is_started:
             self._finish_round()
         if self._buckets.is_averaged:
@@ -148,6 +151,9 @@ class GradientAveraging(Strategy):
     def synchronize(self) -> None:
         self._average()
         self._group.bypass.note_average()
+
+    def is_synchronized(self) -> bool:
+        return self._buckets.is_averaged
 
     def before_unscaling(self) -> None:
         self.synchronize()
@@ -160,7 +166,7 @@ class GradientAveraging(Strategy):
         return self._reducer.store.tensors()
 
 
-def _match_strides(optimizer: torch.optim.Optimizer) -> None:
+def match_strides(optimizer: torch.optim.Optimizer) -> None:
     """Fused kernels ignore strides, and a model may have become channels_last since its buckets were made."""
     for parameter in (p for group in optimizer.param_groups if group.get("fused") for p in group["params"]):
         if parameter.grad is not None and parameter.grad.stride() != parameter.stride():

@@ -14,6 +14,7 @@ from ..comm.internal import await_devices
 from ..runtime.environment.settings import on_divergence
 from ..runtime.messages.agreement import agreement
 from ..runtime.monitor.journal import journal
+from ..training.gradients.auto.contents import contents_of
 from ..training.gradients.reducer import Reducer
 from .broadcast import broadcast_model, note_first_broadcast, training_stats
 from .buckets import Named
@@ -77,6 +78,13 @@ class DataParallelOptimizer(OptimizerWrapper):
         if self._group.recovery:
             self._group.recovery.start(self._comm)
 
+    def _choose_first(self, *, scatters: bool = False) -> None:
+        """Lets "auto" compress the first step on a slow link. Collective."""
+        reducer = self._reducer
+        if reducer.auto and (how := reducer.compression):
+            contents = [contents_of(how, [entry.parameter for entry in bucket.entries]) for bucket in self._buckets]
+            self._group.repeat(lambda: reducer.choose_first(contents, lambda work: work._replace(scatters=scatters)))
+
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size}, buckets={len(self._buckets)})"
 
@@ -91,6 +99,7 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds parameters, as the wrapped optimizer does. Collective: they are compared and broadcast from rank 0."""
+        self._flush()
         if self._buckets.is_started:
             self._average()
         known = len(self.param_groups)
@@ -117,6 +126,7 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def broadcast(self, tensors: Iterable[torch.Tensor], root: int = 0) -> None:
         """Overwrites tensors with rank `root`'s, for example ``model.buffers()``. Collective."""
+        self._flush()
         broadcast_model(self._comm, tensors, root)
         self._raise_pending_loss()
 
@@ -195,7 +205,12 @@ class DataParallelOptimizer(OptimizerWrapper):
         if self.goes_on:
             await_devices(self._comm)
 
+    def _flush(self) -> None:
+        """Applies an update that is delayed, and leaves the communicator free."""
+        return
+
     def _barrier(self) -> None:
+        self._flush()
         self._group.repeat(lambda: self._comm.barrier())
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
@@ -207,7 +222,12 @@ class DataParallelOptimizer(OptimizerWrapper):
 
 def is_averaging(optimizer: object) -> bool:
     """True for a DataParallelOptimizer whose collectives for the next step have started."""
-    return isinstance(optimizer, DataParallelOptimizer) and optimizer._buckets.is_started
+    return isinstance(optimizer, DataParallelOptimizer) and optimizer._buckets.is_started and not optimizer._hooks.delay
+
+
+def has_spent_gradients(optimizer: object) -> bool:
+    """True for a DataParallelOptimizer whose gradients are still those of its last step."""
+    return isinstance(optimizer, DataParallelOptimizer) and optimizer._hooks.are_spent()
 
 
 def _release(hooks: GradientHooks, comm: Communicator) -> None:

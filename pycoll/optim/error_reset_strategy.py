@@ -40,6 +40,9 @@ class ErrorResetStrategy(Strategy):
     def synchronize(self) -> None:
         """Each rank steps with its own gradients."""
 
+    def is_synchronized(self) -> bool:
+        return True
+
     def before_unscaling(self) -> None:
         # All ranks must skip the same steps, and keep the same scale in case "auto" averages gradients again.
         self.reset.use_own_weights()

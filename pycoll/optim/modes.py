@@ -11,6 +11,11 @@ import torch
 Switch = Callable[[str, Callable[[], Any]], Any]
 
 
+def has_modes(optimizer: object) -> bool:
+    """True for a schedule-free optimizer, whose eval() and train() change the parameters."""
+    return all(callable(getattr(optimizer, mode, None)) for mode in ("eval", "train"))
+
+
 def intercept_modes(optimizer: torch.optim.Optimizer, switch: Switch) -> None:
     """Routes both calls through a wrapper's method, for as long as the wrapper lives.
 

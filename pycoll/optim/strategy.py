@@ -12,7 +12,7 @@ Closure = Callable[[], Any]
 
 
 class Strategy(ABC):
-    """Gradient averaging or error reset. All ranks have the same one, and change it at the same step."""
+    """Gradient averaging, delayed or not, or error reset. All ranks have the same one, and change it at once."""
 
     has_own_state = False
     """Whether the wrapped optimizer's state differs between ranks."""
@@ -27,6 +27,10 @@ class Strategy(ABC):
     def zero_grad(self, optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
         """Clears the gradients. Collective after a backward pass whose step was skipped."""
 
+    def skip_step(self) -> None:
+        """Ends what was sent of gradients that will not be used. Collective after a backward pass without a step."""
+        return
+
     @abstractmethod
     def on_gradient(self, parameter: torch.Tensor) -> None:
         """A backward pass has added to the parameter's gradient."""
@@ -34,6 +38,10 @@ class Strategy(ABC):
     @abstractmethod
     def synchronize(self) -> None:
         """Makes the gradients those that the step will use. Collective."""
+
+    @abstractmethod
+    def is_synchronized(self) -> bool:
+        """Whether the gradients are those that the step will use."""
 
     @abstractmethod
     def before_unscaling(self) -> None:
@@ -56,6 +64,10 @@ class Strategy(ABC):
     @abstractmethod
     def residuals(self) -> list[torch.Tensor]:
         """What this rank has not sent yet; not copies."""
+
+    def flush(self) -> None:
+        """Applies an update that is delayed, and leaves the communicator free. One rank alone may call it."""
+        return
 
     def state_dict(self, *, is_common: bool) -> dict[str, Any]:
         """Entries under the key "pycoll". is_common: only what is the same on all ranks."""

@@ -11,7 +11,6 @@ from ..training.gradients.auto.candidates import Choice
 from ..training.gradients.auto.link_probe import Workload
 from ..training.gradients.fragments import senders_of
 from ..training.state.state_dicts import Entries
-from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
 from .buckets.queue import BucketQueue
@@ -33,7 +32,7 @@ class StrategySwitch:
         auto: AutoCodec,
         group: Group,
         parameters: ParameterSet,
-        averaging: GradientAveraging,
+        averaging: Strategy,
         buckets: BucketQueue[Any],
     ) -> None:
         self.auto, self.averaging = auto, averaging

@@ -16,6 +16,7 @@ from ..errors import InvalidArgument
 from ..optim.broadcast import broadcast_model
 from ..optim.data_parallel import DataParallelOptimizer
 from ..optim.local.optimizer import LocalOptimizer, wait_for_fragments
+from ..optim.modes import has_modes
 from ..optim.wrapper import OptimizerWrapper
 from ..torch.group import make_group
 from .evaluations import Evaluations
@@ -96,7 +97,7 @@ class Replica:
                 state["pycoll"] = copy.deepcopy(state["pycoll"])  # The inner optimizer's part does not change.
                 self._before_end = {"optimizer": state, "parameters": copy.deepcopy(self._parameters())}
             self._end_round()
-        if self._diverges and _has_modes(self.optimizer.optimizer) and self.evaluated_parameters is None:
+        if self._diverges and has_modes(self.optimizer.optimizer) and self.evaluated_parameters is None:
             with self.common_model():
                 self.evaluated_parameters = self._mean_parameters()
 
@@ -156,7 +157,7 @@ class Replica:
         if self._diverges:
             self.optimizer.synchronize()
             self._diverges = False
-            if _has_modes(self.optimizer.optimizer):
+            if has_modes(self.optimizer.optimizer):
                 _set_mode(self.optimizer.optimizer, "eval")
                 self.load_parameters(self._mean_parameters())
 
@@ -174,13 +175,8 @@ class Replica:
             broadcast_model(self.comm, (buffer for name, buffer in self._model.named_buffers() if name in saved), 0)
 
 
-def _has_modes(optimizer: Any) -> bool:
-    """True for a schedule-free optimizer, whose eval() and train() change the parameters."""
-    return all(callable(getattr(optimizer, mode, None)) for mode in ("eval", "train"))
-
-
 def _set_mode(optimizer: Any, mode: str) -> None:
-    if _has_modes(optimizer):
+    if has_modes(optimizer):
         getattr(optimizer, mode)()
 
 

@@ -24,9 +24,11 @@ def pretend_rate(bits_a_second):
         more = sum(each.seconds for each in buckets)
         return step._replace(seconds=step.seconds - step.waited + more, waited=more, buckets=buckets)
 
-    def shared_step(comm, work, steps, known, of):
-        steps = steps if of.error_reset else [slowed(step, slow.seconds[of.codec]) for step in steps]
-        return step_model.shared_step(comm, work, steps, known, of)
+    def shared_step(comm, work, steps, known, of, factors):
+        if not of.error_reset:
+            seconds = slow.seconds.get(of.codec) or float(of.codec.partition(":")[2]) / bits_a_second
+            steps = [slowed(step, seconds) for step in steps]
+        return step_model.shared_step(comm, work, steps, known, of, factors)
 
     def slow_probe(*given):
         return slow._replace(seconds={codec: slow.seconds[codec] for codec in probe(*given).seconds})

@@ -17,6 +17,7 @@ DENSE, ALONE, LOCAL_SGD, ERROR_RESET = "dense", "alone", "local", "error_reset"
 SHORTER, SHORTER_SHARE = "shorter", 0.7  # Dense training with this share of the steps shows what a step is worth.
 AUTO_CODECS = tuple(f"{DENSE} codec={codec}" for codec in ("int8", "int4", "elias:3", "elias:2"))
 WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
+DELAY = "delay"
 TWO_BITS, ROTATED, ONE_BIT = (f"{WITH_VECTORS} codec=elias:{bits}" for bits in (2, 1.7, 1))
 LOW_RANK = f"{DENSE} codec=lowrank:0.5"
 # This is DDP over Gloo with torch's hook, at the least rank that has half a bit, or at the rank after a colon.
@@ -40,6 +41,8 @@ def _wrap(optimizer: torch.optim.Optimizer, method: str, comm: pycoll.Communicat
     if name == WITH_VECTORS:
         how = pycoll.Compression(pycoll.codec.parse(codec), dense_below=0, dense_vectors=False)
         return pycoll.DistributedOptimizer(optimizer, comm=comm, codec=how)
+    if name == DELAY:
+        return pycoll.DistributedOptimizer(optimizer, comm=comm, codec=codec or None, delay=1)
     if name in (DENSE, ALONE, ERROR_RESET):
         return pycoll.DistributedOptimizer(optimizer, comm=comm, codec=codec or None, error_reset=name == ERROR_RESET)
     if method == LOCAL_SGD:

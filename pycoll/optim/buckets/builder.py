@@ -70,6 +70,11 @@ class BucketBuilder:
         if self.order.end_round(self.active.plan if self.active else self._plan_dense):
             self._repeat(self._build)
 
+    def after_choice(self) -> None:
+        """Prepares what a new choice of "auto" needs, between two rounds. Collective."""
+        if self.codec:
+            self.codec.open_overlap(self._group.comm)
+
     # What ranks have loaded.
 
     @property

@@ -76,9 +76,13 @@ class CodecBuckets:
             # Recovery from a failure follows one communicator only.
             if not self._used.all_watched and comm.size > 1 and not self._continues:
                 self._used.duplicate = self._duplicate = self._duplicate or comm.dup()
+        self.open_overlap(comm)
+        return buckets
+
+    def open_overlap(self, comm: Communicator) -> None:
+        """Gives the buckets a second communicator, if the present codec gains by one. Collective."""
         if len(self.compressed) > 1 and not self._continues:
             self.reducer.overlap.open(comm, self.compressed[0].entries[0].view)
-        return buckets
 
     def _make_dense(self, comm: Communicator, planned: list[list[Named]]) -> dict[int, DenseBucket]:
         """By their places in the plan. One of them reports which compressed parameters are absent."""

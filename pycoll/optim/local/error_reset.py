@@ -20,6 +20,7 @@ from ...training.gradients.masked_weights import MaskedWeights
 from ...training.gradients.saved import header, inherited, read_residuals
 from ...training.state.state_dicts import Entries
 from ..buckets import Named
+from ..modes import has_modes
 from .forward_watch import ForwardWatch
 from .fragment_buffers import FragmentBuffers
 from .step_gain import StepGain
@@ -30,7 +31,7 @@ VERSION = 1  # It is that of the entry "error_reset" in a state dict.
 
 def obstacle(optimizer: torch.optim.Optimizer, named: Sequence[Named]) -> str:
     """Why error reset cannot train these parameters with this optimizer; "" if it can."""
-    if all(callable(getattr(optimizer, mode, None)) for mode in ("eval", "train")):
+    if has_modes(optimizer):
         return f"{type(optimizer).__name__}.eval() would give each rank other weights"
     for name, parameter in named:
         if parameter.requires_grad and parameter.dtype not in (torch.float32, torch.float16, torch.bfloat16):

@@ -23,7 +23,7 @@ class ForwardWatch:
         self._sought: dict[int, torch.Tensor] = {}  # Their modules have not been found yet.
         self._seen: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
         self._modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
-        self._search_hook, self._module_hook = _as_hook(self._search), _as_hook(self._look)
+        self._search_hook, self._module_hook = as_hook(self._search), as_hook(self._look)
         self._is_armed = self._has_missed = self._saw_eval_mode = self._trains_in_eval_mode = False
         self.is_blind = False  # The last step called no module, or only inside a compiled function.
         weakref.finalize(self, remove_hook, GLOBAL_HOOKS, self._search_hook)
@@ -78,7 +78,9 @@ class ForwardWatch:
         if not self._sought:
             remove_hook(GLOBAL_HOOKS, self._search_hook)
 
-    def _search(self, module: torch.nn.Module) -> None:
+    def _search(self, module: torch.nn.Module, *_: Any) -> None:
+        if not torch.is_grad_enabled():
+            return
         if id(module) not in self._seen:
             self._seen.update({id(part): part for part in module.modules()})
             self._adopt(module)
@@ -98,7 +100,9 @@ class ForwardWatch:
                 if not isinstance(child, torch.nn.TransformerEncoderLayer):  # A hook disables its fast inference.
                     self._adopt(child)
 
-    def _look(self, module: torch.nn.Module) -> None:
+    def _look(self, module: torch.nn.Module, *_: Any) -> None:
+        if not torch.is_grad_enabled():
+            return
         # Some scripts evaluate without no_grad(), and others never call train().
         if not (module.training or self._trains_in_eval_mode):
             self._saw_eval_mode = True
@@ -111,13 +115,14 @@ class ForwardWatch:
         return any(parameter.requires_grad and id(parameter) in self._parameters for parameter in module.parameters())
 
 
-def _as_hook(method: Callable[[torch.nn.Module], None]) -> Callable[..., None]:
+def as_hook(method: Callable[..., None]) -> Callable[..., None]:
+    """Holds the bound method weakly, and does nothing inside a compiled function."""
     reference = weakref.WeakMethod(method)
 
     @not_compiled
-    def hook(module: torch.nn.Module, _: Any) -> None:
-        if not torch.compiler.is_compiling() and torch.is_grad_enabled() and (live := reference()):
-            live(module)
+    def hook(*args: Any) -> None:
+        if not torch.compiler.is_compiling() and (live := reference()):
+            live(*args)
 
     return hook
 

@@ -11,16 +11,14 @@ from collections.abc import Callable
 import torch
 
 from ...base.threads import once
-from ...runtime.torch_internals.clipping import Prepare, watch_clipping, watch_clipping_by_norm
+from ...runtime.torch_internals.clipping import Around, watch_clipping, watch_clipping_by_norm
 from ...runtime.torch_internals.grad_scaler import watch_unscaling
 
 
 @once
-def watch_readers(
-    before_clipping: Prepare, before_clipping_by_norm: Prepare, before_unscaling: Callable[[list[torch.Tensor]], None]
-) -> None:
+def watch_readers(clip: Around, clip_by_norm: Around, before_unscaling: Callable[[list[torch.Tensor]], None]) -> None:
     """From now on these are called with the parameters whose gradients are about to be read."""
-    watch_clipping(before_clipping)
-    watch_clipping_by_norm(before_clipping_by_norm)
+    watch_clipping(clip)
+    watch_clipping_by_norm(clip_by_norm)
     # If a scaler saw each rank's own gradients, some ranks would skip a step that others make.
     watch_unscaling(before_unscaling)

@@ -3,15 +3,17 @@
 import weakref
 from collections.abc import Callable, Iterable
 from operator import is_not
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from ...errors import InvalidArgument
+from ...runtime.torch_internals.clipping import Clip
 from .gradient_readers import watch_readers
 
-_Stamps = tuple[list[weakref.ref[torch.Tensor]], list[int]]  # These are gradients and their versions.
+if TYPE_CHECKING:
+    from ..delay.strategy import DelayedAveraging
 
 
 class Owner(Protocol):
@@ -36,7 +38,23 @@ owners: dict[int, weakref.ref[Owner]] = {}
 
 def patch_torch() -> None:
     """Precedes an owner's GradientHooks. Raises Error if torch's functions that read gradients cannot be patched."""
-    watch_readers(_before_clipping, _before_clipping_by_norm, _before_unscaling)
+    watch_readers(_clip, _clip_by_norm, _before_unscaling)
+
+
+class Stamps:
+    """Recognizes gradients that have been neither replaced nor changed in place. It does not keep them alive."""
+
+    def __init__(self, gradients: list[torch.Tensor]) -> None:
+        self._references = list(map(weakref.ref, gradients))
+        try:
+            self._versions = [each._version for each in gradients]
+        except RuntimeError:  # Inference tensors have none. Asking each would slow every step.
+            self._versions = [0 if each.is_inference() else each._version for each in gradients]
+
+    def match(self, gradients: list[torch.Tensor]) -> bool:
+        now = Stamps(gradients)
+        # All weak references to one tensor are one object.
+        return now._versions == self._versions and not any(map(is_not, now._references, self._references, strict=True))
 
 
 class GradientHooks:
@@ -49,7 +67,8 @@ class GradientHooks:
         self._owner = weakref.ref(owner)
         self._hook = on_gradient and _hook(self._owner, on_gradient)
         self._handles: dict[int, RemovableHandle | None] = {}
-        self._spent: _Stamps = [], []
+        self._spent = Stamps([])
+        self.delay: DelayedAveraging | None = None  # It clips the owner's means when they come.
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Hooks those of the parameters that have no hook yet."""
@@ -65,27 +84,18 @@ class GradientHooks:
                 handle.remove()
             if owners.get(parameter_id) is self._owner:
                 del owners[parameter_id]
-        self._handles, self._spent = {}, ([], [])
+        self._handles, self._spent, self.delay = {}, Stamps([]), None
 
     def note_step(self) -> None:
         """A step has used the gradients as they are now."""
         if self._handles:
-            self._spent = self._stamps()
+            self._spent = Stamps(self._gradients())
 
     def are_spent(self) -> bool:
         """Whether the gradients are still those of the last step, whose norm one rank alone may ask for."""
-        (refs, versions), (spent_refs, spent_versions) = self._stamps(), self._spent
-        if versions != spent_versions or any(map(is_not, refs, spent_refs, strict=True)):
-            return False  # All weak references to one tensor are one object.
-        return any(each.is_sparse or each.any() for each in self._gradients())  # Zeroing .data keeps the version.
-
-    def _stamps(self) -> _Stamps:
         gradients = self._gradients()
-        try:
-            versions = [each._version for each in gradients]
-        except RuntimeError:  # Inference tensors have none. Asking each would slow every step.
-            versions = [0 if each.is_inference() else each._version for each in gradients]
-        return list(map(weakref.ref, gradients)), versions
+        # Zeroing .data keeps the version.
+        return self._spent.match(gradients) and any(each.is_sparse or each.any() for each in gradients)
 
     def _gradients(self) -> list[torch.Tensor]:
         groups = owner.param_groups if (owner := self._owner()) is not None else []
@@ -109,28 +119,30 @@ def owners_of(parameters: list[torch.Tensor]) -> dict[Owner, list[torch.Tensor]]
     return found
 
 
-def _before_clipping(parameters: list[torch.Tensor]) -> Callable[[], None]:
-    spent = []
-    for owner, own in owners_of(parameters).items():
-        if owner._hooks.are_spent():
-            spent.append(owner)
-        else:
+def _clip(parameters: list[torch.Tensor], clip: Clip) -> Any:
+    found = owners_of(parameters)
+    spent = [owner for owner in found if owner._hooks.are_spent()]
+    delays = [delay for owner in found if (delay := owner._hooks.delay) and not owner._is_synchronized()]
+    if found and not spent and len(delays) == len(found):
+        return delays[0].clip_later(delays, parameters, clip)
+    for owner, own in found.items():
+        if owner not in spent:
             owner._before_clipping(own)
-
-    def finish() -> None:
+    try:
+        return clip(parameters)
+    finally:
         for owner in spent:  # Clipping has changed the versions.
             owner._hooks.note_step()
 
-    return finish
 
-
-def _before_clipping_by_norm(parameters: list[torch.Tensor]) -> None:
+def _clip_by_norm(parameters: list[torch.Tensor], clip: Clip) -> Any:
     for owner in owners_of(parameters):
         if not (owner._is_synchronized() or owner._hooks.are_spent()):
             raise InvalidArgument(
                 f"clip_grads_with_norm_: the norm was computed before {type(owner).__name__} had averaged the "
                 "gradients; clip with optimizer.clip_grad_norm_() instead"
             )
+    return clip(parameters)
 
 
 def _before_unscaling(parameters: list[torch.Tensor]) -> None:

@@ -86,7 +86,7 @@ REMOVED = {
 #: The codecs that train well with an unchanged optimizer.
 IMPOSED_CODECS = (
     *("none", "auto", "int8", "int4", "elias", "elias:1", "elias:2", "elias:3", "bf16", "fp16", "fp8"),
-    *("lowrank:0.25", "lowrank:0.5", "lowrank:1"),
+    *("lowrank:0.0625", "lowrank:0.125", "lowrank:0.25", "lowrank:0.5", "lowrank:1"),
 )
 #: What the command `pycoll` tells the processes that it starts.
 FROM_COMMAND = (

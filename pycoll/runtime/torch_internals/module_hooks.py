@@ -1,7 +1,7 @@
-"""Forward pre-hooks that belong to an optimizer, and so must not become part of the model.
+"""Hooks of modules that belong to an optimizer, and so must not become part of the model.
 
 Scripts copy, pickle and export a model between steps. With a hook of register_forward_pre_hook(), pickle and
-torch.jit.script would fail. torch calls the items() of a module's hooks, whereas TorchScript compiles their values().
+torch.jit.script would fail. torch calls the items() of forward hooks, whereas TorchScript compiles their values().
 """
 
 import functools
@@ -19,16 +19,17 @@ GLOBAL_HOOKS = torch.nn.modules.module._global_forward_pre_hooks
 _PREFIX = "pycoll "  # torch's own keys are numbers.
 
 
-def add_hook(hooks: Any, hook: Callable[..., None]) -> None:
-    """Puts it first in GLOBAL_HOOKS or in a module's `_forward_pre_hooks`, since other hooks may read the weights."""
+def add_hook(hooks: Any, hook: Callable[..., None], *, is_forward_hook: bool = True) -> None:
+    """Puts it first in GLOBAL_HOOKS or in one of a module's dicts of hooks, since other hooks may read the weights."""
     key = f"{_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
     hooks[key] = hook
     hooks.move_to_end(key, last=False)
     if hooks is GLOBAL_HOOKS:
         _exempt_from_warning()
-    else:
+        return
+    hooks.__reduce_ex__ = lambda protocol: _of_program(hooks).__reduce_ex__(protocol)
+    if is_forward_hook:
         hooks.values = functools.partial(_values, hooks)
-        hooks.__reduce_ex__ = lambda protocol: _of_program(hooks).__reduce_ex__(protocol)
 
 
 @not_compiled
@@ -36,6 +37,11 @@ def remove_hook(hooks: Any, hook: Callable[..., None]) -> None:
     """Does nothing if it is not there."""
     if hooks.pop(f"{_PREFIX}{id(hook)}", None) and (not hooks or len(_of_program(hooks)) == len(hooks)):
         vars(hooks).clear()
+
+
+def has_gradient_hook(parameter: torch.Tensor) -> bool:
+    """Whether the script has called its register_hook(), by which it may change the gradient."""
+    return bool(parameter._backward_hooks)
 
 
 @not_compiled

@@ -75,7 +75,7 @@ def _clipping() -> None:
 
     seen: list[Any] = []
     functions = torch.nn.utils.clip_grad_norm_, torch.nn.utils.clip_grad_value_
-    watch_clipping(seen.append)
+    watch_clipping(lambda parameters, clip: seen.append(clip(parameters)))
     weight = torch.ones(1, requires_grad=True)
     weight.grad = torch.ones(1)
     for clip in functions:

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from ...comm import Communicator
-from ...training.gradients.auto.contents import contents_of, workload_of
+from ...training.gradients.auto.contents import contents_of
 from ...training.gradients.bucket import Bucket
 from ...training.gradients.layout import RowMajorLayout
 from ...training.gradients.loss_scaling import all_finite
@@ -20,7 +20,7 @@ from ...training.gradients.store import View
 from ..work import Work
 from .bucket_work import BucketWork, bucket_future
 from .connection import Connection
-from .saved_buckets import BucketPlaces, SavedBuckets
+from .saved_buckets import BucketPlaces, SavedBuckets, parameters_of_model
 
 Gradients = dict[torch.Tensor, torch.Tensor]  # They are flat, and known by their parameters.
 
@@ -32,16 +32,16 @@ def gradients_in(buffer: torch.Tensor, parameters: list[torch.Tensor]) -> tuple[
 
 
 class HookAveraging:
-    """Turns DDP's buckets into the reducer's, whose step counts backward passes. begin: the first began no earlier."""
+    """Turns DDP's buckets into the reducer's, whose step counts backward passes."""
 
-    def __init__(self, reducer: Reducer, connection: Connection, layout: SavedBuckets, begin: float) -> None:
-        self._reducer, self._connection, self._layout, self._begin = reducer, connection, layout, begin
+    def __init__(self, reducer: Reducer, connection: Connection, layout: SavedBuckets) -> None:
+        self._reducer, self._connection, self._layout = reducer, connection, layout
         reducer.overlap = connection.overlap
         reducer.connect(connection.channel)
         #: Takes DDP's buckets while "auto" has no codec, in place of the channel.
         self.start_plain: Callable[[torch.Tensor], Any] | None = None
         self._places = BucketPlaces()
-        self._views: dict[int, tuple[list[int], View]] = {}  # by the number of DDP's bucket, with its parameters' ids
+        self._views: dict[int, tuple[object, View]] = {}  # by the number of DDP's bucket, with what they were made for
         self._index, self._is_last = math.inf, False  # of the last bucket that came
         # These are of the present pass.
         self._is_first_pass = True
@@ -77,12 +77,12 @@ class HookAveraging:
     def _begin_pass(self, bucket: Any, has_one_bucket: bool) -> None:
         reducer, comm = self._reducer, self._connection.communicator
         reducer.end_pass()  # The last one may have raised before its end.
-        if (auto := reducer.auto) and reducer.compression:
+        if reducer.auto and reducer.compression:
             measured = self._connection.channel_on(bucket.buffer().device)
             reducer.adapt(channel=measured)
-            if has_one_bucket and self._is_first_pass:  # In DDP's first pass, nothing would hide a dense all-reduce.
-                work = workload_of([contents_of(reducer.compression, bucket.parameters())])
-                reducer.use(auto.first_choice(measured, work, self._begin))
+            if self._is_first_pass:
+                parameters = bucket.parameters() if has_one_bucket else parameters_of_model(bucket.parameters())
+                reducer.choose_first([contents_of(reducer.compression, parameters)], channel=measured)
         self._layout.begin_pass(self._all_have, has_one_bucket)
         # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
         if self._buckets and isinstance(comm, Communicator):
@@ -148,14 +148,19 @@ class HookAveraging:
     def _joined(self, works: list[Any], buffer: torch.Tensor) -> Work:
         return BucketWork(works, buffer)
 
+    @property
+    def _is_in_place(self) -> bool:
+        """Whether the codec gets DDP's whole bucket, with zeros in place of the exact gradients."""
+        return False
+
     def _view(self, number: int, parameters: list[torch.Tensor]) -> View:
-        """Has the residual of these parameters. It is replaced after a load, or when DDP rebuilds its buckets."""
-        store, ids = self._reducer.store, list(map(id, parameters))
-        if number in self._views and self._views[number][0] == ids and self._views[number][1] in store.views:
+        """Has the residual of these parameters. A load, new buckets or another kind of codec replaces it."""
+        store, key = self._reducer.store, (list(map(id, parameters)), self._is_in_place)
+        if number in self._views and self._views[number][0] == key and self._views[number][1] in store.views:
             return self._views[number][1]
         store.evict(parameters)
         self._views = {i: known for i, known in self._views.items() if known[1] in store.views}
-        self._views[number] = ids, self._make_view(parameters)
+        self._views[number] = key, self._make_view(parameters)
         return self._views[number][1]
 
     def _make_view(self, parameters: list[torch.Tensor]) -> View:

@@ -9,7 +9,6 @@ but a GPU's gradients in a group of NCCL or the like travel by that, as payloads
 """
 
 # No postponed annotations: DDP compares those of the hook with its own types.
-import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -66,7 +65,7 @@ class HookState(ModelFeedback):
     ) -> None:
         self._group, self._codec, self._timeout = process_group, codec, timeout
         self._on_failure, self._on_members = on_failure, on_members
-        self._named, self._made_at = list(named_parameters), time.perf_counter()
+        self._named = list(named_parameters)
         self._early: Compression | None = None  # A state that is made before the process group has its "auto" already.
         self._made: Connection | None = None
         if process_group is not None or dist.is_initialized():
@@ -138,7 +137,7 @@ class HookState(ModelFeedback):
                 )
             reducer.auto.announce(connection.rank, AVERAGING[0], why)
             self._lacks_kernels = True
-        return (GroupAveraging if is_by_group else HookAveraging)(reducer, connection, self._layout, self._made_at)
+        return (GroupAveraging if is_by_group else HookAveraging)(reducer, connection, self._layout)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
         """A graph would replay one step's choices and random numbers, so its gradients stay dense."""

@@ -74,7 +74,7 @@ class DefaultHook:
     """
 
     def __init__(self, group: Any, option: Option, connections: MutableMapping[Any, Connection] | None = None) -> None:
-        self._group, self._option, self._made_at = group, option, time.perf_counter()
+        self._group, self._option = group, option
         self._say = functools.partial(option.say_of_model, _KIND, [group])
         self._connections = {} if connections is None else connections
         self.plain = PlainMean(group)
@@ -126,7 +126,7 @@ class DefaultHook:
         ]:  # Ranks collect a dead model at different times.
             connection = None
         state = _ImposedState(self._option, self.plain, device, connection)
-        self._connections[key], state._made_at = state._connection, self._made_at
+        self._connections[key] = state._connection
         if auto := state._reducer.auto:
             auto.who, auto.optimizers = "DistributedDataParallel under PYCOLL_CODEC", stepped_optimizers
             auto.add_model()

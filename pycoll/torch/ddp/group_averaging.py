@@ -27,7 +27,7 @@ class GroupAveraging(HookAveraging):
     @property
     def _is_in_place(self) -> bool:
         compression = self._reducer.compression
-        return compression is not None and compression.codec.encodes_alone
+        return compression is not None and (compression.codec.at(0) or compression.codec).encodes_alone
 
     def _all_have(self, number: int) -> bool:
         return len(set(self._channel.allgather_object(number))) == 1

@@ -103,6 +103,11 @@ def _note(order: dict[int, None], number: int, _: torch.Tensor) -> None:
     order[number] = None
 
 
+def parameters_of_model(some: list[torch.Tensor]) -> list[torch.Tensor]:
+    """All whose gradients are averaged with those of a bucket."""
+    return next(map(_averaged_by, ddp_models_of(some)), some)
+
+
 def _averaged_by(model: Any) -> list[torch.Tensor]:
     return [parameter for parameter in model._module_parameters if parameter.requires_grad]
 

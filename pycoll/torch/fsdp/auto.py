@@ -39,11 +39,11 @@ class AutoReductions:
         elements = packing.lossy_width * (self._comm.size if self._scatters else 1) if packing else 0
         dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.
         splits = bool(self._scatters and packing and packing.exact)
+        contents = Contents(like.new_empty(0, dtype=dtype), elements, splits)
         if decides := not (is_partial and self._across):
             reducer.adapt(self._describe)
-        note_end = reducer.note_bucket(
-            Contents(like.new_empty(0, dtype=dtype), elements, splits), 0 if decides else None
-        )
+            reducer.choose_first([contents], self._describe)
+        note_end = reducer.note_bucket(contents, 0 if decides else None)
         yield
         note_end()
 

@@ -17,7 +17,7 @@ from ...errors import InvalidArgument
 if TYPE_CHECKING:
     import torch
 
-_COMPRESSED = {"float32": 4, "float16": 2, "bfloat16": 2}  # bytes of an element
+COMPRESSED_TYPES = {"float32": 4, "float16": 2, "bfloat16": 2}  # bytes of an element
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Compression(Versioned):
 
     def takes(self, parameter: torch.Tensor) -> bool:
         """True if the parameter's gradient is compressed. Arrays of NumPy and variables of Keras work too."""
-        width = _COMPRESSED.get(str(parameter.dtype).removeprefix("torch."))
+        width = COMPRESSED_TYPES.get(str(parameter.dtype).removeprefix("torch."))
         if not width or (self.dense_vectors and len(parameter.shape) < 2):
             return False
         return math.prod(parameter.shape) * width >= self.dense_below

@@ -6,10 +6,10 @@ is much longer than the new gradient, which can only be the error of a far large
 
 from typing import Any, NamedTuple
 
-from ...codec import Codec, Elias
+from ...codec import Codec, Elias, Fp8
 from ...codec.factored_bucket import LATEST_RULE
 from ...codec.feedback import Feedback
-from .compression import Compression
+from .compression import COMPRESSED_TYPES, Compression
 
 # From two bits on, ordinary gradients leave far shorter residuals than these.
 _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
@@ -19,6 +19,12 @@ _SAMPLE = 4096  # So many elements show a codec's bits.
 # From two bits on, Elias adds this share of the residual, and keeps the rest for later. That spreads each error over
 # several steps, so that it inflates Adam's second moment less.
 _FEED = 0.25
+
+
+# Below so many bits for each element of the matrices, biases and norms in float32 would be much of the traffic.
+_VECTOR_CODEC_BELOW = 0.5
+#: It needs no residual, and its exponents span the sizes of different parameters that share a block.
+VECTOR_CODEC = Fp8("e5m2")
 
 
 class FeedbackRule(NamedTuple):
@@ -53,3 +59,16 @@ def encoding_for(compression: Compression, feedback: Feedback, step: int) -> dic
     feedback._set_rule(*rule_for(codec))
     feedback._low_rank_rule = LATEST_RULE
     return {"codec": codec, "feedback": feedback, "step": step, "intra_node": compression.intra_node}
+
+
+def rounds_vectors(codec: Any) -> bool:
+    """Whether training with this codec sends the gradients that it does not take as 8-bit floats."""
+    return bool(codec.has_encoded_factors and codec.bits < _VECTOR_CODEC_BELOW)
+
+
+def encoding_of_vectors(compression: Compression, codec: Codec, gradients: Any) -> dict[str, Any]:
+    """As encoding_for(), for an array or a list of gradients that `codec`, the present one, does not take."""
+    dtype = (gradients[0] if isinstance(gradients, list) else gradients).dtype
+    if rounds_vectors(codec) and str(dtype).removeprefix("torch.") in COMPRESSED_TYPES:
+        return {"codec": VECTOR_CODEC, "feedback": None, "step": 0, "intra_node": compression.intra_node}
+    return {}

@@ -1,7 +1,6 @@
 """Means of gradients by PowerSGD with a budget of bits, whose two all-reduces overlap the backward pass."""
 
-import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -16,7 +15,7 @@ from .layout import Layout, is_dense, stored_shape
 from .overlap import BucketOverlap
 from .streams import on_stream, stream_of
 
-_SAMPLE = 64  # A mask shows in so many rows and columns.
+_STRAY_ZEROS = 2.0**-16  # A checkpoint in float16 has rounded less than this share of a matrix's weights to zero.
 
 
 def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
@@ -27,40 +26,58 @@ def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> li
     return sorted(parameters, key=lambda parameter: not codec._rank_for(stored_shape(parameter)))
 
 
+class ZeroWeights:
+    """Finds the matrices with weights that are zero, as a mask leaves them. Factors would give these a gradient.
+
+    All ranks have the same weights, and so find the same. Each search waits for a GPU.
+    """
+
+    def __init__(self) -> None:
+        self._found: dict[torch.Tensor, tuple[int, bool]] = {}  # the number of zeros, and whether they count
+        self._is_stale = False
+
+    def begin_pass(self) -> None:
+        self._is_stale = True
+
+    def of(self, matrices: Sequence[torch.Tensor]) -> list[bool]:
+        """The first call of a pass searches all matrices that it has seen."""
+        due = [*(self._found if self._is_stale else ()), *(each for each in matrices if each not in self._found)]
+        self._is_stale = False
+        counts = torch.stack([each.detach().count_nonzero() for each in due]).tolist() if due else []
+        for matrix, count in zip(due, counts, strict=True):
+            zeros = matrix.numel() - count
+            if matrix not in self._found or self._found[matrix][0] != zeros:
+                self._found[matrix] = zeros, _has_mask(matrix.detach(), zeros)
+        return [self._found[matrix][1] for matrix in matrices]
+
+
+def _has_mask(matrix: torch.Tensor, zeros: int) -> bool:
+    """Factors keep whole rows at zero, such as a table's for padding. Among zeros alone, a mask would not show."""
+    stray = _STRAY_ZEROS * matrix.numel()
+    if zeros <= stray or zeros == matrix.numel() or not is_dense(matrix):
+        return zeros > stray
+    rows, columns = stored_shape(matrix)
+    empty_rows = rows - int(matrix.as_strided((rows, columns), (columns, 1)).any(1).sum())
+    return zeros - empty_rows * columns > stray
+
+
 class LowRankMean:
     """Averages the buckets of one layout."""
 
     def __init__(self, layout: Layout) -> None:
         self._parameters = list(layout.keys)
         self._shapes = [stored_shape(parameter) for parameter in self._parameters]
-        self._is_first = True
 
-    def start(self, channel: Channel, overlap: BucketOverlap, bucket: Bucket, encoding: dict[str, Any]) -> LowRankWork:
+    def start(
+        self, channel: Channel, overlap: BucketOverlap, zeros: ZeroWeights, bucket: Bucket, encoding: dict[str, Any]
+    ) -> LowRankWork:
         """Sends the short factors. `overlap` sends the long ones once those have come."""
         matrices = [matrix.view(shape) for matrix, shape in zip(bucket.matrices, self._shapes, strict=True)]
-        if self._is_first:
-            self._is_first = False
-            self._warn_of_masks(encoding["codec"], channel.rank, matrices)
+        encoding["feedback"]._unfactored = {i for i, has_mask in enumerate(zeros.of(self._parameters)) if has_mask}
         overlap.send_ready()
         work = LowRankWork(start_factored_mean(channel, matrices, **encoding), channel, overlap, matrices[0])
         overlap.unfinished.append(work)
         return work
-
-    def _warn_of_masks(self, codec: Any, rank: int, gradients: list[torch.Tensor]) -> None:
-        """Factors keep whole rows and columns at zero, but not single elements."""
-        for parameter, gradient in zip(self._parameters, gradients, strict=True):
-            if rank != 0 or not (codec._rank_for(gradient.shape) and is_dense(parameter)):
-                continue
-            has_gradient = gradient[:_SAMPLE, :_SAMPLE] != 0
-            is_zero = parameter.detach().as_strided(has_gradient.shape, gradient.stride()) == 0
-            is_exposed = is_zero & has_gradient.any(0) & has_gradient.any(1, keepdim=True)
-            if is_exposed.any() & ~(is_zero & has_gradient).any():
-                warnings.warn(
-                    f"{codec!r} gives a gradient to the masked weights of a matrix of shape {list(parameter.shape)}, "
-                    'so they do not stay zero; apply the mask after each step, or use the codec "elias:2"',
-                    stacklevel=1,
-                )
-                return
 
 
 class LowRankWork:

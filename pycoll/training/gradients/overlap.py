@@ -19,10 +19,9 @@ class BucketOverlap:
     """Owns that duplicate."""
 
     def __init__(self, compression: Compression | None) -> None:
-        self._is_low_rank = compression is not None and compression.codec.has_encoded_factors
-        # PowerSGD with float32 factors encodes on the caller's stream, which no transfer holds up.
-        self._gains = self._is_low_rank or (compression is not None and not compression.codec.needs_matrices)
+        self._codec = compression.codec if compression else None
         self._pair: tuple[Communicator, Communicator] | None = None  # the communicator and its duplicate
+        self._alternates = False
         self.unfinished: list[Any] = []  # These are the LowRankWorks, in the order of their starts.
 
     def open(self, comm: Communicator, gradients: Any) -> None:
@@ -30,13 +29,18 @@ class BucketOverlap:
 
         It is not for ranks that may be lost or join, which is followed on one communicator only.
         """
-        if self._gains and not self._pair and (gradients.is_cuda or self._is_low_rank) and is_networked(comm):
+        if self._pair or self._codec is None or not is_networked(comm):
+            return
+        codec = self._codec.at(0) or self._codec  # "auto" may have no codec yet.
+        # PowerSGD with float32 factors encodes on the caller's stream, which no transfer holds up.
+        if codec.has_encoded_factors or (gradients.is_cuda and not codec.needs_matrices):
+            self._alternates = gradients.is_cuda
             self._pair = comm, comm.dup()
             weakref.finalize(self, self._pair[1].close).atexit = False  # Communicators close by themselves then.
 
     def channel_for(self, channel: Channel, bucket: int) -> Channel:
         """Chooses by the bucket's number. The first stays on `channel`, where it meets a peer's differing call."""
-        return (self._duplicate() if bucket % 2 else None) or channel
+        return (self._duplicate() if bucket % 2 and self._alternates else None) or channel
 
     def _duplicate(self) -> Communicator | None:
         if self._pair is None:

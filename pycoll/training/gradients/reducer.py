@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -14,12 +14,12 @@ from ...comm.channel import Channel
 from ...comm.factored import EndedWork
 from ..state.state_dicts import Entries
 from .auto.auto_codec import AutoCodec
-from .auto.candidates import AVERAGING, Choice, is_muon
+from .auto.candidates import AVERAGING, Choice, is_muon, is_sgd
 from .auto.contents import Contents, workload_of
 from .auto.link_probe import Workload
 from .bucket import Bucket
 from .compression import Compression
-from .feedback_rule import encoding_for, holds_back
+from .feedback_rule import encoding_for, encoding_of_vectors, holds_back
 from .overlap import BucketOverlap
 from .powersgd_mean import start_powersgd
 from .store import FeedbackStore, View
@@ -27,7 +27,7 @@ from .store import FeedbackStore, View
 if TYPE_CHECKING:
     import torch
 
-    from .low_rank_mean import LowRankMean
+    from .low_rank_mean import LowRankMean, ZeroWeights
     from .rotated_mean import RotatedMean
 
 VERSION = 3  # It is that of the entry "feedback" in a state dict.
@@ -77,6 +77,7 @@ class Reducer:
         self._is_in_pass = self._is_rolled_back = False
         self._restore_own_state: Callable[[], None] | None = None
         self._means: weakref.WeakKeyDictionary[View, Any] = weakref.WeakKeyDictionary()
+        self._zeros: ZeroWeights | None = None
         self._choice = self.auto.choice if self.auto else None  # The residuals belong to it.
         self._token = object()  # The shared "auto" knows this reducer by it, and so keeps no residual alive.
         self._scaling = None
@@ -105,15 +106,18 @@ class Reducer:
         """
         compression, view = self.compression, bucket.view
         step = self.store.step if bucket.step is None else bucket.step
-        if not (compression and view and (codec := compression.codec.at(step))):
+        if not (compression and (codec := compression.codec.at(step))):
             return bucket.send(self.channel, wait=wait)
+        if not view:
+            return bucket.send(self.channel, wait=wait, **encoding_of_vectors(compression, codec, bucket.gradients))
         if self.scale is not None and self.holds_gradients:
             _spread_overflow(bucket.gradients)
         encoding = encoding_for(compression, view.feedback, step)
         if codec.has_encoded_factors:
-            from .low_rank_mean import LowRankMean
+            from .low_rank_mean import LowRankMean, ZeroWeights
 
-            return self._mean(LowRankMean, view).start(self.channel, self.overlap, bucket, encoding)
+            self._zeros = self._zeros or ZeroWeights()
+            return self._mean(LowRankMean, view).start(self.channel, self.overlap, self._zeros, bucket, encoding)
         channel = self.overlap.channel_for(self.channel, bucket.number)
         if codec.needs_matrices:
             return self._start_powersgd(channel, bucket, encoding)
@@ -157,6 +161,8 @@ class Reducer:
         if self._is_in_pass or self._scaling is None:
             return
         self._is_in_pass, self._is_rolled_back, self.scale = True, False, None
+        if self._zeros:
+            self._zeros.begin_pass()
         if self.is_idle:  # There is no residual, and reading the scale would wait for a GPU.
             return
         if not self._scaling.is_scaled:
@@ -234,6 +240,25 @@ class Reducer:
         """Surrounds a wait for the slowest rank after this rank's buckets, which would count as computation."""
         return self.auto.timer.paused() if self.auto else nullcontext()
 
+    def choose_first(
+        self,
+        buckets: Iterable[Contents],
+        describe: Callable[[Workload], Workload] = lambda work: work,
+        channel: Channel | None = None,
+    ) -> None:
+        """Lets "auto" compress the first step, which sends these buckets after those noted. It may be collective."""
+        assert self.auto
+        if self.auto.is_undecided and (buckets := [*self.auto.noted(), *buckets]):
+            work = self._workload(buckets, describe)
+            self.use(self.auto.first_choice(self.channel if channel is None else channel, work))
+
+    def _workload(self, buckets: Iterable[Contents], describe: Callable[[Workload], Workload]) -> Workload:
+        assert self.auto
+        optimizers = list(self.auto.optimizers)
+        work = describe(workload_of(buckets))
+        may_delay = bool(work.matrices and optimizers) and not any(map(is_sgd, optimizers))
+        return work._replace(has_muon=any(map(is_muon, optimizers)), may_delay=may_delay)
+
     def adapt(
         self,
         describe: Callable[[Workload], Workload] = lambda work: work,
@@ -252,23 +277,22 @@ class Reducer:
         assert auto
         choice = auto.choice  # Another model's reducer may have made it.
         if self._token in auto.sent:
-            sent, auto.sent = auto.sent, {}
+            buckets, auto.sent = auto.noted(), {}
             auto.timer.end_step()
 
             def measure() -> tuple[Any, ...]:
-                work = describe(workload_of(each for buckets in sent.values() for each in buckets.values()))
-                work = work._replace(has_muon=any(map(is_muon, auto.optimizers)))
+                work = self._workload(buckets, describe)
                 measured = self.channel if channel is None else channel
                 return measured, work, auto.measure(measured, work)
 
-            if auto.count_step():
+            if auto.count_step([matrix for each in buckets for matrix in each.matrices]):
                 choice = auto.decide(*repeat(measure))
         self.use(choice)
 
     def use(self, choice: Choice) -> None:
         """Makes it the choice of "auto"."""
         assert self.auto
-        if choice != self._choice and choice not in AVERAGING[1:]:
+        if choice != self._choice and (choice.error_reset or choice == AVERAGING[0]):
             self.store.zero_residuals()  # They are a rounding error of one gradient, and would come late.
         self.auto.choice = self._choice = choice
 

@@ -59,8 +59,7 @@ def equalize(who: str, comm: Communicator, named: Sequence[tuple[str, torch.Tens
 
     Raises MismatchError on all ranks if a tensor differs by more.
     """
-    _, sums = _checksums((str(i), tensor) for i, (_, tensor) in enumerate(named))
-    own = [] if sums is None else sums.tolist()
+    own = checksums_of(tensor for _, tensor in named)
     if all_equal(comm.allreduce(extremes_of(own), "max")):
         return False
     by_tensor = list(zip(*comm.allgather_object(own), strict=True))
@@ -68,6 +67,12 @@ def equalize(who: str, comm: Communicator, named: Sequence[tuple[str, torch.Tens
     if parted := sorted(set().union(*comm.allgather_object(far))):
         raise divergence(who, comm, [named[i][0] for i in parted], by_tensor[parted[0]])
     return True
+
+
+def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """One for each. It waits for their device."""
+    _, sums = _checksums((str(i), tensor) for i, tensor in enumerate(tensors))
+    return [] if sums is None else sums.tolist()
 
 
 def divergence(

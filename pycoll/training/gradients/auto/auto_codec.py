@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from ....base.logger import log
@@ -12,11 +12,12 @@ from ....comm.channel import Channel
 from ....comm.internal import link_speed
 from ....runtime.environment import variables
 from ...state.state_dicts import Entries
-from .candidates import AVERAGING, CHOICES, EXACT_WORTH, LOW_RANK, LOW_RANK_LOSS, NONE, Choice, cost_of
+from .candidates import AVERAGING, CHOICES, EXACT_WORTH, FACTORED, FACTORING, NONE, Choice, cost_of
 from .contents import Contents
-from .device_costs import LOW_RANK_HOST_SECONDS, operations_per_second
+from .factor_costs import FactorCosts, FactorWatch
 from .link_probe import LinkEstimate, Workload, probe
-from .step_model import Step, choose, shared_step, unseen_step
+from .messages import advice_to_delay, cause_of, duration
+from .step_model import Step, choose, first_step_needs_factors, shared_step, unseen_step
 from .step_timer import StepTimer
 
 VERSION = 1  # It is that of the entry "auto" in a state dict.
@@ -24,20 +25,18 @@ VERSION = 1  # It is that of the entry "auto" in a state dict.
 STOCHASTIC = {"int8": Int8(rounding="stochastic"), "int4": Int4(rounding="stochastic")}
 
 _FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # They follow these steps.
-_EARLY_PROBE_ELEMENTS = (
-    1 << 23
-)  # From so many elements on, one dense step on a slow link takes much longer than a probe.
+# A probe precedes the first step if its gradients should take so long, or on an unknown link if they are so many.
+_EARLY_PROBE_SECONDS, _EARLY_PROBE_ELEMENTS = 0.2, 1 << 23
 _INTERVAL_STEPS, _MOST_INTERVALS = 8, 4  # Later ones are so many steps apart, or several times that if latency is high.
 _HIGH_LATENCY_SECONDS = 0.008
 _PROBE_TIME_FRACTION = 0.01  # Routine probes take at most this share of the time.
 _UNUSUAL_FACTOR = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
 # Another choice must promise to save this share. The first steps allocate and compile, and so say little.
 _HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
-# In doubt gradients stay exact. Among codecs, a shorter step is more certain than its further steps are.
-_PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])))
+# In doubt gradients stay exact. Among quantizers, a shorter step is more certain than its further steps are.
+_PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])), *FACTORED)
 _BACKOFF_FACTOR = 8  # A choice that did not pay is not tried until the run is so many times as long.
 _TRIAL_STEPS, _CLEAR_LOSS_FACTOR = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
-_LOW_RANK_GAIN = 0.15  # Low rank is suggested if it saves this share of a step, which pays for its extra steps.
 
 
 class _Change(NamedTuple):
@@ -92,7 +91,6 @@ class AutoCodec(Codec):
         self.sent: dict[object, dict[int, Contents]] = {}
         self._announced: Choice | None = None
         self._has_suggested = False
-        self._product_rate = 0.0  # It is measured when a suggestion first depends on it.
         self.restart()
 
     def __repr__(self) -> str:
@@ -100,7 +98,7 @@ class AutoCodec(Codec):
 
     def at(self, step: int) -> Any:
         """None stands for no codec."""
-        return named(self.choice.codec) if self.choice.error_reset else self._codecs[self.choice.codec]
+        return self._codecs[self.choice.codec] if self.choice in AVERAGING else named(self.choice.codec)
 
     @property
     def allows_error_reset(self) -> bool:
@@ -116,7 +114,7 @@ class AutoCodec(Codec):
         self._steps, self._due, self._probed = 0, 1, 0  # The last two are the steps of a decision and of a probe.
         self._alarmed: int | None = None  # It is the step of the last alarm.
         self._link: LinkEstimate | None = None
-        self.timer = StepTimer()
+        self.timer, self._factors = StepTimer(), FactorWatch()
         self._forget_link()
 
     def add_model(self) -> None:
@@ -132,23 +130,38 @@ class AutoCodec(Codec):
 
     # Measuring.
 
-    def count_step(self) -> bool:
-        """True if all ranks are now to call measure() and decide()."""
+    def noted(self) -> list[Contents]:
+        """The buckets that the present step has sent so far."""
+        return [each for buckets in self.sent.values() for each in buckets.values()]
+
+    def count_step(self, matrices: Sequence[Any] = ()) -> bool:
+        """True if all ranks are now to call measure() and decide(). matrices: as a Workload has them."""
         self._steps += 1
+        self._note_weights(matrices)
         return self._steps >= self._due
+
+    def _note_weights(self, matrices: Sequence[Any]) -> None:
+        if matrices and not self._is_stochastic and (self._steps <= 1 or (self._link and self._link.is_slow)):
+            self._factors.note_step(matrices)
+
+    def _factor_costs(self, link: LinkEstimate | None, work: Workload) -> FactorCosts | None:
+        are_used = self.choice in FACTORING
+        is_wanted = link and (link.is_slow or are_used) and not self._is_stochastic
+        return self._factors.costs(work.matrices, are_used=are_used) if is_wanted else None
 
     def measure(self, comm: Channel, work: Workload) -> Measured:
         """What the ranks have seen since the last decision. Collective. It changes nothing, so it can be repeated."""
         steps, since, old = self.timer.steps(), time.perf_counter(), self._link
         if _obstacle(comm, work):
             return Measured(None, Step(0.0, 0.0, 0.0, 0.0, 0.0, {}), False, False, since)
-        step = shared_step(comm, work, steps, old, self.choice)
+        step = shared_step(comm, work, steps, old, self.choice, self._factor_costs(old, work))
         is_hidden = self.choice == CHOICES[0] and step.sending <= EXACT_WORTH * step.seconds
         is_stale, is_alarm = self._is_stale(step), self._is_unusual(step, work)
         if is_hidden or not (is_stale or is_alarm or self._is_in_doubt()):
             return Measured(old, step, False, False, since)
         link, is_new = self._probe(comm, work, is_stale=is_stale)
-        return Measured(link, shared_step(comm, work, steps, link, self.choice), True, is_new, since, is_alarm)
+        step = shared_step(comm, work, steps, link, self.choice, self._factor_costs(link, work))
+        return Measured(link, step, True, is_new, since, is_alarm)
 
     def _probe(self, comm: Channel, work: Workload, *, is_stale: bool) -> tuple[LinkEstimate, bool]:
         """The link, and whether it is another than that of the last decision. Collective."""
@@ -187,7 +200,7 @@ class AutoCodec(Codec):
     def _is_unusual(self, step: Step, work: Workload) -> bool:
         if self._usual is not None:
             least, most = self._usual
-        elif self._link and self._steps > 2 and not self.choice.error_reset:
+        elif self._link and self._steps > 2 and self.choice in AVERAGING:
             # The link may have changed since the probe, and these steps would then become the usual ones.
             # A probe keeps its fastest times, so real steps are expected to be slower than it, but not faster.
             least, most = self._sending_by(self._link, work)
@@ -200,20 +213,25 @@ class AutoCodec(Codec):
 
     # Deciding.
 
-    def first_choice(self, comm: Channel, work: Workload, begin: float) -> Choice:
-        """For a first step that has all its gradients before it sends any. Collective. The caller carries it out.
+    @property
+    def is_undecided(self) -> bool:
+        """True until the first step has ended or has a codec."""
+        return self.choice == CHOICES[0] and not self._steps
 
-        begin: by this rank's clock, the step began no earlier.
-        """
-        if self.choice != CHOICES[0] or sum(work.sizes) < _EARLY_PROBE_ELEMENTS or _obstacle(comm, work):
+    def first_choice(self, comm: Channel, work: Workload) -> Choice:
+        """For the first step, before it sends anything. Collective. The caller carries it out."""
+        if _obstacle(comm, work) or not _may_take_long(comm, work):
             return self.choice
         since = time.perf_counter()
-        self._link, _ = self._probe(comm, work, is_stale=True)
-        # The probe counts as computation, since it has waited for a GPU's backward pass.
-        step = unseen_step(comm, work, self._link, time.perf_counter() - begin)
-        if (choice := choose(self._link, self._weighed(step), work, self.choice)) != self.choice:
-            cause = f"sending a step's gradients would take about {_duration(step.sending)} without compression"
-            self.announce(comm.rank, choice, cause)
+        link = self._link = self._link or self._probe(comm, work, is_stale=True)[0]
+        self._note_weights(work.matrices)
+        factors = self._factor_costs(link, work) if first_step_needs_factors(link, work) else None
+        step = unseen_step(comm, work, link, factors)
+        if (
+            choice := choose(link, self._weighed(step), work._replace(allows_error_reset=False), self.choice)
+        ) != self.choice:
+            cause = f"sending a step's gradients would take about {duration(step.sending)} without compression"
+            self.announce(comm.rank or (work.across.rank if work.across else 0), choice, cause)
         self.timer.reset(time.perf_counter() - since)
         return choice
 
@@ -231,9 +249,12 @@ class AutoCodec(Codec):
         is_sure = self._steps > (2 if link and link.is_slow and choice == CHOICES[0] else 1)
         if choice != present or is_sure:
             rank = comm.rank or (work.across.rank if work.across else 0)
-            self.announce(rank, choice, _obstacle(comm, work) or regret or _cause(link, step, choice))
-        if link and choice == present == AVERAGING[-1] and comm.rank == 0:
-            self._suggest_low_rank(link, step, work)
+            self.announce(rank, choice, _obstacle(comm, work) or regret or cause_of(link, step, choice))
+        is_settled = choice == present and not (choice.error_reset or self._before) and self._steps > 2
+        may_suggest = link and is_settled and work.may_delay and not (work.is_delayed or self._is_stochastic)
+        if may_suggest and comm.rank == 0 and not self._has_suggested and (advice := advice_to_delay(step)):
+            self._has_suggested = True
+            log.warning("%s: %s", self.who, advice)
         self._due = self._next_decision(link, step)
         self.timer.reset(time.perf_counter() - measured.since)
         return choice
@@ -251,7 +272,7 @@ class AutoCodec(Codec):
             self._usual = min(least, sending), max(most, sending)
         elif self._usual is None and self._steps > 2:
             # Some of these steps may have had a faster link than the probe, which must not hide a return to that.
-            probed = self._sending_by(link, work)[0] if link and not self.choice.error_reset else 0.0
+            probed = self._sending_by(link, work)[0] if link and self.choice in AVERAGING else 0.0
             self._usual = max(sending, probed), sending
 
     def _next_decision(self, link: LinkEstimate | None, step: Step) -> int:
@@ -285,7 +306,7 @@ class AutoCodec(Codec):
         if loss <= 1 or self._steps - number < (2 if loss > _CLEAR_LOSS_FACTOR else _TRIAL_STEPS):
             return ""
         self._retry_at |= {codec: _BACKOFF_FACTOR * self._steps, former: 0}
-        now, then = _duration(step.seconds), _duration(before.seconds)
+        now, then = duration(step.seconds), duration(before.seconds)
         return f"{self.choice} did not pay off: a step took {now}, compared with {then} before the change"
 
     def _weighed(self, step: Step) -> Step:
@@ -306,24 +327,6 @@ class AutoCodec(Codec):
             return _FIRST_HYSTERESIS
         is_preferred = _PREFERENCE.index(codec) < _PREFERENCE.index(present)
         return self._hysteresis - _HYSTERESIS * is_preferred
-
-    def _suggest_low_rank(self, link: LinkEstimate, step: Step, work: Workload) -> None:
-        """Says it once, if the step mostly waits for the bytes of wide matrices, and not for latency or a straggler."""
-        codec = self.choice.codec
-        waiting = min(step.seconds - step.compute, work.factorable * (link.seconds[codec] - link.processor[codec]))
-        if self._has_suggested or waiting <= step.seconds / 2:
-            return
-        if work.products and not self._product_rate:
-            self._product_rate = operations_per_second(work.like)
-        cost = work.products / (self._product_rate or 1) + LOW_RANK_HOST_SECONDS * len(work.sizes) * work.is_cuda
-        if 0.75 * waiting - cost > _LOW_RANK_GAIN * step.seconds:
-            self._has_suggested = True
-            log.warning(
-                '%s: under codec="auto", a step of %s still waits %s for the network with %s; consider codec="%s", '
-                "which sends about a quarter as many bytes, but computes for about %s more in a step and has ended %s",
-                *(self.who, _duration(step.seconds), _duration(waiting), self.choice, LOW_RANK),
-                *(_duration(cost), LOW_RANK_LOSS),
-            )
 
     def announce(self, rank: int, choice: Choice, cause: str) -> None:
         """Logs a new choice on rank 0, as a warning, since only those show by default."""
@@ -349,7 +352,7 @@ class AutoCodec(Codec):
         """For a front end without error reset. Its strongest codec stands in for a choice that it lacks."""
         if choice:
             own = list(map(Choice, self._codecs))
-            self.choice = choice if choice in own else own[-1]
+            self.choice = choice if choice in own or (choice in FACTORING and not self._is_stochastic) else own[-1]
 
 
 def read_choice(state: Entries, key: str = "auto") -> Choice | None:
@@ -371,23 +374,8 @@ def _obstacle(comm: Channel, work: Workload) -> str:
     return "PYCOLL_INVARIANT rules out compression" if variables.flag("PYCOLL_INVARIANT") else ""
 
 
-def _cause(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
-    if link is None:
-        return f"communication takes only {_duration(step.sending)} of a step of {_duration(step.seconds)}"
-    if not link.is_slow:
-        return "the network sends gradients about as fast as the processors can compress them"
-    dense, shortest = step.predicted[NONE], min(step.predicted.values())
-    if choice.error_reset:
-        compute, averaged = _duration(step.compute), _duration(shortest)
-        return f"a step computes for only {compute}, but takes at least {averaged} with averaged gradients"
-    if choice.codec == NONE:
-        best = _duration(shortest)
-        return f"a step takes about {_duration(dense)} without compression, compared with at best {best} with a codec"
-    chosen = _duration(step.predicted[choice.codec])
-    return f"a step takes about {chosen} with this codec, compared with {_duration(dense)} without compression"
-
-
-def _duration(seconds: float) -> str:
-    if seconds >= 10:
-        return f"{seconds:.0f} s"
-    return f"{1e3 * seconds:.{0 if seconds >= 0.01 else 1}f} ms"
+def _may_take_long(comm: Channel, work: Workload) -> bool:
+    """Whether a step's dense gradients may take longer than a probe."""
+    if speed := None if work.across else link_speed(comm):
+        return bool(sum(work.sizes) * work.like.itemsize >= _EARLY_PROBE_SECONDS * speed.rate)
+    return sum(work.sizes) >= _EARLY_PROBE_ELEMENTS

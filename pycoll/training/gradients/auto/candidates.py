@@ -1,7 +1,7 @@
 """The codecs among which "auto" and `pycoll advise` choose, and their rule: the shortest time to the dense loss."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,10 +15,20 @@ MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elia
 #: Those tasks have two or four ranks. On more hosts, Elias needs this multiple of its extra steps, as measured against
 #: two. Those of int4 do not grow.
 HOST_FACTORS = {4: 1.0, 8: 2.0, 32: 2.1}
-LOW_RANK = "lowrank:0.5"  # It costs far more computation, so it is only suggested.
-LOW_RANK_LOSS = (
-    "up to 2 % above the dense loss on transformers of width 256 and more, and about 8 % on small models and on tables"
-)
+#: Those of low-rank factors, from the suite's transformer of width 256 on two hosts. More hosts add what they add to
+#: "elias:2". With Muon they are unmeasured, and so no candidates.
+FACTORED = {"lowrank:0.5": 0.09, "lowrank:0.25": 0.15, "lowrank:0.125": 0.25, "lowrank:0.0625": 0.45}
+#: Those of all candidates in the suite's fine-tuning tasks, which tolerate far fewer bits.
+FINE_TUNING_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.01, "elias:3": 0.01, "elias:2": 0.01}
+FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.04, "lowrank:0.125": 0.06, "lowrank:0.0625": 0.12}
+#: A run counts as fine-tuning while no step has changed a typical matrix by this share of its norm. The suite's
+#: fine-tuning changes it by 0.0003, and its transformer by 0.013. The residuals of both are equally long.
+FINE_TUNING_MOVEMENT = 0.002
+#: Smaller models, and those whose typical matrix is narrower, need 40 % more steps at half a bit already.
+_LEAST_FACTORED, _LEAST_WIDTH = 1 << 20, 256
+#: What delay=1 adds: to the steps of fine-tuning and of other training, and to the computation of a step.
+DELAY_EXTRA_STEPS, DELAY_EXTRA_COMPUTE = {True: 0.02, False: 0.15}, 0.08
+_LEAST_DELAY_GAIN = 1.15
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
 #: the link. On unlimited links between crowded hosts, codecs gain up to 1.9 and 1.3 by sparing the network stack.
@@ -37,8 +47,9 @@ class Choice(NamedTuple):
 
 AVERAGING = tuple(map(Choice, EXTRA_STEPS))
 RESETTING = tuple(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015"))
+FACTORING = tuple(map(Choice, FACTORED))
 #: Keras's checkpoints store a place in this, so new choices go at the end.
-CHOICES = (*AVERAGING[:3], *RESETTING, *AVERAGING[3:])
+CHOICES = (*AVERAGING[:3], *RESETTING, *AVERAGING[3:], *FACTORING)
 
 
 def is_muon(optimizer: Any) -> bool:
@@ -48,16 +59,43 @@ def is_muon(optimizer: Any) -> bool:
     return any("muon" in name for name in names) or any(group.get("use_muon") for group in groups)
 
 
-def extra_steps_on(hosts: int, *, has_muon: bool = False) -> Mapping[str, float]:
+def is_sgd(optimizer: Any) -> bool:
+    """SGD and its variants, which diverge with a delay. They are known by a class's name."""
+    return any(word in kind.__name__.lower() for kind in type(optimizer).__mro__ for word in ("sgd", "lars"))
+
+
+def typical_shape(shapes: Sequence[tuple[int, int]]) -> tuple[int, int]:
+    """Half of the elements are in matrices that are at least as wide."""
+    ordered = sorted(shapes, key=lambda shape: (min(shape), max(shape)))
+    ends = np.cumsum([math.prod(shape) for shape in ordered])
+    return ordered[int(np.searchsorted(ends, ends[-1] / 2))]
+
+
+def factors_suit(shapes: Sequence[tuple[int, int]]) -> bool:
+    """Whether low-rank factors are candidates for a model with these matrices."""
+    return sum(map(math.prod, shapes)) >= _LEAST_FACTORED and min(typical_shape(shapes)) >= _LEAST_WIDTH
+
+
+def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool = False) -> Mapping[str, float]:
     """A host's ranks add their gradients before they encode, so only hosts count. More than 32 count as 32."""
     factor = float(np.interp(math.log2(hosts), np.log2(list(HOST_FACTORS)), list(HOST_FACTORS.values())))
-    few = MUON_EXTRA_STEPS if has_muon else EXTRA_STEPS
-    return {codec: extra * (factor if codec.startswith("elias") else 1) for codec, extra in few.items()}
+    few = MUON_EXTRA_STEPS if has_muon else FINE_TUNING_EXTRA_STEPS if is_fine_tuning else EXTRA_STEPS | FACTORED
+    growing = {codec: few["elias:2"] if codec in FACTORED else few[codec] * codec.startswith("elias") for codec in few}
+    return {codec: extra + (factor - 1) * growing[codec] for codec, extra in few.items()}
+
+
+def delay_gain(step: float, compute: float, exchange: float, *, is_fine_tuning: bool = False) -> float:
+    """How many times as fast delay=1 should reach a loss, or 0 if it gains too little.
+
+    exchange: the seconds that a step's collectives take if nothing overlaps them.
+    """
+    delayed = max(compute * (1 + DELAY_EXTRA_COMPUTE), exchange) * (1 + DELAY_EXTRA_STEPS[is_fine_tuning])
+    return step / delayed if step > _LEAST_DELAY_GAIN * delayed > 0 else 0.0
 
 
 def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_STEPS) -> float:
     """The seconds in which it makes the progress of one dense step, if its own take so long."""
-    return step if codec == NONE else step * (1 + extra_steps[codec] + EXACT_WORTH)
+    return step if codec == NONE else step * (1 + extra_steps.get(codec, math.inf) + EXACT_WORTH)
 
 
 def best_of(steps: Mapping[str, float], extra_steps: Mapping[str, float] = EXTRA_STEPS) -> str:

@@ -6,11 +6,13 @@ from typing import Any
 
 from .... import _core
 from ....codec import Codec
+from ....codec.factored_bucket import LATEST_RULE, FactoredBucket, Matrix
+from ....codec.matrices import plain_arithmetic
 
 _MOST_ELEMENTS = 1 << 22  # A GPU takes longer for so many than its host does to launch the kernels.
 _REPEATS = 3
-#: A bucket of "lowrank" costs a GPU's host about so many seconds. bench/run.py gpu_step_cost counts them.
-LOW_RANK_HOST_SECONDS = 1e-3
+# A matrix of so many elements exceeds a processor's cache, or keeps a GPU busy.
+_MOST_FACTORED, _MOST_FACTORED_ON_GPU = 1 << 22, 1 << 25
 
 
 def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
@@ -33,13 +35,30 @@ def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
     return _least_seconds(encode_and_decode, x) / count
 
 
-def operations_per_second(like: Any) -> float:
-    """The rate of float32 matrix products on the device that has `like`, which is a tensor of torch."""
+def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
+    """For each element, all the arithmetic that "lowrank" does for such a matrix: its products and its elimination.
+
+    like: a tensor of torch with the gradients' type and device.
+    """
     import torch
 
-    side, rank = (2048, 256) if like.is_cuda else (1024, 128)
-    factor, out = like.new_ones(side, rank, dtype=torch.float32), like.new_empty(side, side, dtype=torch.float32)
-    return 2 * side * side * rank / _least_seconds(lambda: out.addmm_(factor, factor.T, beta=0), out)
+    if not rank:
+        return 0.0
+    width, length = sorted(shape)
+    length = max(min(length, (_MOST_FACTORED_ON_GPU if like.is_cuda else _MOST_FACTORED) // width), rank)
+    with torch.no_grad(), plain_arithmetic(like):
+        x = torch.arange(length * width, dtype=torch.float32, device=like.device).sin_().to(like.dtype)
+        residual, x = torch.zeros_like(x, dtype=torch.float32), x.view(length, width)
+        matrices = [Matrix(x, torch.empty_like(x), rank, 0, None)]
+
+        def factor() -> None:
+            bucket = FactoredBucket(matrices, residual, x.numel(), LATEST_RULE, 4.0, 0, 2)
+            bucket.make_short()
+            long, _, means = bucket.make_long()
+            means.copy_(long)
+            bucket.finish(1)
+
+        return _least_seconds(factor, x) / x.numel()
 
 
 def _least_seconds(call: Callable[[], object], like: Any) -> float:

@@ -21,6 +21,7 @@ _FIRST_ELEMENTS, _MOST_ELEMENTS = 1 << 14, 1 << 21
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
 _LEAST_SECONDS, _LEAST_LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
+_LONG_SECONDS = 0.2  # Noise adds little to a collective that takes longer, so it is timed once.
 _NOISE_FACTOR = 1.25  # The gains that two probes find can differ by this factor.
 _CHANGE_FACTOR = 1.5  # Rates that differ by this factor are of different links.
 _LOSSLESS_GAIN = 1.5  # Lossless compression makes a dense byte at most so many times as fast as an encoded one.
@@ -34,8 +35,8 @@ class Workload(NamedTuple):
     blocks: the backward pass waits for each collective. scatters: these are reduce-scatters.
     across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
     is_networked: one of those groups is. has_muon: this rank has seen that Muon takes the gradients.
-    factorable: how many of the elements this front end could send as low-rank factors.
-    products: the arithmetic operations that these would take in a step.
+    matrices: the compressed parameters, if this front end could send their gradients as low-rank factors.
+    is_delayed: the buckets travel during the next step. may_delay: the optimizers would allow that.
     """
 
     sizes: Sequence[int]
@@ -48,8 +49,9 @@ class Workload(NamedTuple):
     across: Communicator | None = None
     is_networked: bool = False
     has_muon: bool = False
-    factorable: int = 0
-    products: int = 0
+    matrices: Sequence[Any] = ()
+    is_delayed: bool = False
+    may_delay: bool = False
 
     @property
     def is_cuda(self) -> bool:
@@ -136,7 +138,7 @@ def probe(
     )
     counts = np.minimum(count * work.like.itemsize // widths, most)
     trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
-    repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
+    repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1]) if dense < _LONG_SECONDS else 1
     runs = [[trial.run() for trial in trials] for _ in range(repeats)]
     kernels = [
         kernel_seconds(codec, work.like, max(work.sizes)) if codec and work.is_cuda else 0 for codec in codecs.values()

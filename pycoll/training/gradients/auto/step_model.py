@@ -1,5 +1,6 @@
 """Predicts the step with each codec by replaying real ones, and chooses by that."""
 
+import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
@@ -9,11 +10,27 @@ from ....codec.parse import named
 from ....comm.channel import Channel
 from ....comm.encoding import encoders_of
 from ..fragments import FRAGMENTS, codec_of_fragment
-from .candidates import EXTRA_STEPS, NONE, RESETTING, Choice, best_of, cost_of, extra_steps_on
+from .candidates import (
+    EXTRA_STEPS,
+    FACTORED,
+    FINE_TUNING_MOVEMENT,
+    NONE,
+    RESETTING,
+    Choice,
+    best_of,
+    cost_of,
+    extra_steps_on,
+)
+from .factor_costs import FactorCosts
 from .link_probe import LinkEstimate, Workload, reduced
 from .step_timer import StepTime
 
 _MOST_SLOWER = 2.0  # A bucket that takes still longer than the probe is taken to have waited for a straggler.
+_FACTOR_BASE = "elias:2"  # Factors take as long for each bit as this codec does.
+_DELAY_MARGIN = 1.1  # A delayed exchange begins only after the last one's update.
+# Nothing is known of the first step, so it is taken to compute for so many seconds. It gets factors only if two bits
+# would take the second time.
+_FIRST_COMPUTE, _FIRST_FACTORS_SECONDS = 0.2, 4.0
 
 # These are about error reset.
 _RESET_EXTRA_STEPS = 0.2  # It needs about so many more steps on the training suite.
@@ -28,6 +45,7 @@ class Step(NamedTuple):
     outside: before the first bucket and after the last collective, where no codec matters.
     predicted: of a usual step with each codec. It is empty unless a probe has found a slow link.
     extra_steps: the share of further steps that each codec costs the optimizer.
+    exchange: of the present codec's collectives by the probe, if nothing overlapped them.
     """
 
     seconds: float
@@ -37,10 +55,17 @@ class Step(NamedTuple):
     outside: float
     predicted: Mapping[str, float]
     extra_steps: Mapping[str, float] = EXTRA_STEPS
+    exchange: float = 0.0
+    is_fine_tuning: bool = False
 
 
 def shared_step(
-    comm: Channel, work: Workload, steps: Sequence[StepTime], link: LinkEstimate | None, of: Choice
+    comm: Channel,
+    work: Workload,
+    steps: Sequence[StepTime],
+    link: LinkEstimate | None,
+    of: Choice,
+    factors: FactorCosts | None = None,
 ) -> Step:
     """The same on all ranks. Collective. of: the choice under which the steps ran."""
     # The longest step may have allocated, or have paused for an evaluation.
@@ -50,33 +75,84 @@ def shared_step(
     own = [seconds, usual[0].seconds, seconds - (fmean(sending) if work.blocks else waited), -fmean(sending)]
     own.append(seconds - waited - fmean(step.buckets[-1].ready if step.buckets else 0 for step in usual))
     own.append(work.has_muon)  # A rank without inputs has never stepped its optimizer.
-    codecs = list(link.seconds) if link and link.is_slow else []
+    own.append(factors.movement if factors else math.inf)
+    codecs, exchange = [], 0.0
     if link:
-        own += [fmean(replay(step, link, work, of, codec) for step in usual) for codec in codecs]
+        costs = _Costs(link, work, factors)
+        codecs, exchange = list(costs.link.seconds) * link.is_slow, 0.0 if of.error_reset else costs.exchange(of.codec)
+        own += [
+            fmean(costs.replay(step, of, codec) for step in usual) if costs.allows(codec) else math.inf
+            for codec in codecs
+        ]
     # The slowest rank sets the pace, and it is the one that waits for the link alone.
-    seconds, fastest, compute, least, outside, has_muon, *predicted = reduced(comm, work.across, own, "max").tolist()
-    extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon))
-    return Step(seconds, fastest, compute, -least, outside, dict(zip(codecs, predicted, strict=True)), extra_steps)
+    shared = reduced(comm, work.across, own, "max").tolist()
+    seconds, fastest, compute, least, outside, has_muon, movement, *predicted = shared
+    is_fine_tuning = movement < FINE_TUNING_MOVEMENT
+    extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon), is_fine_tuning=is_fine_tuning)
+    by_codec = _candidates(codecs, predicted, extra_steps)
+    return Step(seconds, fastest, compute, -least, outside, by_codec, extra_steps, exchange, is_fine_tuning)
 
 
-def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, compute: float) -> Step:
-    """Bounds for a step that computes for at most so many seconds. The same on all ranks. Collective.
+def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, factors: FactorCosts | None) -> Step:
+    """The first step, before it has run. The same on all ranks. Collective.
 
-    They favour dense gradients: those overlap all of the computation, and a codec's overlap none of it.
+    It favours dense gradients: those overlap all of the computation, and a codec's overlap none of it.
     """
-    compute = float(reduced(comm, work.across, [compute], "max")[0])
-    sending = {codec: sum(work.sizes) * each for codec, each in link.seconds.items()}
-    dense = max(compute, sending[NONE])
-    predicted = {codec: compute + link.latency + each for codec, each in sending.items()} | {NONE: dense}
-    extra_steps = extra_steps_on(encoders_of(comm))
-    return Step(dense, dense, compute, sending[NONE], compute, predicted if link.is_slow else {}, extra_steps)
+    costs = _Costs(link, work, factors)
+    codecs, dense = list(costs.link.seconds), max(_FIRST_COMPUTE, costs.exchange(NONE))
+    own = [_FIRST_COMPUTE + costs.exchange(c) + costs.arithmetic(c) if costs.allows(c) else math.inf for c in codecs]
+    has_muon, *predicted = reduced(comm, work.across, [work.has_muon, *own], "max").tolist()
+    extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon))
+    by_codec = _candidates(codecs, predicted, extra_steps) | {NONE: dense} if link.is_slow else {}
+    return Step(dense, dense, _FIRST_COMPUTE, costs.exchange(NONE), _FIRST_COMPUTE, by_codec, extra_steps)
 
 
-def replay(step: StepTime, link: LinkEstimate, work: Workload, of: Choice, codec: str) -> float:
-    """The seconds that a step, which ran under the choice `of`, would have taken with `codec`."""
-    if of.error_reset:  # It has no buckets, so none is known to overlap the backward pass.
-        return step.seconds - step.waited + link.latency + sum(work.sizes) * link.seconds[codec]
-    return step.seconds + _end(step, link, work, of.codec, codec) - _end(step, link, work, of.codec, of.codec)
+def first_step_needs_factors(link: LinkEstimate, work: Workload) -> bool:
+    return sum(work.sizes) * link.seconds.get(_FACTOR_BASE, 0) > _FIRST_FACTORS_SECONDS
+
+
+def _candidates(codecs: Sequence[str], seconds: Sequence[float], extra_steps: Mapping[str, float]) -> dict[str, float]:
+    return {c: each for c, each in zip(codecs, seconds, strict=True) if c in extra_steps and each < math.inf}
+
+
+class _Costs:
+    """What each codec takes of the link and of this rank. No probe times factors, since their bits are known."""
+
+    def __init__(self, link: LinkEstimate, work: Workload, factors: FactorCosts | None) -> None:
+        self.link, self._work, self._factors = link, work, factors
+        if factors:
+            for_each_bit = link.seconds[_FACTOR_BASE] / named(_FACTOR_BASE).bits
+            seconds = {codec: bits * for_each_bit for codec, bits in factors.bits.items()}
+            self.link = link._replace(
+                seconds={**link.seconds, **seconds}, processor={**link.processor, **dict.fromkeys(seconds, 0.0)}
+            )
+
+    def allows(self, codec: str) -> bool:
+        return codec not in FACTORED or bool(self._factors and self._factors.are_allowed)
+
+    def arithmetic(self, codec: str) -> float:
+        """The seconds that factors take of the thread that trains."""
+        return self._factors.seconds.get(codec, 0.0) if self._factors else 0.0
+
+    def exchange(self, codec: str) -> float:
+        """The seconds of a step's collectives, if all buckets are there at once."""
+        return self.link.latency * (1 + (codec in FACTORED)) + sum(self._work.sizes) * self.link.seconds[codec]
+
+    def replay(self, step: StepTime, of: Choice, codec: str) -> float:
+        """The seconds that a step, which ran under the choice `of`, would have taken with `codec`."""
+        link, work, present = self.link, self._work, of.codec
+        if of.error_reset:  # It has no buckets, so none is known to overlap the backward pass.
+            return step.seconds - step.waited + self.exchange(codec) + self.arithmetic(codec)
+        if present in FACTORED:  # Its buckets all end with the last one.
+            step = step._replace(buckets=[bucket._replace(seconds=None) for bucket in step.buckets])
+        more = self.arithmetic(codec) - self.arithmetic(present)
+        if work.is_delayed:
+            more += sum(work.sizes) * (link.processor[codec] - link.processor[present])
+            step = step._replace(buckets=[bucket._replace(ready=0.0) for bucket in step.buckets])
+            exchange = _end(step, link, work, present, codec) + link.latency * (codec in FACTORED)
+            return max(step.seconds - step.waited + more, _DELAY_MARGIN * (exchange + self.arithmetic(codec)))
+        more += link.latency * ((codec in FACTORED) - (present in FACTORED))  # The long factors follow the short ones.
+        return step.seconds + more + _end(step, link, work, present, codec) - _end(step, link, work, present, present)
 
 
 def _end(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec: str) -> float:

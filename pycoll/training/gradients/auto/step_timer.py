@@ -44,12 +44,21 @@ class _Bucket:
     end: Any = None
 
 
+@dataclass(slots=True)
+class _Step:
+    begin: Any
+    end: Any
+    paused: float
+    buckets: list[_Bucket]
+    waited: float | None = None
+
+
 class StepTimer:
     """A point in time is a number of the host's clock, or an event on the current stream once a bucket was on a GPU."""
 
     def __init__(self) -> None:
         self._device: torch.device | None = None
-        self._steps: deque[tuple[Any, Any, float, list[_Bucket]]] = deque(maxlen=_KEPT_STEPS)
+        self._steps: deque[_Step] = deque(maxlen=_KEPT_STEPS)
         self._buckets: list[_Bucket] = []
         self._begin, self._paused = self._now(), 0.0
 
@@ -66,12 +75,17 @@ class StepTimer:
         """Called where no bucket is under way. The first call after a step's buckets counts."""
         if self._buckets:
             now = self._now()
-            self._steps.append((self._begin, now, self._paused, self._buckets))
+            self._steps.append(_Step(self._begin, now, self._paused, self._buckets))
             self._begin, self._paused, self._buckets = now, 0.0, []
+
+    def note_wait(self, seconds: float) -> None:
+        """The last step's buckets travelled during the next step, which has waited only so long for them."""
+        if self._steps:
+            self._steps[-1].waited = seconds
 
     def steps(self) -> list[StepTime]:
         """Since the last reset(). It waits for the device to reach the last one's end, but not for later work."""
-        return [_read(*step) for step in self._steps]
+        return [_read(step) for step in self._steps]
 
     def reset(self, paused: float) -> None:
         """Forgets the steps that have ended. paused: seconds of the present one that were not spent on training."""
@@ -96,18 +110,18 @@ class StepTimer:
         return event
 
 
-def _read(begin: Any, end: Any, paused: float, buckets: list[_Bucket]) -> StepTime:
-    first, done, times = buckets[0].ready, 0.0, []
-    whole = _seconds(first, end)
-    for bucket in buckets:
+def _read(step: _Step) -> StepTime:
+    first, done, times = step.buckets[0].ready, 0.0, []
+    whole = _seconds(first, step.end)
+    for bucket in step.buckets:
         ready, seconds = _seconds(first, bucket.ready), None
         if bucket.end is not None:
             start = max(ready, done)
             done = max(start, min(_seconds(first, bucket.end), whole))
             seconds = done - start
         times.append(BucketTime(bucket.elements, ready, seconds, bucket.splits))
-    waited = (whole if times[-1].seconds is None else done) - times[-1].ready
-    return StepTime(max(_seconds(begin, end) - paused, waited), waited, times)
+    waited = (whole if times[-1].seconds is None else done) - times[-1].ready if step.waited is None else step.waited
+    return StepTime(max(_seconds(step.begin, step.end) - step.paused, waited), waited, times)
 
 
 def _seconds(begin: Any, end: Any) -> float:

@@ -1,0 +1,1 @@
+"""DistributedOptimizer(delay=1): each step's gradients are averaged during the next step. See docs/delay.md."""

@@ -1,0 +1,115 @@
+"""Averages one step's gradients on a thread, while the script computes the next step's.
+
+The thread also runs what a codec computes between its all-reduces. So the mean arrives whatever the script does on the
+other ranks, and one rank alone can wait for it.
+"""
+
+import math
+import threading
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+
+from ...comm.internal import await_devices
+from ...errors import Error
+from ..averaging import GradientAveraging
+from ..buckets import Named
+from ..buckets.builder import BucketBuilder
+from ..buckets.queue import BucketQueue
+from ..group import Group
+from ..parameters.parameter_set import ParameterSet
+
+
+class CopiedParameters(ParameterSet):
+    """Copies of another set's trained parameters. They get the means, while the originals get new gradients."""
+
+    def __init__(self, originals: ParameterSet) -> None:
+        super().__init__(originals.optimizer, None)
+        self._originals = originals
+        self.copy_of: dict[torch.Tensor, torch.Tensor] = {}
+
+    def add_copies(self, named: list[Named], copies: list[torch.Tensor]) -> None:
+        for (name, parameter), copy in zip(named, copies, strict=True):
+            self.copy_of[parameter] = copy
+            self.trained.append((name, copy))
+
+    def named(self, *, is_strict: bool = False) -> list[Named]:
+        return [(name, self.copy_of.get(p, p)) for name, p in self._originals.named(is_strict=is_strict)]
+
+    def gradients(self) -> list[torch.Tensor]:
+        return [copy.grad for _, copy in self.trained if copy.grad is not None]
+
+
+class Exchange(GradientAveraging):
+    """From start() to wait(), the thread alone may use the buckets, the reducer and the group's communicator."""
+
+    def __init__(
+        self, group: Group, copies: CopiedParameters, buckets: BucketQueue[Any], builder: BucketBuilder
+    ) -> None:
+        super().__init__(group, copies, buckets, builder)
+        self.copies = copies
+        self._pool = ThreadPoolExecutor(1, "pycoll-delay")
+        self._thread: threading.Thread | None = None
+        self._future: Future[None] | None = None
+        self._error: BaseException | None = None
+        self._stream: Any = None
+
+    def adapt(self) -> None:
+        """Lets "auto" choose the codec of the next exchange. Now and then it is collective."""
+        if self._reducer.auto:
+            self._reducer.adapt(lambda work: work._replace(is_delayed=True))
+            self._builder.after_choice()
+
+    def start(self, *, has_overflowed: bool) -> None:
+        """Copies the gradients as they are now, and starts to average them. Collective.
+
+        has_overflowed: sends NaN in their place.
+        """
+        if self._error:
+            raise self._error
+        self._builder.begin_round()
+        for parameter, copy in reversed(self.copies.copy_of.items()):
+            copy.grad = gradient = parameter.grad
+            if gradient is None:
+                continue
+            self._buckets.receive(copy)
+            assert copy.grad is not None
+            if gradient.is_sparse or gradient.data_ptr() == copy.grad.data_ptr():  # The bucket has taken its memory.
+                parameter.grad = copy.grad.clone()
+            if has_overflowed:
+                copy.grad.fill_(math.nan)
+        if (first := next(iter(self.copies.copy_of), None)) is not None and first.is_cuda:
+            self._stream = self._stream or torch.cuda.Stream(first.device, priority=-1)
+            self._stream.wait_stream(torch.cuda.current_stream(first.device))
+        self._future = self._pool.submit(self._run)
+
+    def wait(self) -> None:
+        """Until the copies have the means for their gradients. Raises once what the exchange has raised."""
+        if self._future is None:
+            return
+        if threading.current_thread() is self._thread:  # The garbage collector may run on any thread.
+            raise Error(f"{self._group.who} was dropped before its last update; call close() to apply that")
+        begin = time.perf_counter()
+        self._error, self._future = self._future.exception(), None  # Each of its collectives has a deadline.
+        if self._error:
+            raise self._error
+        if self._reducer.auto:
+            self._reducer.auto.timer.note_wait(time.perf_counter() - begin)
+
+    def close(self) -> None:
+        self._pool.shutdown(wait=False)
+
+    def _run(self) -> None:
+        self._thread = threading.current_thread()
+        with torch.cuda.stream(self._stream) if self._stream else nullcontext():
+            self._finish_round()
+            self._reducer.end_step()
+            if self._stream:
+                await_devices(self._group.comm)
+                self._stream.synchronize()
+
+    def _after_launches(self) -> None:
+        """The group's checks read the model and the optimizer, so the script's thread makes them."""

@@ -1,0 +1,91 @@
+"""Tells a delayed update what the script does with the model."""
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from ...runtime.torch_internals.module_hooks import add_hook, remove_hook
+from ..local.forward_watch import ForwardWatch, as_hook
+from .weights import TrialWeights
+
+_STATE_HOOKS = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
+
+
+class ModelWatch(ForwardWatch):
+    """Gives the model the trial weights from a training pass's forward to the end of its backward pass.
+
+    on_read: a bound method, which is called before the model is evaluated, saved or loaded.
+    """
+
+    def __init__(self, weights: TrialWeights, on_read: Callable[[], None]) -> None:
+        super().__init__(self._begin_pass)
+        self._weights, self._on_read = weights, weakref.WeakMethod(on_read)
+        self._state_hook, self._output_hook = as_hook(self._read), as_hook(self._watch_output)
+        self._called: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()  # These have the hook for their output.
+        self.has_seen_pass = False  # in this step
+        #: A pass has begun with the trial weights, and no backward pass has reached it.
+        self.lacks_backward = False
+        self._is_first_output = False
+
+    def end_passes(self) -> None:
+        """Leaves the shared weights in the model."""
+        for module in self._called:
+            remove_hook(module._forward_hooks, self._output_hook)
+        self._called.clear()
+        self.arm()
+        self._weights.use_shared()
+
+    def end_step(self) -> None:
+        super().end_step()
+        self.has_seen_pass = False
+
+    def close(self) -> None:
+        for module in self._modules.values():
+            for name in _STATE_HOOKS:
+                remove_hook(getattr(module, name), self._state_hook)
+        super().close()
+
+    def _adopt(self, module: torch.nn.Module) -> None:
+        super()._adopt(module)
+        for name in _STATE_HOOKS if id(module) in self._modules else ():
+            add_hook(getattr(module, name), self._state_hook, is_forward_hook=False)
+
+    def _look(self, module: torch.nn.Module, *_: Any) -> None:
+        if self._is_armed and not (torch.is_grad_enabled() and (module.training or self._trains_in_eval_mode)):
+            self._read()
+        was_trial = self._weights.is_trial
+        super()._look(module)
+        if self._weights.is_trial and not was_trial:
+            self._is_first_output = True
+            self._called.add(module)
+            add_hook(module._forward_hooks, self._output_hook)
+
+    def _read(self, *_: Any) -> None:
+        if on_read := self._on_read():
+            on_read()
+
+    def _begin_pass(self) -> None:
+        self.disarm()
+        self.has_seen_pass = True
+        self._weights.use_trial()
+
+    def _watch_output(self, _module: torch.nn.Module, _input: Any, output: Any) -> None:
+        is_first, self._is_first_output = self._is_first_output, False
+        hook = as_hook(self._begin_first_backward if is_first else self._begin_backward)
+        for tensor in tree_leaves(output):
+            if isinstance(tensor, torch.Tensor) and tensor.grad_fn:
+                tensor.register_hook(hook)
+                self.lacks_backward |= is_first
+
+    def _begin_first_backward(self, gradient: torch.Tensor) -> None:
+        self.lacks_backward = False
+        self._begin_backward(gradient)
+
+    def _begin_backward(self, _: torch.Tensor) -> None:
+        self.disarm()
+        self._weights.use_trial()  # An earlier backward pass may have ended.
+        if not torch.is_grad_enabled():  # With create_graph=True, another one follows.
+            torch.autograd.Variable._execution_engine.queue_callback(self.end_passes)

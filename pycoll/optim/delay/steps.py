@@ -1,0 +1,86 @@
+"""The two steps that the wrapped optimizer takes for each of the script's: a trial step, and later the real one."""
+
+import copy
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from ...training.gradients.auto.candidates import is_sgd
+from ..modes import has_modes
+
+Options = list[dict[str, Any]]  # of each parameter group
+
+
+def obstacle(optimizer: torch.optim.Optimizer) -> str:
+    """Why this optimizer cannot train with a delay; "" if it can."""
+    kind = type(optimizer).__name__
+    if is_sgd(optimizer):
+        return f"{kind} diverges with late gradients; use an adaptive optimizer such as AdamW or Muon"
+    if isinstance(optimizer, torch.optim.LBFGS):
+        return f"{kind} needs the gradients of its own step"
+    if has_modes(optimizer):
+        return f"{kind}.eval() changes the weights before the last update has reached them"
+    parts = (each for value in vars(optimizer).values() for each in (value if isinstance(value, list) else [value]))
+    if any(isinstance(part, torch.optim.Optimizer) for part in parts):
+        return f"{kind} steps another optimizer, whose state the trial step would change"
+    return ""
+
+
+def options_of(optimizer: torch.optim.Optimizer) -> Options:
+    """As they are now. Schedulers overwrite tensors in place, so those are copies."""
+    return [
+        {key: value.clone() if isinstance(value, torch.Tensor) else value for key, value in group.items()}
+        for group in optimizer.param_groups
+    ]
+
+
+@contextmanager
+def former_options(optimizer: torch.optim.Optimizer, options: Options) -> Iterator[None]:
+    """Inside, what the script has changed since options_of() is undone. The optimizer's own changes last."""
+    present = []
+    for group, then in zip(optimizer.param_groups, options, strict=False):
+        changed = {key: value for key, value in then.items() if key in group and not _is_same(group[key], value)}
+        present.append({key: group[key] for key in changed})
+        group.update(changed)
+    try:
+        yield
+    finally:
+        for group, now in zip(optimizer.param_groups, present, strict=False):
+            group.update(now)
+
+
+def _is_same(now: Any, then: Any) -> bool:
+    are_tensors = isinstance(now, torch.Tensor) and isinstance(then, torch.Tensor)
+    return torch.equal(now, then) if are_tensors else now is then
+
+
+class TrialStep:
+    """Steps the optimizer with a copy of its state, which is then discarded."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        # These are the last copies in host memory, where new ones would cost page faults in every step.
+        self._spare: dict[tuple[int, Any], torch.Tensor] = {}
+
+    def __call__(self) -> None:
+        optimizer = self._optimizer
+        attributes = dict(vars(optimizer))
+        state = {p: {key: self._copy(p, key, x) for key, x in its.items()} for p, its in optimizer.state.items()}
+        try:
+            optimizer.state, optimizer.param_groups = defaultdict(dict, state), options_of(optimizer)
+            optimizer.step()
+        finally:
+            vars(optimizer).update(attributes)
+
+    def _copy(self, parameter: torch.Tensor, key: Any, value: Any) -> Any:
+        if type(value) is not torch.Tensor:
+            return copy.deepcopy(value)
+        if not value.is_cpu:
+            return value.clone()
+        spare = self._spare.get(place := (id(parameter), key))
+        if spare is None or (spare.shape, spare.stride(), spare.dtype) != (value.shape, value.stride(), value.dtype):
+            spare = self._spare[place] = torch.empty_like(value)
+        return spare.copy_(value.detach())

@@ -1,0 +1,348 @@
+"""A DistributedOptimizer's step with delay=1.
+
+Step t sends its gradients, and returns without their mean. Step t + 1 applies that mean as step t would have: with its
+clipping and its learning rate. Meanwhile a trial step with the rank's own gradients predicts the result, and the
+gradients of step t + 1 are taken there.
+
+A rank may apply the mean earlier, without the others, and so does before the script evaluates or saves the model.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from ...base.logger import log
+from ...errors import Error, InvalidArgument
+from ...runtime.torch_internals.clipping import Clip
+from ...runtime.torch_internals.dynamo import not_traced
+from ...training.gradients.loss_scaling import all_finite
+from ...training.state.state_dicts import Entries
+from ..averaging import match_strides
+from ..buckets import Named
+from ..group import Group
+from ..parameters.hooks import GradientHooks, Stamps
+from ..parameters.parameter_set import ParameterSet
+from ..strategy import Closure, Strategy
+from .exchange import Exchange
+from .model_watch import ModelWatch
+from .steps import Options, TrialStep, former_options, options_of
+from .weights import TrialWeights
+
+KEY, VERSION = "delay", 1  # These belong to the entry in a state dict.
+
+
+class LateClip:
+    """A call by which the script has clipped the gradients of some optimizers. It is repeated once, on their means."""
+
+    def __init__(self, clip: Clip, parameters: list[torch.Tensor], exchanges: list[Exchange]) -> None:
+        self._clip, self._exchanges, self._norm = clip, exchanges, None
+        self._copies = [each.copies.copy_of[p] for p in parameters for each in exchanges if p in each.copies.copy_of]
+
+    def run(self) -> Any:
+        """Returns what the call returns."""
+        exchanges, self._exchanges = self._exchanges, []
+        for exchange in exchanges:
+            exchange.wait()
+        if exchanges:
+            with torch.no_grad():
+                self._norm = self._clip(self._copies)
+        return self._norm
+
+
+@dataclass
+class Update:
+    """What one of the script's steps has asked for."""
+
+    is_scaled: bool = False  # A GradScaler has looked at its gradients,
+    has_overflowed: bool = False  # and this rank's were not finite.
+    is_sent: bool = False
+    is_averaged: bool = False  # synchronize() has given the parameters the means, so this update is not delayed.
+    clips: list[LateClip] = field(default_factory=list)
+    stamps: Stamps | None = None  # of the gradients, once they are sent
+    options: Options = field(default_factory=list)
+
+
+class DelayedAveraging(Strategy):
+    """Every rank steps with the mean of all ranks' gradients, one step late. hooks: those of the optimizer."""
+
+    def __init__(self, group: Group, parameters: ParameterSet, exchange: Exchange, hooks: GradientHooks) -> None:
+        self._group, self._parameters, self._exchange, self._hooks = group, parameters, exchange, hooks
+        self._optimizer = optimizer = parameters.optimizer
+        self._weights, self._trial_step = TrialWeights(), TrialStep(optimizer)
+        self._watch = ModelWatch(self._weights, self._before_read)
+        self._present = Update()
+        self._delayed: Update | None = None
+        self._is_first, self._has_warned = True, False
+        # The script learns these of a mean in the next step.
+        self._norms: list[Any] = []
+        self._has_overflowed = False
+        self._saving = optimizer.register_state_dict_pre_hook(lambda _: self.flush())
+        hooks.delay = self
+
+    def add(self, trained: list[Named]) -> None:
+        self._weights.add(trained)
+        self._exchange.copies.add_copies(trained, self._weights.shared[len(self._weights.shared) - len(trained) :])
+        self._exchange.add(trained)
+        self._watch.add(parameter for _, parameter in trained)
+        self._watch.arm()
+
+    # A step, in the order of the calls.
+
+    def zero_grad(self, optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
+        self.skip_step()
+        optimizer.zero_grad(set_to_none=set_to_none)
+
+    def on_gradient(self, parameter: torch.Tensor) -> None:
+        """Nothing is sent in a backward pass."""
+        self.skip_step()
+
+    def skip_step(self) -> None:
+        skipped = self._present
+        if skipped.is_scaled or skipped.is_sent:
+            self._present, self._norms = Update(), []
+            self._await_mean(skipped)
+
+    def synchronize(self) -> None:
+        update = self._present
+        if not update.is_sent and self._hooks.are_spent():
+            self.flush()
+        elif not update.is_averaged:
+            self._send()
+            self._await_mean(update)
+            for parameter, copy in self._exchange.copies.copy_of.items():
+                parameter.grad = None if copy.grad is None else copy.grad.clone()
+            match_strides(self._optimizer)
+            update.is_averaged = True
+            self._group.bypass.note_average()
+
+    def is_synchronized(self) -> bool:
+        return self._present.is_averaged
+
+    def before_unscaling(self) -> None:
+        """Shows the scaler an overflow if the last mean had one, and hides this rank's own until the next step."""
+        update, gradients = self._present, self._parameters.gradients()
+        if update.is_sent and not update.is_averaged:
+            raise InvalidArgument(f"{self._group.who}: with delay=1, call the scaler's unscale_() before clipping")
+        self._catch_up()
+        update.is_scaled = True
+        if self._has_overflowed:
+            self._has_overflowed = False
+            for gradient in gradients[:1]:
+                gradient.mul_(math.nan)
+        elif not update.is_averaged and not all_finite(gradients):
+            update.has_overflowed = True
+            torch._foreach_zero_(gradients)
+
+    def clip(self, clip: Callable[[], torch.Tensor], *, error_if_nonfinite: bool) -> torch.Tensor:
+        return clip()  # torch's function calls clip_later().
+
+    def clip_later(self, strategies: Sequence[DelayedAveraging], parameters: list[torch.Tensor], clip: Clip) -> Any:
+        """Clips this rank's gradients for the trial step, and their means once those are there. Collective.
+
+        strategies: of all these parameters. Returns the norm of the last step's mean, which all ranks have.
+        """
+        for each in strategies:
+            each._send()
+        late, number = LateClip(clip, parameters, [each._exchange for each in strategies]), len(self._present.clips)
+        with suppress(RuntimeError):  # error_if_nonfinite is to raise for the mean, and so on all ranks.
+            clip(parameters)
+        for each in strategies:
+            each._present.clips.append(late)
+            each._present.stamps = Stamps(each._parameters.gradients())
+        return self._norms[number] if number < len(self._norms) else late.run()
+
+    @not_traced
+    def step(self, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Any:
+        with torch.enable_grad():
+            loss = closure() if closure else None
+        self._send()
+        update, self._present = self._present, Update()
+        if update.is_averaged:
+            if self._is_usable(update):
+                optimizer.step()
+        else:
+            update.options, self._delayed = options_of(optimizer), update
+            self._predict()
+        self._is_first = False
+        return loss
+
+    def _predict(self) -> None:
+        """Takes the trial step, or waits for the mean where that would be of no use."""
+        is_unseen = not self._watch.has_seen_pass and bool(self._parameters.gradients())
+        if is_unseen:
+            self._watch.note_miss()
+            if self._watch.is_blind and not self._is_first and not self._has_warned:
+                self._has_warned = True
+                log.warning(
+                    "%s: rank %d waits for its gradients despite delay=1, since it has seen no forward pass; call a "
+                    "module that has the parameters, outside of compiled functions",
+                    *(self._group.who, self._group.comm.rank),
+                )
+        if is_unseen or self._is_first:  # Without a state, Adam would follow the signs of this rank's gradients.
+            self.flush()
+        else:
+            match_strides(self._optimizer)
+            with self._weights.making_trial():
+                self._trial_step()
+        self._weights.refuses_edits = not is_unseen
+
+    def end_step(self) -> None:
+        self._watch.end_step()
+
+    # An update.
+
+    def _send(self) -> None:
+        """Starts to average this step's gradients, unless they are under way. Collective."""
+        update, group = self._present, self._group
+        if update.is_sent:
+            if not (update.is_averaged or (update.stamps and update.stamps.match(self._parameters.gradients()))):
+                raise Error(
+                    f"{group.who}: gradients were changed after they were clipped, but with delay=1 clipping has sent "
+                    "them; change them before it, or after optimizer.synchronize()"
+                )
+            return
+        group.check_open()
+        self._parameters.check_frozen(group.who)
+        self._parameters.check_added(group.who, group.comm.rank)
+        self._catch_up()
+        # Only here do all ranks have the same updates in their weights, and nothing under way.
+        group.run_round(group.after_launches, lambda: None)
+        group.end_round()
+        group.end_step(self._parameters.trained)
+        self._weights.keep_shared()
+        self._exchange.adapt()
+        self._exchange.start(has_overflowed=update.has_overflowed)
+        update.is_sent, update.stamps = True, Stamps(self._parameters.gradients())
+
+    def _catch_up(self) -> None:
+        """Ends this step's passes, and applies the last step's mean."""
+        self._watch.end_passes()
+        if self._watch.lacks_backward:
+            self._watch.lacks_backward = False
+            raise Error(
+                f"{self._group.who}: the model was called in training mode without a backward pass, and with delay=1 "
+                "such a call has other weights on each rank; make it under torch.no_grad(), or after model.eval()"
+            )
+        self._apply()
+        self._weights.has_trial = self._weights.refuses_edits = False
+
+    def _apply(self) -> None:
+        update, self._delayed = self._delayed, None
+        if update is None:
+            return
+        self._norms = []  # Clipping may raise.
+        self._norms = self._await_mean(update)
+        with self._using_means():
+            if self._is_usable(update):
+                with former_options(self._optimizer, update.options):
+                    self._optimizer.step()
+
+    def _await_mean(self, update: Update) -> list[Any]:
+        """Clips it, and returns the norms."""
+        self._exchange.wait()
+        return [clip.run() for clip in update.clips]
+
+    def _is_usable(self, update: Update) -> bool:
+        """A script that scales or clips may skip a step whose mean is not finite, but it learns of that too late."""
+        if update.is_scaled:
+            self._has_overflowed = not all_finite(self._parameters.gradients())
+            return not self._has_overflowed
+        return all_finite(norm for clip in update.clips if (norm := clip.run()) is not None)
+
+    @contextmanager
+    def _using_means(self) -> Iterator[None]:
+        """Inside, the parameters have the means in place of this rank's gradients."""
+        copies = self._exchange.copies.copy_of
+        own = [parameter.grad for parameter in copies]
+        try:
+            for parameter, copy in copies.items():
+                parameter.grad = copy.grad
+            match_strides(self._optimizer)
+            yield
+        finally:
+            for parameter, gradient in zip(copies, own, strict=True):
+                parameter.grad = gradient
+
+    # Between steps.
+
+    def flush(self) -> None:
+        if not self._try_to_flush():
+            raise self._weights.edited()
+
+    def _before_read(self) -> None:
+        """Weights that the script has swapped in, such as a moving average, are read as they are."""
+        self._try_to_flush()
+
+    def _try_to_flush(self) -> bool:
+        """False if the model lacks the weights that the update belongs to. The trial weights stay in use."""
+        self._watch.end_passes()
+        if self._delayed:
+            if self._weights.is_edited:
+                return False
+            with torch.inference_mode(False), torch.autocast(self._device.type, enabled=False):
+                self._apply()
+                self._weights.keep_shared()
+        self._exchange.wait()
+        self._weights.refuses_edits = False
+        return True
+
+    def residuals(self) -> list[torch.Tensor]:
+        self._exchange.wait()
+        return self._exchange.residuals()
+
+    def state_dict(self, *, is_common: bool) -> dict[str, Any]:
+        return {} if is_common else {KEY: {"version": VERSION, **self._weights.state_dict(), **self._common_state()}}
+
+    def read(self, saved: Sequence[Entries]) -> list[dict[str, Any]]:
+        """What load() takes of the ranks' entries "pycoll". Any rank's trial weights serve. Raises InvalidArgument."""
+        parts = [each.part(KEY).versioned(VERSION) for each in saved if KEY in each.state]
+        for part in parts:
+            for key, kinds in ("weights", torch.Tensor), ("checksums", int), ("norms", torch.Tensor | None):
+                if not isinstance(got := part.get(key), list) or not all(isinstance(each, kinds) for each in got):
+                    raise part.wrong(key, f"a list of {'numbers' if kinds is int else 'tensors'}")
+            part.flag("is_first")
+            part.flag("has_overflowed")
+        return [dict(part.state) for part in parts]
+
+    def load(self, saved: list[dict[str, Any]]) -> None:
+        self._weights.has_trial, self._norms, self._has_overflowed = False, [], False
+        if saved:
+            own = saved[self._group.comm.rank % len(saved)]
+            self._weights.load(own["weights"], own["checksums"])
+            self._take(own)
+
+    def broadcast(self, root: int) -> None:
+        self._take(self._group.comm.broadcast_object(self._common_state(), root))
+
+    def _common_state(self) -> dict[str, Any]:
+        norms = [None if norm is None else norm.to("cpu", copy=True) for norm in self._norms]
+        return {"is_first": self._is_first, "norms": norms, "has_overflowed": self._has_overflowed}
+
+    def _take(self, common: dict[str, Any]) -> None:
+        self._norms = [None if norm is None else norm.to(self._device) for norm in common["norms"]]
+        self._is_first, self._has_overflowed = bool(common["is_first"]), bool(common["has_overflowed"])
+
+    @property
+    def _device(self) -> torch.device:
+        return self._parameters.named()[0][1].device
+
+    def cancel(self) -> None:
+        """Applies the last mean, unless the script has replaced the weights that it belongs to."""
+        if not self._try_to_flush():
+            update, self._delayed = self._delayed, None
+            assert update
+            self._await_mean(update)
+            self._weights.has_trial = self._weights.refuses_edits = False
+
+    def close(self) -> None:
+        try:
+            self.cancel()
+        finally:
+            self._delayed = None
+            self._watch.close()
+            self._saving.remove()
+            self._exchange.close()

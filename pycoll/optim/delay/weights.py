@@ -1,0 +1,134 @@
+"""The two sets of weights of a delayed update: those that all ranks share, and this rank's trial weights."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+
+from ...errors import Error
+from ...training.state.checksums import checksums_of
+from ..buckets import Named
+from ..buckets.base import recast_error
+
+Tensors = list[torch.Tensor]
+
+
+class TrialWeights:
+    """Has a copy of both sets, and gives the model one of them. Checksums show whether the script has edited that.
+
+    Values are copied, because cuDNN and CUDA graphs keep a parameter's address.
+    """
+
+    def __init__(self) -> None:
+        self.named: list[Named] = []
+        #: These stay as they are while gradients travel, so the buckets take them for their parameters.
+        self.shared: Tensors = []
+        self._trial: Tensors = []
+        self._shared_sums: list[int] = []
+        self._trial_sums: list[int] = []
+        self._is_copied = False  # `shared` has the weights of those checksums.
+        self.has_trial = False
+        self.is_trial = False  # The model has the trial weights.
+        self.refuses_edits = False
+
+    def add(self, named: Sequence[Named]) -> None:
+        """Takes further parameters, while the model has the shared weights."""
+        self.named += named
+        self.shared += [parameter.detach().clone().requires_grad_() for _, parameter in named]
+        self._trial += [torch.empty_like(parameter, requires_grad=False) for _, parameter in named]
+        self.has_trial = False
+
+    def keep_shared(self) -> None:
+        """Takes the model's weights for the shared ones."""
+        self._shared_sums = self._sums()
+        _copy(self.shared, self._weights())
+        self._is_copied = True
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether the script has changed the shared weights since keep_shared()."""
+        return not self.is_trial and self._sums() != self._shared_sums
+
+    @contextmanager
+    def making_trial(self) -> Iterator[None]:
+        """Inside, the parameters are a copy of the shared weights. What is made of it becomes the trial weights."""
+        weights = self._weights()
+        _copy(self._trial, weights)
+        self._point_to(self._trial)
+        try:
+            yield
+            self._trial, self._trial_sums, self.has_trial = self._weights(), self._sums(), True
+        finally:
+            self._point_to(weights)
+
+    def use_trial(self) -> None:
+        """Gives the model the trial weights, unless an edit that was allowed has made them useless."""
+        if self.is_trial or not (self.has_trial or self.refuses_edits):
+            return
+        if self.is_edited:
+            self.has_trial = False
+            if self.refuses_edits:
+                raise self.edited()
+        if self.has_trial:
+            if not self._is_copied:
+                self.keep_shared()
+            _copy(self._weights(), self._trial)
+            self.is_trial = True
+
+    def use_shared(self) -> None:
+        """Gives the model the shared weights. Raises Error if the script has edited the trial weights."""
+        if not self.is_trial:
+            return
+        name = self._first_unlike(self._trial_sums)
+        _copy(self._weights(), self.shared)
+        self.is_trial = False
+        if name:
+            raise Error(
+                f"DistributedOptimizer: parameter '{name}' was changed between a forward and its backward pass, which "
+                "delay=1 would undo; change it in a hook of optimizer.register_step_post_hook(), or use no delay"
+            )
+
+    def edited(self) -> Error:
+        """The error for an edit of the shared weights that the delayed update would undo."""
+        return Error(
+            f"DistributedOptimizer: parameter '{self._first_unlike(self._shared_sums)}' was changed after step(), but "
+            "with delay=1 that step's update is still to come; clamp or mask weights in a hook of "
+            "optimizer.register_step_post_hook(), and call optimizer.synchronize() before any other change"
+        )
+
+    def state_dict(self) -> dict[str, object]:
+        """The trial weights, and the checksums of the shared weights that they belong to."""
+        trial = [each.to("cpu", copy=True) for each in self._trial] if self.has_trial else []
+        return {"weights": trial, "checksums": list(self._shared_sums) if trial else []}
+
+    def load(self, trial: Tensors, sums: list[int]) -> None:
+        """The model may be loaded before or after. If it is not the one that was saved, they are never used."""
+        self.has_trial = [(x.shape, x.dtype) for x in trial] == [(x.shape, x.dtype) for x in self._trial]
+        if self.has_trial:
+            for own, saved in zip(self._trial, trial, strict=True):
+                own.copy_(saved)
+            self._shared_sums, self._trial_sums, self._is_copied = sums, checksums_of(self._trial), False
+
+    def _weights(self) -> Tensors:
+        """The parameters' memory. A write to it does not invalidate what autograd has saved."""
+        return [parameter.data for _, parameter in self.named]
+
+    def _point_to(self, tensors: Tensors) -> None:
+        for (_, parameter), tensor in zip(self.named, tensors, strict=True):
+            parameter.data = tensor
+
+    def _sums(self) -> list[int]:
+        for (name, parameter), copy in zip(self.named, self.shared, strict=True):
+            if (parameter.dtype, parameter.shape, parameter.device) != (copy.dtype, copy.shape, copy.device):
+                raise recast_error(name)
+        return checksums_of(self._weights())
+
+    def _first_unlike(self, sums: list[int]) -> str:
+        triples = zip(self.named, self._sums(), sums, strict=False)
+        return next((name for (name, _), now, then in triples if now != then), "")
+
+
+@torch.no_grad()
+def _copy(targets: Tensors, sources: Tensors) -> None:
+    if targets:
+        torch._foreach_copy_(targets, sources)

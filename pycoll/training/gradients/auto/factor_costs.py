@@ -1,0 +1,77 @@
+"""What "auto" knows of low-rank factors for a model: whether they suit it, their bits, and their arithmetic."""
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from ....codec.low_rank import NARROW_CODEC, bits_of, rank_within
+from ....codec.parse import named
+from .candidates import FACTORED, factors_suit, typical_shape
+from .device_costs import factor_seconds
+
+_SAMPLED_MATRICES, _SAMPLE = 8, 128
+
+
+class FactorCosts(NamedTuple):
+    """Both are by codec. bits: for each compressed element. seconds: of a step's arithmetic on this rank.
+
+    are_allowed: "auto" may choose them. movement: the largest share of its norm by which a step has changed a matrix.
+    """
+
+    bits: dict[str, float]
+    seconds: dict[str, float]
+    are_allowed: bool
+    movement: float
+
+
+class FactorWatch:
+    """Watches the parameters whose gradients could travel as factors. They are torch's."""
+
+    def __init__(self) -> None:
+        self._seconds: dict[tuple[Any, ...], float] = {}  # for each element, by codec and shape
+        self._sample: Any = None
+        self._movement: Any = None  # It stays on the device until costs() reads it.
+
+    def note_step(self, matrices: Sequence[Any]) -> None:
+        """Compares a few weights with those of the last call. It does not wait for a GPU."""
+        import torch
+
+        from ..layout import is_dense
+
+        chosen = [each.detach() for each in matrices[:: max(len(matrices) // _SAMPLED_MATRICES, 1)] if is_dense(each)]
+        if not chosen:
+            return
+        rows = [each.as_strided((_SAMPLE,), ((each.numel() - 1) // (_SAMPLE - 1),)).float() for each in chosen]
+        before, self._sample = self._sample, torch.stack(rows)
+        if before is not None and before.shape == self._sample.shape:
+            moved = ((self._sample - before).norm(dim=1) / before.norm(dim=1)).nanmedian()
+            self._movement = moved if self._movement is None else torch.fmax(self._movement, moved)
+
+    def costs(self, matrices: Sequence[Any], *, are_used: bool) -> FactorCosts | None:
+        """None where the shapes rule factors out, which all ranks find alike. are_used: a checkpoint may have them."""
+        if not matrices:
+            return None
+        from ....runtime.torch_internals.module_hooks import has_gradient_hook
+        from ..layout import stored_shape
+        from ..low_rank_mean import ZeroWeights
+
+        shapes = [stored_shape(matrix) for matrix in matrices]
+        if not (are_used or factors_suit(shapes)):
+            return None
+        unmasked = [shape for shape, has in zip(shapes, ZeroWeights().of(matrices), strict=True) if not has]
+        count, typical = sum(map(math.prod, shapes)), typical_shape(shapes)
+        bits, seconds = {}, {}
+        for name in FACTORED:
+            budget = named(name).bits
+            factored = [shape for shape in unmasked if rank_within(budget, shape)]
+            elements = sum(map(math.prod, factored))
+            bits[name] = (
+                sum(bits_of(budget, each) for each in factored) + NARROW_CODEC.bits * (count - elements)
+            ) / count
+            if (name, typical) not in self._seconds:
+                self._seconds[name, typical] = factor_seconds(matrices[0], typical, rank_within(budget, typical))
+            seconds[name] = elements * self._seconds[name, typical]
+        # A hook may clear some elements of a gradient, which factors would fill in.
+        are_allowed = factors_suit(unmasked) and not any(map(has_gradient_hook, matrices))
+        movement = math.nan if self._movement is None else float(self._movement)
+        return FactorCosts(bits, seconds, are_allowed, movement if movement > 0 else math.inf)

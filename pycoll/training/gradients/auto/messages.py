@@ -1,0 +1,39 @@
+"""What codec="auto" tells the user of its reasons."""
+
+from .candidates import NONE, Choice, delay_gain
+from .link_probe import LinkEstimate
+from .step_model import Step
+
+
+def cause_of(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
+    """Why it has made this choice."""
+    if link is None:
+        return f"communication takes only {duration(step.sending)} of a step of {duration(step.seconds)}"
+    if not link.is_slow:
+        return "the network sends gradients about as fast as the processors can compress them"
+    dense, shortest = step.predicted[NONE], min(step.predicted.values())
+    if choice.error_reset:
+        compute, averaged = duration(step.compute), duration(shortest)
+        return f"a step computes for only {compute}, but takes at least {averaged} with averaged gradients"
+    if choice.codec == NONE:
+        best = duration(shortest)
+        return f"a step takes about {duration(dense)} without compression, compared with at best {best} with a codec"
+    chosen = duration(step.predicted.get(choice.codec, step.seconds))
+    return f"a step takes about {chosen} with this codec, compared with {duration(dense)} without compression"
+
+
+def advice_to_delay(step: Step) -> str:
+    """ "" unless a delay would reach a loss clearly sooner."""
+    if not (gain := delay_gain(step.seconds, step.compute, step.exchange, is_fine_tuning=step.is_fine_tuning)):
+        return ""
+    return (
+        f'under codec="auto", a step of {duration(step.seconds)} still waits {duration(step.seconds - step.compute)} '
+        f'for the network; consider DistributedOptimizer(..., codec="auto", delay=1), which averages during the next '
+        f"step, and should reach a loss about {gain:.1f} times as fast (see docs/delay.md)"
+    )
+
+
+def duration(seconds: float) -> str:
+    if seconds >= 10:
+        return f"{seconds:.0f} s"
+    return f"{1e3 * seconds:.{0 if seconds >= 0.01 else 1}f} ms"
