@@ -20,13 +20,13 @@ from ...comm import init
 from ...comm.internal import disable_default_compression
 from ...errors import InvalidArgument
 from ...runtime.environment.launcher import is_launched
-from ...training.gradients.auto.candidates import LOW_RANK
+from ...training.gradients.auto.candidates import FACTORED
 from .. import values
 from ..error import CommandError
 from . import evidence, groups, local_methods, report, scaling, speeds, verify, workload
 from .cost import MOST_RANKS, Bucket
 
-CODECS = f"bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4,elias:3,elias:2,{LOW_RANK}"
+CODECS = f"bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4,elias:3,elias:2,{','.join(FACTORED)}"
 MOST_PARAMETERS = 10**13  # every matrix of a million is listed
 # What a list of ranks is predicted with where the command line leaves it open: each with the words for it.
 ASSUMED = {"parameters": (25 * 10**6, "25e6"), "compute": (1.0, "1")}

@@ -17,6 +17,7 @@ from ...codec.low_rank import FACTOR_CODEC, NARROW_CODEC
 from ...codec.powersgd import PowerSGD
 from ...runtime.environment.link_speed import LinkSpeed
 from ...training.gradients.bucket_size import bucket_bytes, least_bytes
+from ...training.gradients.feedback_rule import VECTOR_CODEC, rounds_vectors
 
 MOST_RANKS = 1 << 20
 MOST_RECORDED = 1 << 26  # elements; a longer array counts as several calls
@@ -201,6 +202,8 @@ def dense(count: int, group: Group, add: float, itemsize: int = 4, algo: str | N
 def compressed(codec: Codec, bucket: Bucket, group: Group, speed: Speed, add: float) -> Cost:
     """Allreduce of a bucket with a codec. add: seconds to add one float32."""
     if not bucket.compressed:
+        if rounds_vectors(codec) and bucket.count:
+            return _timed(Call(bucket.count, codec=VECTOR_CODEC), group, Speed(0.0), add)
         return dense(bucket.count, group, add)
     if not isinstance(codec, PowerSGD):  # The sizes of its factors follow from its rank.
         return _timed(Call(bucket.count, codec=codec), group, speed, add)

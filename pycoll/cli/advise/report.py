@@ -9,12 +9,13 @@ from typing import NamedTuple
 from ...codec import Codec, TopK, parse
 from ...training.gradients.auto.candidates import (
     EXTRA_STEPS,
-    LOW_RANK,
-    LOW_RANK_LOSS,
+    FACTORED,
     NONE,
     WORTHWHILE,
     best_of,
+    delay_gain,
     extra_steps_on,
+    factors_suit,
 )
 from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, in_small_buckets, is_replayed, total
@@ -23,7 +24,7 @@ from .evidence import TOLERANCE, Benchmark, Result, keeps_quality
 DENSE, HALVES = "dense fp32", "dense bf16"
 SLOWEST, FASTEST = 1e2, 1e13  # bytes a second between which a break-even is looked for
 NEAR = 1.1  # A local method must be so many times as fast.
-CANDIDATES = {parse(name): name for name in EXTRA_STEPS}
+CANDIDATES = {parse(name): name for name in EXTRA_STEPS | FACTORED}
 
 
 class Row(NamedTuple):
@@ -163,7 +164,7 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
         return "Use no codec: a single rank does not communicate."
     plain, in_step, paying, best = choice(training, rows, local, group)
     if best is plain:
-        lines = [_why_no_codec(rows, codecs)]
+        lines = [_why_no_codec(training, rows)]
     elif best is in_step:
         extra = _extra_steps(group)[CANDIDATES[codecs[best.name]]]
         more = f"{100 * extra:.0f} % more" if extra else "no more"
@@ -182,13 +183,12 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
             lines.append(f"{row.name} takes {duration(row.exposed)}, but replaces the optimizer; see --methods.")
     if any(codec.is_sparse for codec in codecs.values()):
         lines.append("Top-k of raw gradients raises the loss or diverges, so it needs error_reset=True.")
-    others = [*(row for row in rows[2:] if codecs[row.name] not in CANDIDATES), *paying]
-    for row in [row for row in rows[2:] if codecs[row.name] == parse(LOW_RANK) and row.exposed < best.exposed]:
-        others.remove(row)
+    if best is in_step and not group.memory and (gain := delay_gain(training.step(best), compute, best.seconds)):
         lines.append(
-            f'codec="{LOW_RANK}" takes {duration(row.exposed)} per step, and computes for {duration(row.kernels)}. '
-            f"It has ended {LOW_RANK_LOSS} (docs/performance/training.md)."
+            f"DistributedOptimizer(..., delay=1) averages during the next step, and should reach a loss {gain:.1f} "
+            "times as fast, with an adaptive optimizer such as AdamW (docs/delay.md)."
         )
+    others = [*(row for row in rows[2:] if row not in _candidates(training, rows).values()), *paying]
     if faster := [row for row in others if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
         lines.append(f"Faster, but not shown to keep the {benchmark.measure}: {prices}.")
@@ -205,7 +205,7 @@ class Choice(NamedTuple):
 
 
 def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group: Group) -> Choice:
-    plain, compute, candidates = rows[0], training.compute, _candidates(rows, training.codecs)
+    plain, compute, candidates = rows[0], training.compute, _candidates(training, rows)
     is_slow = not group.memory and plain.seconds > WORTHWHILE[4] * min(row.seconds for row in candidates.values())
     steps = {name: training.step(row) for name, row in candidates.items()}
     in_step = candidates[best_of(steps, _extra_steps(group))] if is_slow else plain
@@ -219,13 +219,16 @@ def _extra_steps(group: Group) -> Mapping[str, float]:
     return extra_steps_on(group.nodes if group.nodes > 1 else group.ranks)
 
 
-def _candidates(rows: Sequence[Row], codecs: Mapping[str, Codec]) -> dict[str, Row]:
+def _candidates(training: Training, rows: Sequence[Row]) -> dict[str, Row]:
     """The rows among which codec="auto" chooses, by its names for them."""
-    return {NONE: rows[0]} | {CANDIDATES[codecs[row.name]]: row for row in rows[2:] if codecs[row.name] in CANDIDATES}
+    shapes = [(s[0], math.prod(s[1:])) for bucket in training.buckets if bucket.compressed for s in bucket.shapes]
+    names = {row: CANDIDATES.get(training.codecs[row.name], "") for row in rows[2:]}
+    allowed = EXTRA_STEPS | FACTORED if factors_suit(shapes) else EXTRA_STEPS
+    return {NONE: rows[0]} | {name: row for row, name in names.items() if name in allowed}
 
 
-def _why_no_codec(rows: Sequence[Row], codecs: Mapping[str, Codec]) -> str:
-    plain, *candidates = _candidates(rows, codecs).values()
+def _why_no_codec(training: Training, rows: Sequence[Row]) -> str:
+    plain, *candidates = _candidates(training, rows).values()
     if rows[0].exposed == 0:
         return f"Use no codec: {DENSE} takes {duration(rows[0].seconds)} and is hidden behind the compute."
     said = f"Use no codec: {plain.name} takes {duration(plain.exposed)} per step"

@@ -35,6 +35,7 @@ class ZeroWeights:
     def __init__(self) -> None:
         self._found: dict[torch.Tensor, tuple[int, bool]] = {}  # the number of zeros, and whether they count
         self._is_stale = False
+        self.newly_masked: set[torch.Tensor] = set()  # These have got further zeros since an earlier search.
 
     def begin_pass(self) -> None:
         self._is_stale = True
@@ -46,6 +47,8 @@ class ZeroWeights:
         counts = torch.stack([each.detach().count_nonzero() for each in due]).tolist() if due else []
         for matrix, count in zip(due, counts, strict=True):
             zeros = matrix.numel() - count
+            if matrix in self._found and zeros > max(self._found[matrix][0], _STRAY_ZEROS * matrix.numel()):
+                self.newly_masked.add(matrix)
             if matrix not in self._found or self._found[matrix][0] != zeros:
                 self._found[matrix] = zeros, _has_mask(matrix.detach(), zeros)
         return [self._found[matrix][1] for matrix in matrices]
@@ -74,10 +77,21 @@ class LowRankMean:
         """Sends the short factors. `overlap` sends the long ones once those have come."""
         matrices = [matrix.view(shape) for matrix, shape in zip(bucket.matrices, self._shapes, strict=True)]
         encoding["feedback"]._unfactored = {i for i, has_mask in enumerate(zeros.of(self._parameters)) if has_mask}
+        if zeros.newly_masked and bucket.view and bucket.view.residual is not None:
+            self._clear_masked(bucket.view.residual, zeros.newly_masked)
         overlap.send_ready()
         work = LowRankWork(start_factored_mean(channel, matrices, **encoding), channel, overlap, matrices[0])
         overlap.unfinished.append(work)
         return work
+
+    def _clear_masked(self, residual: torch.Tensor, due: set[torch.Tensor]) -> None:
+        """What earlier gradients have left for a weight would move it after the script has masked it."""
+        parts = residual.split([parameter.numel() for parameter in self._parameters])
+        for parameter, part in zip(self._parameters, parts, strict=True):
+            if parameter in due:
+                due.remove(parameter)
+                weights = parameter.detach() if is_dense(parameter) else parameter.detach().contiguous()
+                part.masked_fill_(weights.as_strided(part.shape, (1,)) == 0, 0)
 
 
 class LowRankWork:

@@ -10,25 +10,34 @@ import pytest
 from support.links import link
 
 from pycoll import Elias, Int4
+from pycoll.runtime.environment.link_speed import LinkSpeed
 from pycoll.training.gradients.auto import auto_codec, step_timer
 from pycoll.training.gradients.auto.auto_codec import AutoCodec
-from pycoll.training.gradients.auto.candidates import is_muon
+from pycoll.training.gradients.auto.candidates import FACTORED, is_muon
+from pycoll.training.gradients.auto.factor_costs import FactorCosts, FactorWatch
 from pycoll.training.gradients.auto.link_probe import LinkEstimate, Workload, without_noise
 
 COMM = SimpleNamespace(rank=0, size=2, transport="tcp", allreduce=lambda x, op: x)
 EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
 
 
+def factors(seconds, movement=0.01, *, are_allowed=True):
+    """seconds: of the arithmetic at half a bit, of which a third does not depend on the rank."""
+    bits = {codec: float(codec.partition(":")[2]) for codec in FACTORED}
+    return FactorCosts(bits, {codec: seconds * (1 + 4 * each) / 3 for codec, each in bits.items()}, are_allowed, movement)
+
+
 class Simulation:
     """Buckets get ready at equal distances in the last 60 % of the computation."""
 
-    has_muon, factorable, products, comm = False, 0, 0, COMM
+    has_muon, may_delay, is_delayed, factors, comm = False, False, False, None, COMM
 
     def __init__(self, monkeypatch):
         self.now, self.probes, self.choices, self.random = 0.0, 0, [], random.Random(0)
         for module in auto_codec, step_timer:
             monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=lambda: self.now))
         monkeypatch.setattr(auto_codec, "probe", self.probe)
+        monkeypatch.setattr(FactorWatch, "costs", lambda *_, **__: self.factors)
         self.auto = AutoCodec("test")
         self.misleading = []  # The next probes find these links.
 
@@ -50,20 +59,27 @@ class Simulation:
         delay: the seconds that each bucket waits for a processor, which no probe shows either.
         """
         self.link, self.noise, auto = link(rate, latency), noise, self.auto
-        work = Workload(
-            sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon, factorable=self.factorable
-        )._replace(products=self.products)
+        work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon)
+        work = work._replace(may_delay=self.may_delay, is_delayed=self.is_delayed)
+        bits = self.factors.bits if self.factors else {}
+        for_each = {**self.link.seconds, **{codec: each / rate for codec, each in bits.items()}}
         for _ in range(steps):
             codec, seconds = auto.choice.codec, compute * self.jitter()
-            ready = done = self.now + 0.4 * seconds
+            seconds += self.factors.seconds.get(codec, 0) if self.factors else 0
+            begin, share = self.now, 0 if self.is_delayed else 1
+            ready = done = begin + 0.4 * seconds * share
             for size in sizes:
-                self.now = ready = ready + 0.6 * seconds / len(sizes)
+                self.now = ready = ready + 0.6 * seconds * share / len(sizes)
                 note_end = auto.timer.note_bucket(None, size)
                 if not auto.choice.error_reset:
-                    self.now = done = max(done, ready) + latency + delay + size * self.link.seconds[codec]
-                    ready += size * self.link.processor[codec] + 0.1 * (codec in unforeseen)
+                    self.now = done = max(done, ready) + latency + delay + size * for_each[codec]
+                    ready += size * self.link.processor.get(codec, 0) + 0.1 * (codec in unforeseen)
                 note_end()
+            if self.is_delayed:
+                self.now = max(done, begin + seconds)
             auto.timer.end_step()
+            if self.is_delayed:
+                auto.timer.note_wait(self.now - begin - seconds)
             if auto.count_step():
                 auto.choice = auto.decide(self.comm, work, auto.measure(self.comm, work))
             self.choices.append(auto.choice.codec)
@@ -97,26 +113,29 @@ def test_it_takes_the_shortest_time_to_the_dense_loss(simulation, rate, compute,
 
 
 @pytest.mark.parametrize(
-    ("rate", "compute", "elements", "wanted", "probes"),
+    ("rate", "known", "elements", "wanted", "probes"),
     [
-        (1e8, 3.0, 80_000_000, "elias:2", 1),
-        (1e8, 20.0, 80_000_000, "none", 1),  # Later steps may hide most of the 26 s behind their computation.
-        (1e9, 3.0, 80_000_000, "none", 1),
-        (25e9, 0.0, 80_000_000, "none", 1),
-        (1e7, 0.1, 8_000_000, "none", 0),
+        (1e8, True, 80_000_000, "elias:2", 1),
+        (1e8, False, 80_000_000, "elias:2", 1),
+        (2.5e6, True, 80_000_000, "lowrank:0.0625", 1),  # Two bits would take a minute.
+        (2e7, True, 1_000_000, "elias:2", 1),
+        (2e7, False, 1_000_000, "none", 0),
+        (1e9, True, 1_000_000, "none", 0),
+        (25e9, False, 80_000_000, "none", 1),
     ],
 )
-def test_a_first_step_gets_a_codec_only_if_no_overlap_could_make_up_for_it(
-    simulation, rate, compute, elements, wanted, probes, caplog
+def test_the_first_step_gets_a_codec_if_its_dense_gradients_would_take_long(
+    simulation, monkeypatch, rate, known, elements, wanted, probes, caplog
 ):
-    simulation.link, simulation.noise, simulation.now = link(rate), 0.0, compute
-    choice = simulation.auto.first_choice(COMM, Workload([elements], np.zeros(1, np.float32)), 0.0)
+    monkeypatch.setattr(auto_codec, "link_speed", lambda _: LinkSpeed.rounded(rate / 8, 0) if known else None)
+    simulation.link, simulation.noise, simulation.factors = link(rate), 0.0, factors(1e-8 * elements)
+    choice = simulation.auto.first_choice(COMM, Workload([elements], np.zeros(1, np.float32)))
     assert (choice.codec, simulation.probes, len(caplog.messages)) == (wanted, probes, wanted != "none")
 
 
 def test_a_codec_of_the_first_step_ends_if_later_steps_hide_the_link(simulation):
     simulation.link, simulation.noise, auto = link(1e8), 0.0, simulation.auto
-    auto.choice = auto.first_choice(COMM, Workload([80_000_000], np.zeros(1, np.float32)), 0.0)
+    auto.choice = auto.first_choice(COMM, Workload([80_000_000], np.zeros(1, np.float32)))
     assert auto.choice.codec == "elias:2"
     assert simulation.train(20, 1e8, 100.0, [1_000_000] * 80) == "none"
 
@@ -144,25 +163,56 @@ def test_the_probe_corrects_what_the_bytes_cannot_explain(measured, wanted):
 
 
 @pytest.mark.parametrize(
-    ("compute", "factorable", "latency", "lines"), [(0.3, 1, 0, 1), (3, 1, 0, 0), (0.3, 0.1, 0, 0), (0.3, 1, 0.05, 0)]
+    ("rate", "costs", "wanted"),
+    [
+        (1e8, factors(0.15), "elias:2"),
+        (1e7, factors(0.15), "lowrank:0.5"),
+        (1e7, factors(3.0), "elias:2"),  # The products take longer than the bytes that they save.
+        (1e6, factors(0.15), "lowrank:0.125"),
+        (1e6, factors(0.15, 0.0003), "lowrank:0.0625"),  # Fine-tuning needs few further steps for it.
+        (1e5, factors(0.15), "lowrank:0.0625"),
+        (1e5, factors(0.15, are_allowed=False), "elias:2"),
+    ],
 )
-def test_it_suggests_low_rank_once_if_two_bits_are_most_of_a_step(
-    simulation, caplog, compute, factorable, latency, lines
-):
-    simulation.factorable = int(factorable * sum(EVEN))
-    assert simulation.train(40, 1e7, compute, latency=latency) == "elias:2"
-    assert sum('codec="lowrank:0.5"' in line for line in caplog.messages) == lines
+def test_below_two_bits_it_weighs_bytes_against_products_and_further_steps(simulation, rate, costs, wanted):
+    simulation.factors = costs
+    assert simulation.train(40, rate, 0.1 if rate == 1e8 else 0.8, LARGE_LAST) == wanted and len(simulation.course) <= 3
 
 
-@pytest.mark.parametrize(("operations_a_second", "lines"), [(1e11, 1), (5e9, 0)])
-def test_it_suggests_low_rank_only_if_the_products_leave_a_gain_and_names_both_costs(
-    simulation, caplog, monkeypatch, operations_a_second, lines
-):
-    monkeypatch.setattr(auto_codec, "operations_per_second", lambda _: operations_a_second)
-    simulation.factorable, simulation.products = sum(EVEN), 800 * sum(EVEN)
-    assert simulation.train(40, 1e7, 0.3) == "elias:2"
-    found = [line for line in caplog.messages if "lowrank" in line]
-    assert len(found) == lines and all("about 64 ms more" in each and "above the dense loss" in each for each in found)
+def test_it_leaves_factors_when_the_link_recovers_or_weights_get_masked(simulation):
+    simulation.factors = factors(0.15)
+    for rate, wanted in (1e6, "lowrank:0.125"), (25e9, "none"), (1e6, "lowrank:0.125"):
+        assert simulation.train(60, rate, 0.8, LARGE_LAST) == wanted
+    simulation.factors = factors(0.15, are_allowed=False)
+    assert simulation.train(16, 1e6, 0.8, LARGE_LAST) == "elias:2"
+
+
+def test_muon_gets_no_factors(simulation):
+    simulation.factors, simulation.has_muon = factors(0.15), True
+    assert simulation.train(20, 1e5, 0.8) == "elias:2"
+
+
+@pytest.mark.parametrize(("rate", "wanted"), [(1e9, "none"), (1e8, "int8"), (3e7, "elias:3"), (3e6, "lowrank:0.25")])
+def test_with_a_delay_it_takes_a_mild_codec_that_the_next_step_hides(simulation, rate, wanted):
+    simulation.factors, simulation.is_delayed = factors(0.05), True
+    assert simulation.train(40, rate, 1.0, LARGE_LAST) == wanted
+
+
+@pytest.mark.parametrize(
+    ("rate", "latency", "may_delay", "is_delayed", "lines"),
+    [
+        (2e7, 0, True, False, 0),
+        (1e7, 0, True, False, 1),
+        (1e9, 1.0, True, False, 1),
+        (1e7, 0, False, False, 0),
+        (1e7, 0, True, True, 0),
+        (1e5, 0, True, False, 0),  # There is too little computation to hide anything behind.
+    ],
+)
+def test_it_suggests_a_delay_once_where_that_pays(simulation, caplog, rate, latency, may_delay, is_delayed, lines):
+    simulation.may_delay, simulation.is_delayed = may_delay, is_delayed
+    simulation.train(40, rate, 1.5, [8_000_000] if latency else LARGE_LAST, latency=latency)
+    assert sum("delay=1" in line for line in caplog.messages) == lines
 
 
 @pytest.mark.parametrize(("hosts", "wanted"), [(2, "elias:2"), (32, "elias:3")])

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import warnings
 from pathlib import Path
 
 import pytest
@@ -127,20 +126,57 @@ def test_rows_that_were_never_used_stay(dtype):
     loopback.run(2, run)
 
 
-@pytest.mark.parametrize(("zeros", "warns"), [("masked", True), ("trained", False), ("row", False)])
-def test_masked_weights_get_a_warning(zeros, warns):
-    def run(comm):
-        weight = nn.Parameter(torch.rand(128, 128) + 1)
-        mask = torch.arange(128)[:, None] > 0 if zeros == "row" else torch.rand(128, 128) < 0.5
-        weight.data *= mask
-        optimizer = wrap(comm, nn.ParameterList([weight]))
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            weight.grad = torch.rand(128, 128) * (1 if zeros == "trained" else mask)
-            optimizer.step()
-        assert any("masked weights" in str(each.message) for each in caught) == warns
+MASKS = {
+    "half": lambda: torch.rand(128, 128) < 0.5,
+    "diagonal": lambda: torch.eye(128) == 0,
+    "one weight": lambda: torch.arange(128 * 128).view(128, 128) != 777,
+    "rows": lambda: (torch.arange(128)[:, None] > 3).expand(128, 128),
+}
 
-    loopback.run(1, run)
+
+@pytest.mark.parametrize("mask", MASKS)
+@pytest.mark.parametrize(("start", "is_zero_at_first"), [(0, False), (0, True), (3, False)])
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_masked_weights_stay_zero(mask, start, is_zero_at_first, ranks):
+    torch.manual_seed(0)
+    kept, first = MASKS[mask](), torch.rand(2, 128, 128) + 1
+
+    def run(comm):
+        masked, plain = weights = nn.ParameterList([first[0] * (not is_zero_at_first), first[1].clone()])
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(weights, 0.1), None, comm, codec=CODEC)
+        numbers = torch.Generator().manual_seed(comm.rank)
+        for step in range(6):
+            if step == start:
+                masked.data *= kept
+            masked.grad = torch.rand(128, 128, generator=numbers) * (kept if step >= start else 1)
+            plain.grad = torch.rand(128, 128, generator=numbers)
+            optimizer.step()
+            assert step < start or not masked[~kept].any()
+        assert torch.linalg.matrix_rank(plain.grad) <= 10
+        assert is_zero_at_first or (torch.linalg.matrix_rank(masked.grad) <= 10) == (mask == "rows")
+        optimizer.close()
+
+    loopback.run(ranks, run)
+
+
+@pytest.mark.parametrize(("codec", "is_rounded"), [("lowrank:0.5", False), ("lowrank:0.25", True)])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_below_half_a_bit_vectors_take_a_byte_whatever_their_neighbours_sizes(codec, is_rounded, dtype):
+    def run(comm):
+        sizes = 1e-4, 1e2, 1.0
+        vectors = nn.ParameterList(torch.zeros(count, dtype=dtype) for count in (40, 40, 20_000, 8))
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(vectors, 0.1), None, comm, codec=codec)
+        numbers = torch.Generator().manual_seed(0)
+        wanted = [(size * torch.randn(len(x), generator=numbers)).to(dtype) for x, size in zip(vectors[:3], sizes, strict=True)]
+        for vector, gradient in zip(vectors, wanted, strict=False):
+            vector.grad = gradient.clone()
+        optimizer.step()
+        for vector, gradient in zip(vectors, wanted, strict=False):
+            assert (vector.grad - gradient).norm() <= 0.1 * is_rounded * gradient.norm()
+        assert vectors[-1].grad is None and (optimizer.stats()["wire_bytes"] < 23_000) == is_rounded
+
+    with pytest.warns(UserWarning, match="compresses no parameter"):
+        loopback.run(2, run)
 
 
 @pytest.mark.parametrize(
@@ -225,7 +261,7 @@ def steps_from(state, steps):
     """The state, and the last gradient."""
 
     def run(comm):
-        weight = nn.Parameter(torch.zeros(64, 96))
+        weight = nn.Parameter(torch.ones(64, 96))
         optimizer = wrap(comm, nn.ParameterList([weight]))
         if state:
             optimizer.load_state_dict(state)
