@@ -18,9 +18,10 @@ from pycoll.codec import factored_bucket, low_rank, most_bytes
 from pycoll.codec.feedback import Feedback
 from pycoll.torch.ddp.compression_hook import HookState
 from pycoll.torch.payloads import slices
+from pycoll.training.gradients import low_rank_mean
 
 #: The kernels that each method of _core.LowRank launches for 32 matrices. tests/workers/device_low_rank.py checks it.
-LOW_RANK_KERNELS = {"add_gradients": 3, "scale_short": 1, "orthonormalize": 5, "round_long": 1, "make_guesses": 2}
+LOW_RANK_KERNELS = {"add_gradients": 3, "scale_short": 1, "orthonormalize": 12, "round_long": 1, "make_guesses": 2}
 _CHUNKS_OF_KERNEL = 16
 _OWN_COLLECTIVE = 4  # On the CUDA mock, pycoll's own all-reduce with Elias launches two kernels and two copies.
 _ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "_unsafe_view"}
@@ -78,6 +79,12 @@ class _LowRank:
         if name not in LOW_RANK_KERNELS:
             return getattr(self._real, name)
         return lambda *_: _launch(self._matrices, 32, LOW_RANK_KERNELS[name])
+
+
+def _count_nonzero(matrices: list[torch.Tensor]) -> list[int]:
+    """torch compares and sums each matrix in two kernels, and the host waits for their stack."""
+    counts.update({"torch kernels": 2 * len(matrices) + 1, "waits": 1})
+    return [matrix.numel() for matrix in matrices]
 
 
 class _Finished(dist.Work):
@@ -172,6 +179,7 @@ def two_machines(gpus: int) -> Iterator[None]:
             (HookState, "_travels_by", lambda self, group: True),
             (slices, "_core", SimpleNamespace(Payloads=_Payloads)),
             (factored_bucket, "_core", SimpleNamespace(LowRank=_LowRank)),
+            (low_rank_mean, "_count_nonzero", _count_nonzero),
             (low_rank, "check_storage", lambda *_: None),
             (low_rank, "plain_arithmetic", lambda like: torch.autocast("cpu", enabled=False)),
         ):

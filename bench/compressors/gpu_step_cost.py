@@ -92,11 +92,13 @@ def wrapper_step(codec: str, parameters: list[torch.Tensor]) -> Callable[[], obj
     reducer.overlap.open(comm, parameters[0])  # type: ignore[arg-type]
 
     def step() -> None:
+        reducer.begin_pass()
         for bucket in buckets:
             bucket.waiting = 0
             bucket.launch(reducer)
         for bucket in buckets:
             bucket.finish()
+        reducer.end_pass()
 
     return step
 
@@ -134,7 +136,7 @@ def main() -> None:
     for case, row in rows.items():
         for name, most in TARGETS.get(case, {}).items():
             targets.check(f"{case.model}, {case.front_end}, 2x{case.gpus}, {case.codec}: {name}", row[name], most=most)
-    targets.check(
-        "host waits in the hook", sum(rows[case]["waits"] for case in cases if case.front_end == "hook"), most=0
-    )
+    for codec in CODECS:  # "lowrank" looks for masked weights.
+        waits = max(row["waits"] for case, row in rows.items() if case.codec == codec)
+        targets.check(f"{codec}: waits of the host in a step", waits, most=int(codec.startswith("lowrank")))
     targets.exit()

@@ -115,9 +115,8 @@ class PyLowRank {
     place(&Matrix::projector, arrays.take(projectors, short_count()), &Offsets::short_factor);
     place(&Matrix::system, arrays.take<double>(systems, ends_.system, DType::f64), &Offsets::system);
     run(arrays, Step::round_short, Step::multiply_rows);
-    const auto is_unfinished = [&](const Matrix& m) { return m.rank > bucket_.panel; };
-    for (bucket_.panel = 0; std::ranges::any_of(matrices_, is_unfinished); bucket_.panel += low_rank::kPanelRows)
-      run(arrays, Step::eliminate_panel, Step::eliminate_below);
+    for (bucket_.panel = 0; bucket_.panel < low_rank::kPanels; ++bucket_.panel)
+      run(arrays, Step::eliminate_diagonal, Step::eliminate_below);
     run(arrays, Step::combine_rows, Step::round_basis);
   }
 

@@ -1,7 +1,5 @@
 #include "kernels/low_rank.h"
 
-#include <algorithm>
-
 #include "kernels/cpu/tables.h"
 #include "kernels/low_rank/common.h"
 
@@ -18,8 +16,9 @@ uint32_t tasks_of(Step step, const Bucket& bucket, const Matrix& m) {
     case Step::scale_short: return m.rank + 1;
     case Step::round_basis: return uint32_t((short_side(m) + kPiece - 1) / kPiece);
     case Step::round_long: return uint32_t((long_side(m) + kPiece - 1) / kPiece);
-    case Step::eliminate_panel: return m.rank > bucket.panel;
-    case Step::eliminate_below: return m.rank - std::min(m.rank, bucket.panel + kPanelRows);
+    case Step::eliminate_beside: return (m.rank + Panel::kColumnsOfTask - 1) / Panel::kColumnsOfTask;
+    case Step::eliminate_below: return m.rank - Panel(bucket, m).end;
+    case Step::eliminate_diagonal:
     case Step::decide:
     case Step::weigh_long: return 1;
     default: return m.rank;

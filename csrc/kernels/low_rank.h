@@ -17,9 +17,10 @@ enum class Step : uint8_t {
   decide,        // the residual's bound, and the weights of the short side
   add_gradient,  // residual += gradient
   scale_short,   // before the first allreduce
-  round_short,   // These six make the mean of the short factors orthonormal.
+  round_short,   // These seven make the mean of the short factors orthonormal.
   multiply_rows,
-  eliminate_panel,  // These two run in turn, once for each panel of rows.
+  eliminate_diagonal,  // These three run in turn, once for each panel of rows.
+  eliminate_beside,
   eliminate_below,
   combine_rows,
   round_basis,
@@ -54,12 +55,13 @@ struct Bucket {
   uint32_t matrices, seed;
   float bound;  // A residual that is more than so many times as long as the gradient is cleared. 0 means never.
   bool is_first_rule;
-  bool keeps_errors;  // The residual takes all that encoding has lost of the long factor.
-  uint32_t panel = 0;  // the first row of the panel that is being eliminated
+  bool keeps_errors;   // The residual takes all that encoding has lost of the long factor.
+  uint32_t panel = 0;  // the one that is being eliminated
 };
 
-// Only the rows within a panel depend on each other. A consumer GPU has two float64 cores for such a task.
-inline constexpr uint32_t kPanelRows = 16;
+// A task on a consumer GPU has two float64 cores, and only a panel's diagonal block needs a single task. More panels
+// would cost the host more in launches than they save.
+inline constexpr uint32_t kPanels = 3;
 
 inline constexpr size_t kMatricesOfLaunch = 32;  // So many fit the parameters of a CUDA kernel.
 

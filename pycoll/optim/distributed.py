@@ -136,6 +136,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             check_flag(who, "error_reset", error_reset)
             how, always_resets, reset_codec = optimizer_codec(who, codec, error_reset=error_reset)
             facts["codec"] = f"{'auto' if is_auto(codec) else compression_of(codec)}{' with error_reset' * error_reset}"
+            facts["delay"] = check_whole(who, "delay", delay, 0, 1)
             if on_failure != "continue":  # Otherwise ranks of other hosts may join.
                 how = drop_auto_in_shared_memory(how, comm)
             self._compression = how
@@ -144,7 +145,6 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
                 raise InvalidArgument(f"{who}: error_reset cannot be used, since {cause}")
             if how and how.momentum:
                 check_no_momentum(optimizer)
-            facts["delay"] = check_whole(who, "delay", delay, 0, 1)
             if delay and (cause := self._obstacle_to_delay(error_reset=error_reset)):
                 raise InvalidArgument(f"{who}: delay=1 cannot be used, since {cause}")
         super().__init__(comm, Reducer(how), on_members)

@@ -13,11 +13,11 @@ from support.launch import run_group
 def test_counts_stay_within_their_limits(case):
     def body(_):  # It makes a process group, which a test's own process is not to have.
         row = count(case)
-        assert row["waits"] == 0 < row["core kernels"]
+        assert row["waits"] == case.codec.startswith("lowrank") and row["core kernels"] > 0
         assert all(row[name] <= most for name, most in TARGETS[case].items()), row
 
     run_group(1, body)
 
 
 def test_it_counts_the_kernels_that_the_mock_finds():
-    assert sum(LOW_RANK_KERNELS.values()) == 12  # workers/device_low_rank.py has the same number.
+    assert sum(LOW_RANK_KERNELS.values()) == 19  # workers/device_low_rank.py has the same number.

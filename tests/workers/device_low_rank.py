@@ -27,7 +27,7 @@ def numbers(seed, *shape):
 
 @case
 def the_factors_of_the_last_product_have_the_bits_of_the_cpu():
-    shorts = [numbers(0, 9, 300), numbers(1, 2, 64) * 1e-6, *(numbers(i, 1, 8) for i in range(32))]
+    shorts = [numbers(0, 35, 300), numbers(1, 2, 64) * 1e-6, *(numbers(i, 1, 8) for i in range(32))]
     assert all(map(np.array_equal, bases_of(shorts, *ON_GPU), bases_of(shorts), strict=True))
     mean = numbers(2, 7, 700) * np.logspace(-30, 30, 700, dtype=np.float32)
     assert np.array_equal(rounded_long(mean, *ON_GPU), rounded_long(mean))
@@ -65,7 +65,7 @@ class TorchKernels(TorchDispatchMode):
 
 
 @case
-def a_bucket_takes_twelve_kernels_and_each_matrix_four_products():
+def a_bucket_takes_19_kernels_and_each_matrix_four_products():
     """bench/run.py gpu_step_cost counts as many at the shapes of real models."""
     if cuda_stand_in.has_gpu():
         return  # Only the mock counts launches.
@@ -74,7 +74,7 @@ def a_bucket_takes_twelve_kernels_and_each_matrix_four_products():
         feedback, before = pycoll.Feedback(given), runtime.launches()
         with TorchKernels() as kernels:
             pycoll.PowerSGD(bits=0.5).allreduce(Alone(), given, given, feedback, True, op="avg")
-        assert (runtime.launches() - before, kernels.count) == (12, 4 + 4 * matrices)
+        assert (runtime.launches() - before, kernels.count) == (19, 4 + 4 * matrices)
 
 
 class Alone:
@@ -108,6 +108,24 @@ def auto_has_a_residual_on_the_gpu_only_while_it_compresses():
     assert train(3e3) == ("elias:2", {"cuda"}) and any(each.any() for each in optimizer.residuals())
     assert train(3e12) == ("none", {"cpu"})
     optimizer.close()
+
+
+@case
+def a_delay_gives_the_weights_that_it_gives_on_the_cpu():
+    ends = []
+    for device in "cpu", "cuda":
+        torch.manual_seed(0)
+        net = torch.nn.Sequential(*(torch.nn.Linear(48, 48) for _ in range(2))).to(device)
+        inner = torch.optim.AdamW(net.parameters(), 0.01, eps=1e-2, foreach=False)
+        optimizer = pycoll.DistributedOptimizer(inner, net.named_parameters(), codec="fp16", delay=1)
+        for step in range(5):
+            optimizer.zero_grad()
+            net(torch.from_numpy(numbers(10 * step + comm.rank, 4, 48)).to(device)).square().mean().backward()
+            optimizer.clip_grad_norm_(0.1)
+            optimizer.step()
+        optimizer.close()
+        ends.append(torch.cat([each.detach().cpu().flatten() for each in net.parameters()]))
+    torch.testing.assert_close(*ends, rtol=0, atol=1e-4)
 
 
 @case

@@ -19,6 +19,8 @@ from pycoll.runtime.torch_internals.codec_option import Option
 from pycoll.torch.ddp.default_hook import broadcast_state
 from pycoll.torch.fsdp import default_fsdp
 from pycoll.torch.payloads import kernel_check, slices, transfers
+from pycoll.training.gradients.auto.candidates import Choice
+from pycoll.training.gradients.reducer import Reducer
 from pycoll.training.gradients.store import FeedbackStore
 
 CASES = Cases()
@@ -213,6 +215,21 @@ def auto_compresses_on_a_slow_link():
     assert 1e-3 < max(errors) < 3
     assert len(lines) == (RANK == 0) and all('trains with codec="elias:2"' in line for line in lines), lines
     assert pycoll.torch.state("auto", process_group=other_backend()).communicator is None
+
+
+@case
+def auto_moves_its_residuals_to_factors_and_back():
+    """Nothing is lost, although a quantizer's residual lies otherwise, and has only a share on machines of two GPUs."""
+    net = Tensors(1).cuda()
+    state = pycoll.torch.state("auto", named_parameters=net.named_parameters(), process_group=other_backend())
+    codecs = iter(["int4", "int4", "lowrank:0.5", "lowrank:0.5", "int4", "int4"])
+    with patch.object(Reducer, "adapt", lambda reducer, **_: reducer.use(Choice(next(codecs)))):
+        totals = train(net, functools.partial(pycoll.torch.compress_hook, state), 6)
+    left = state.state_dict()["residuals"]
+    for (name, _), total, wanted in zip(net.named_parameters(), totals, exact(net, 6), strict=True):
+        if total.dim() == 2:
+            dist.all_reduce(lost := left[name] / SIZE)
+            assert (total + lost - wanted).norm() < 0.1 * wanted.norm(), name
 
 
 @case

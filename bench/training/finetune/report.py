@@ -8,27 +8,33 @@ from typing import NoReturn
 from harness.hosts import bits
 from harness.targets import Targets
 
-from .results import AUTO, Results, is_codec, name_of, rate_name
+from .results import AUTO, DELAY, DENSE, Results, is_alone, is_codec, is_hook, name_of, rate_name
 
-COLOURS = ("tab:purple", "tab:gray", "tab:orange", "tab:blue")  # in the order of Results.contenders()
+COLOURS = {DENSE: "tab:gray", DELAY: "tab:green"}
 
 
-def plot(results: Results, path: Path) -> None:
+def colour_of(method: str) -> str:
+    return COLOURS.get(method) or (
+        "tab:purple" if is_alone(method) else "tab:orange" if is_hook(method) else "tab:blue"
+    )
+
+
+def plot(links: Mapping[str, Results], path: Path) -> None:
     """The loss against time, with a panel for each rate and the first seed's runs."""
     from matplotlib.figure import Figure
 
-    seed = results.seeds[0]
-    figure = Figure((4 * len(results.rates), 3.8), dpi=110, layout="constrained")
-    panels = figure.subplots(1, len(results.rates), sharey=True, squeeze=False)[0]
-    for axes, rate in zip(panels, results.rates, strict=True):
+    figure = Figure((4 * len(links), 3.8), dpi=110, layout="constrained")
+    panels = figure.subplots(1, len(links), sharey=True, squeeze=False)[0]
+    for axes, (rate, results) in zip(panels, links.items(), strict=True):
+        seed = results.seeds[0]
         axes.axhline(results.dense_loss(seed), color="black", linewidth=0.8, linestyle=":", label="the dense loss")
         ends = []
-        for method, colour in zip(results.contenders(rate), COLOURS, strict=True):
-            course = results.course(method, rate, seed)
+        for method in results.contenders(rate) + [DELAY] * (DELAY in results.methods):
+            course, colour = results.course(method, rate, seed), colour_of(method)
             is_reached = math.isfinite(course.seconds)
             label = name_of(method).strip("`") + (f": {course.seconds:,.0f} s" if is_reached else ": not reached")
             curve = [(step * course.pace, loss) for step, loss in course.losses]
-            width = 2.4 if is_codec(method) else 1.2
+            width = 2.4 if is_codec(method) or method == DELAY else 1.2
             axes.plot(*zip(*curve, strict=True), color=colour, linewidth=width, label=label)
             ends.append(curve[-1][0])
             if is_reached:

@@ -5,6 +5,7 @@ each step after the job's warm-up, the median `bytes` of a step, the job's `peak
 `cpu_seconds` are those of the script's thread and of all others. The run on a job's fastest link also has the seconds
 of the `warm_up` steps, and the job's `losses` as pairs of step and held-out loss, if it was evaluated.
 If they come from another file, `curve_from` is the commit that measured them, and `checked` has the job's own losses.
+Where Gloo was not timed, its run has only such losses.
 
 A method is one of the constants below, "powersgd:RANK", or a value of PYCOLL_CODEC.
 """
@@ -13,7 +14,7 @@ import itertools
 import math
 import re
 import statistics
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,9 +23,10 @@ from harness.hosts import bits
 SCHEMA = "pycoll-finetune/2"
 DENSE, FP16, POWER_SGD, AUTO = "gloo", "fp16", "powersgd", "auto"
 ALONE, GLOBAL_BATCH = "alone", "alone-global"
-VIEWS, WRAPPER = "views", "wrapper"
+VIEWS, WRAPPER, DELAY = "views", "wrapper", "auto+delay"
 NAMES = {DENSE: "Gloo", FP16: "fp16 hook", ALONE: "one machine", GLOBAL_BATCH: "one machine, global batch"}
 NAMES |= {VIEWS: "`--codec auto` with bucket views", WRAPPER: '`DistributedOptimizer` with `"auto"`'}
+NAMES |= {DELAY: '`codec="auto", delay=1`'}
 SAME_LOSS = 5e-4  # relative. For distilgpt2, that is half of what the last step to the dense loss gains.
 Run = dict[str, Any]
 
@@ -48,7 +50,13 @@ def name_of(method: str) -> str:
 
 
 def rate_name(rate: str) -> str:
-    return "unlimited" if rate == "none" else f"{rate[:-4]} {rate[-4].upper()}bit/s"
+    return (
+        "unlimited"
+        if rate == "none"
+        else f"{bits(rate) / 1e9:g} Gbit/s"
+        if bits(rate) >= 1e9
+        else f"{bits(rate) / 1e6:g} Mbit/s"
+    )
 
 
 def choices_of(run: Run) -> list[str]:
@@ -94,11 +102,12 @@ class Results:
 
     @property
     def rates(self) -> list[str]:
-        return sorted({run["rate"] for run in self.runs if not is_alone(run["method"])}, key=bits)
+        return sorted({run["rate"] for run in self.runs if run["seconds"] and not is_alone(run["method"])}, key=bits)
 
     @property
     def methods(self) -> list[str]:
-        return list(dict.fromkeys(run["method"] for run in self.runs))
+        """Those that were timed."""
+        return list(dict.fromkeys(run["method"] for run in self.runs if run["seconds"]))
 
     def find(self, **wanted: Any) -> list[Run]:
         return [run for run in self.runs if wanted.items() <= run.items()]
@@ -120,8 +129,8 @@ class Results:
         The global batch on one machine is dense training. The fp16 hook gets that curve too, which favours the hook.
         """
         runs = self.find(method=DENSE if method in (FP16, GLOBAL_BATCH) else method, seed=seed)
-        if method == AUTO:
-            own = self.find(method=AUTO, rate=rate, seed=seed)
+        if method in (AUTO, DELAY):
+            own = self.find(method=method, rate=rate, seed=seed)
             runs = own + [run for run in runs if any(choices_of(run) == choices_of(each) for each in own)]
         return next((run["losses"] for run in runs if run["losses"]), [])
 
@@ -148,7 +157,7 @@ class Results:
         return 2 * two_hosts / alone
 
     def contenders(self, rate: str) -> list[str]:
-        """The fastest way to use one machine, plain Gloo, torch's fastest hook, and pycoll's option.
+        """The fastest way to use one machine, plain Gloo if it ran, torch's fastest hook, and pycoll's option.
 
         That option is "auto", which users try first, unless a named codec is more than 5 % faster.
         """
@@ -158,14 +167,14 @@ class Results:
         )
         if AUTO in self.methods and self.seconds(AUTO, rate) <= 1.05 * self.seconds(codec, rate):
             codec = AUTO
-        return [alone, DENSE, hook, codec]
+        return [alone, *[DENSE] * (DENSE in self.methods), hook, codec]
 
-    def table(self) -> str:
+    def table(self, rates: Sequence[str] = ()) -> str:
         """A row for each method, and a column for each rate. Several figures in a cell are those of the seeds."""
-        rates = self.rates
+        rates = rates or self.rates
         lines = [["method", "MB a step", "steps", *map(rate_name, rates)], ["---"] * (3 + len(rates))]
         for method in self.methods:
-            sent = (f"{self.timed(method, rate)[0]['bytes'] / 1e6:.0f}" for rate in rates)
+            sent = (megabytes(self.timed(method, rate)[0]["bytes"]) for rate in rates)
             courses = [[self.course(method, rate, seed) for seed in self.seeds] for rate in rates]
             steps = (", ".join(_figure(each.steps, each.losses[-1][0]) for each in row) for row in courses)
             times = (
@@ -175,6 +184,10 @@ class Results:
             )
             lines.append([name_of(method), _by_rate(sent), _by_rate(steps), *times])
         return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def megabytes(count: float) -> str:
+    return f"{count / 1e6:.{1 if 0 < count < 9.95e6 else 0}f}"
 
 
 def _by_rate(cells: Iterable[str]) -> str:

@@ -18,6 +18,7 @@ from harness.hosts import Hosts, Result, as_ranks, bits, output_of, run_on_each
 from .results import (
     ALONE,
     AUTO,
+    DELAY,
     DENSE,
     FP16,
     GLOBAL_BATCH,
@@ -35,20 +36,19 @@ from .results import (
 SCRIPT = Path(__file__).with_name("script.py")
 SEQUENCES = 2
 # A run may take this many times the dense steps. One machine has half the tokens in a step.
-LONGER, LONGER_ALONE = 1.5, 2.5
+LONGER, LONGER_ALONE = 2, 2.5
 # These steps map memory, DDP rebuilds its buckets, and PowerSGD's hook sends dense gradients. "auto" also chooses.
 WARM_UP, WARM_UP_OF_AUTO = 2, 4
 # Timed steps on each slower link. Those of dense gradients take minutes, and hardly vary.
 PACE_STEPS, DENSE_PACE_STEPS = 3, 2
 SHORT_RUN = 5  # timed steps on the fastest link, of a job that needs no curve of its own
 FIRST_EVALUATION = 8  # The script evaluates after this step at the latest.
-STRONGEST = "elias:2"  # On every slower link, "auto" chooses this codec too.
 CURVE = "losses", "curve_from"
 MODEL_FILES = ["config.json", "tokenizer*.json", "vocab.json", "merges.txt", "model*.safetensors*"]
 
 
 def warm_up_of(method: str) -> int:
-    return WARM_UP_OF_AUTO if method in (AUTO, VIEWS, WRAPPER) else WARM_UP
+    return WARM_UP_OF_AUTO if method in (AUTO, VIEWS, WRAPPER, DELAY) else WARM_UP
 
 
 def slower_links(method: str, rates: list[str]) -> list[str]:
@@ -68,6 +68,8 @@ def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -
     runs = []
     for rate in rates:
         steps = [first + at for at, link in enumerate(links) if link == rate]
+        if method == DELAY:  # An evaluation does the part of the next step that waits for the mean and applies it.
+            steps = [step for step in steps if step not in dict(printed["losses"])]
         run = {"method": method, "rate": rate, "seed": seed, **printed}
         run |= {name: [printed[name][step] for step in steps] for name in ("seconds", "cpu_seconds")}
         run["bytes"] = statistics.median(printed["bytes"][step] for step in steps)
@@ -111,14 +113,14 @@ class Measurement:
         """pycoll's jobs lie between those of its closest rivals, in case the machine's speed drifts."""
         args = self._args
         for seed in args.seeds:
-            self._train(DENSE, self._rates, seed)
+            self._take_dense_curve(seed) if args.no_dense else self._train(DENSE, self._rates, seed)
             self._alone(seed)
             for codec in args.codecs or [AUTO]:
-                if codec == AUTO:
-                    self._train_with_auto(seed)
-                else:
-                    self._train(codec, self._rates, seed)
-            self._job(FP16, self._rates, seed, ["--steps", str(short_run(FP16, self._rates))])
+                # The choice of "auto" depends on the link, so each rate has a job of its own.
+                for rates in [[rate] for rate in self._rates] if codec in (AUTO, DELAY) else [self._rates]:
+                    self._train(codec, rates, seed)
+            if not args.no_dense:
+                self._job(FP16, self._rates, seed, ["--steps", str(short_run(FP16, self._rates))])
             for rank in args.powersgd_ranks:
                 self._train(f"{POWER_SGD}:{rank}", self._rates, seed)
 
@@ -128,19 +130,25 @@ class Measurement:
         for seed, rate, method in itertools.product(self._args.seeds, self._rates, methods):
             self._job(method, [rate], seed, ["--steps", str(self._args.steps)])
 
-    def _train_with_auto(self, seed: int) -> None:
-        """Its choice depends on the link, so each rate has a job of its own."""
-        for rate in self._rates:
-            trained = [run for run in self.results.find(method=AUTO, seed=seed) if "curve_from" not in run]
-            if any(choices_of(run) == [STRONGEST] for run in trained):
-                self._job(AUTO, [rate], seed, ["--steps", str(short_run(AUTO, [rate]))])
-                if not self.results.losses(AUTO, rate, seed):
-                    self.results.runs.remove(*self.results.find(method=AUTO, rate=rate, seed=seed))
-            self._train(AUTO, [rate], seed)
+    def _take_dense_curve(self, seed: int) -> None:
+        """The short run of one machine shows that the stored curves are of this training."""
+        known = [run for run in self._stored.find(method=DENSE, seed=seed) if run["losses"]] if self._stored else []
+        if not known:
+            fail(f"--no-dense needs --curves with the losses of Gloo under seed {seed}")
+        if not self.results.find(method=DENSE, seed=seed):
+            untimed = {"method": DENSE, "rate": "none", "seed": seed, "seconds": [], "logged": []}
+            self.results.runs.append(untimed | {key: known[0][key] for key in CURVE})
 
     def _train(self, method: str, rates: list[str], seed: int) -> None:
         """Until the dense loss, unless a short run agrees with a stored curve."""
-        if self._stored and not self.results.find(method=method, rate=rates[0], seed=seed):
+        # "auto" is unlikely to choose as it did on another link.
+        alike = {"rate": rates[0]} if method in (AUTO, DELAY) else {}
+        has_curve = self._stored and self._stored.find(method=method, seed=seed, **alike)
+        if (
+            self._stored
+            and (has_curve or method == DENSE)
+            and not self.results.find(method=method, rate=rates[0], seed=seed)
+        ):
             runs = self._run(method, rates, seed, self._beginning(short_run(method, rates)))
             if self._add_with_stored_curve(self._stored, runs):
                 return
@@ -155,7 +163,7 @@ class Measurement:
             return True
         what = f"{self._args.curves} has no curve of {' '.join([first['method'], *choices_of(first)])}"
         what += f" and seed {first['seed']} with the steps and losses {first['losses']}"
-        if first["method"] == DENSE:
+        if first["method"] == (ALONE if self._args.no_dense else DENSE):
             fail(f"{what}; measure without --curves")
         print(f"{what}, so it is measured", flush=True)
         return False
@@ -174,7 +182,7 @@ class Measurement:
 
     def _run(self, method: str, rates: list[str], seed: int, options: list[str]) -> list[Run]:
         """One job times every rate: its link changes between steps, which leaves its losses as they are."""
-        hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER) else []
+        hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER, DELAY) else []
         with Hosts(2, rates[0]) as hosts:
             links = itertools.pairwise([rates[0], *slower_links(method, rates), rates[0]])
             steps = enumerate(links, warm_up_of(method) + 1)
@@ -214,7 +222,7 @@ class Measurement:
         variables = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
         if is_codec(method) or method == VIEWS:
             variables["PYCOLL_CODEC"] = AUTO if method == VIEWS else method
-        elif method != WRAPPER:
+        elif method not in (WRAPPER, DELAY):
             variables |= KEEP_GLOO
         ends = run_on_each(hosts, commands, self._args.timeout, variables)
         output_of(f"fine-tuning with {method}", ends)

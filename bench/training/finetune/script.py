@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 CONTEXT, SEQUENCES, HELD_OUT, LEARNING_RATE = 128, 2, 16, 5e-5
 EVALUATE_EVERY = 4
+WRAPPERS: dict[str, dict[str, Any]] = {"wrapper": {}, "auto+delay": {"delay": 1}}
 
 
 def sequences(args: argparse.Namespace) -> tuple[torch.Tensor, torch.Tensor]:
@@ -76,12 +77,12 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
     if len(rows) < (wanted := args.sequences * size * (args.most_steps or args.steps)):
         raise SystemExit(f"wanted {wanted} sequences of {CONTEXT} tokens to train on, but {args.text} has {len(rows)}")
     net = transformers.AutoModelForCausalLM.from_pretrained(args.model).float().train()
-    model = distributed(net, args.hook) if size > 1 and args.hook != "wrapper" else net
+    model = distributed(net, args.hook) if size > 1 and args.hook not in WRAPPERS else net
     optimizer: Any = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
-    if args.hook == "wrapper":
+    if args.hook in WRAPPERS:
         import pycoll
 
-        optimizer = pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec="auto")
+        optimizer = pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec="auto", **WRAPPERS[args.hook])
     torch.manual_seed(size * args.seed + rank)
     seconds, sent, losses, cpu = [], [], [], []
     dist.barrier()
@@ -100,6 +101,8 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
             losses.append((step, held_out_loss(net, held_out)))
             if step >= args.steps and min(loss for _, loss in losses) <= args.until:
                 break
+    if args.hook in WRAPPERS:
+        optimizer.close()
     sums = [None] * size
     dist.all_gather_object(sums, [float(each.detach().sum(dtype=torch.float64)) for each in net.parameters()])
     if any(each != sums[0] for each in sums):
@@ -113,7 +116,11 @@ def main() -> None:
     add = parser.add_argument
     add("model")
     add("text", type=Path)
-    add("--hook", default="", help='torch\'s hook "fp16" or "powersgd:RANK"; "views" of buckets; or the "wrapper"')
+    add(
+        "--hook",
+        default="",
+        help='torch\'s hook "fp16" or "powersgd:RANK"; "views" of buckets; "wrapper" or "auto+delay"',
+    )
     add("--sequences", type=int, default=SEQUENCES, help="of each rank in a step")
     add("--seed", type=int, default=0)
     add("--steps", type=int, required=True)

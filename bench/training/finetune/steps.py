@@ -3,7 +3,7 @@
 import statistics
 from collections.abc import Sequence
 
-from .results import ALONE, Results, is_alone, name_of, pace_of, rate_name
+from .results import ALONE, Results, is_alone, megabytes, name_of, pace_of, rate_name
 
 HEADINGS = "link", "method", "gain", "step", "script's thread", "other threads", "idle", "MB sent", "peak MiB"
 
@@ -22,4 +22,4 @@ def _row(results: Results, method: str, rate: str) -> list[str]:
     own, others = map(statistics.median, zip(*usage, strict=True))
     times = (f"{each:.2f}" for each in (results.gain(method, rate), step, own, others, max(step - own - others, 0)))
     sent, peak = (statistics.median(run[name] for run in runs) for name in ("bytes", "peak_mib"))
-    return [rate and rate_name(rate), name_of(method), *times, f"{sent / 1e6:.0f}", f"{peak:,.0f}"]
+    return [rate and rate_name(rate), name_of(method), *times, megabytes(sent), f"{peak:,.0f}"]

@@ -34,24 +34,53 @@ PYCOLL_DEVICE void multiply_rows(Team& team, const Matrix& m, uint32_t k) {
   team.each(rank, [=](size_t j) { row[rank + j] = j == k ? 1.0 : 0.0; });
 }
 
-// Gaussian elimination of [G, I]: subtracts from row k the multiples of so many finished rows, from `first` on.
+// Gaussian elimination of [G, I] subtracts from row k a multiple of each earlier row, in their order. The multiples of
+// the finished rows from `first` to `end` go to row k's part of the lower triangle.
 template <class Team>
-PYCOLL_DEVICE void eliminate_row(Team& team, const Matrix& m, size_t k, size_t first, size_t terms) {
+PYCOLL_DEVICE void find_multiples(Team& team, const Matrix& m, size_t k, size_t first, size_t end) {
   const size_t stride = 2 * size_t(m.rank);
   const double* const pivots = m.system + first * stride;
-  double *const row = m.system + k * stride, *const multiples = row + first;  // The lower triangle has room for them.
-  team.each(terms, [=](size_t i) { multiples[i] = pivots[i * stride + k] / pivots[i * stride + first + i]; });
+  double* const multiples = m.system + k * stride + first;
+  team.each(end - first, [=](size_t i) { multiples[i] = pivots[i * stride + k] / pivots[i * stride + first + i]; });
   team.sync();
+}
+
+// Subtracts these multiples in so many columns, from `column` on.
+template <class Team>
+PYCOLL_DEVICE void subtract_multiples(Team& team, const Matrix& m, size_t k, size_t first, size_t end, size_t column,
+                                      size_t count) {
+  const size_t stride = 2 * size_t(m.rank);
+  const double *const pivots = m.system + first * stride + column, *const multiples = m.system + k * stride + first;
+  double* const row = m.system + k * stride + column;
   team.fold(
-      m.rank + first + terms - k, terms, [=](size_t j) { return row[k + j]; },
-      [=](double rest, size_t i, size_t j) { return rest - multiples[i] * pivots[i * stride + k + j]; },
-      [=](size_t j, double rest) { row[k + j] = rest; });
+      count, end - first, [=](size_t j) { return row[j]; },
+      [=](double rest, size_t i, size_t j) { return rest - multiples[i] * pivots[i * stride + j]; },
+      [=](size_t j, double rest) { row[j] = rest; });
   team.sync();
 }
 
 template <class Team>
-PYCOLL_DEVICE void eliminate_panel(Team& team, const Matrix& m, uint32_t first) {
-  for (size_t k = first + 1; k < first + kPanelRows && k < m.rank; ++k) eliminate_row(team, m, k, first, k - first);
+PYCOLL_DEVICE void eliminate_diagonal(Team& team, const Matrix& m, Panel panel) {
+  for (size_t k = panel.first + 1; k < panel.end; ++k) {
+    find_multiples(team, m, k, panel.first, k);
+    subtract_multiples(team, m, k, panel.first, k, k, panel.end - k);
+  }
+}
+
+// The panel's rows have `rank` further columns that are not zero.
+template <class Team>
+PYCOLL_DEVICE void eliminate_beside(Team& team, const Matrix& m, Panel panel, uint32_t task) {
+  const size_t done = size_t(task) * Panel::kColumnsOfTask;
+  const size_t count = m.rank - done < Panel::kColumnsOfTask ? m.rank - done : Panel::kColumnsOfTask;
+  for (size_t k = panel.first + 1; k < panel.end; ++k)
+    subtract_multiples(team, m, k, panel.first, k, panel.end + done, count);
+}
+
+template <class Team>
+PYCOLL_DEVICE void eliminate_below(Team& team, const Matrix& m, Panel panel, uint32_t task) {
+  const size_t k = size_t(panel.end) + task;
+  find_multiples(team, m, k, panel.first, panel.end);
+  subtract_multiples(team, m, k, panel.first, panel.end, k, m.rank - task);
 }
 
 // With G = L L', makes the right half of row k that of the inverse of L, rounded so that combine_rows() is exact.

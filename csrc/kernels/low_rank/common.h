@@ -47,6 +47,15 @@ PYCOLL_ELEMENT size_t short_side(const Matrix& m) {
   return is_turned(m) ? m.rows : m.columns;
 }
 
+// Rows of the Gram matrix that are eliminated together. It may have none.
+struct Panel {
+  static constexpr uint32_t kColumnsOfTask = 32;
+
+  PYCOLL_ELEMENT Panel(const Bucket& bucket, const Matrix& m)
+      : first(m.rank * bucket.panel / kPanels), end(m.rank * (bucket.panel + 1) / kPanels) {}
+  uint32_t first, end;
+};
+
 // Passes over the gradient take strips of rows. Each has its own sums of the columns, so that their order is fixed.
 PYCOLL_ELEMENT uint32_t strip_rows(const Matrix& m) {
   return m.rows <= 32 * 512 ? 32 : (m.rows + 511) / 512;

@@ -22,10 +22,12 @@ PYCOLL_DEVICE void run_step(Team& team, const Bucket& bucket, const Matrix& m, u
     round_short(team, m, task);
   } else if constexpr (step == Step::multiply_rows) {
     multiply_rows(team, m, task);
-  } else if constexpr (step == Step::eliminate_panel) {
-    eliminate_panel(team, m, bucket.panel);
+  } else if constexpr (step == Step::eliminate_diagonal) {
+    eliminate_diagonal(team, m, Panel(bucket, m));
+  } else if constexpr (step == Step::eliminate_beside) {
+    eliminate_beside(team, m, Panel(bucket, m), task);
   } else if constexpr (step == Step::eliminate_below) {
-    eliminate_row(team, m, bucket.panel + kPanelRows + task, bucket.panel, kPanelRows);
+    eliminate_below(team, m, Panel(bucket, m), task);
   } else if constexpr (step == Step::combine_rows) {
     combine_rows(team, m, task);
   } else if constexpr (step == Step::round_basis) {

@@ -242,7 +242,7 @@ def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState
     Args:
         codec: one of pycoll.codec, or a pycoll.Compression for more options: feedback, residual, intra_node, and which
             parameters stay dense. Momentum and clipping need all buckets at once, and are rejected. None leaves all
-            gradients dense. "auto" measures the step and the link, and chooses among none, int8, int4 and Elias. None,
+            gradients dense. "auto" measures the step and the link, and chooses from none to low-rank factors. None,
             PowerSGD(rank) and SharedScale are unavailable if the process group itself has the payloads (NCCL with
             CUDA tensors, for example). On GPUs every rank needs pycoll's kernels; without them, "auto" chooses none.
         named_parameters: the model's, for state_dict() and load_state_dict(): residuals are kept by parameter, and

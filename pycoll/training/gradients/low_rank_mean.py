@@ -44,7 +44,7 @@ class ZeroWeights:
         """The first call of a pass searches all matrices that it has seen."""
         due = [*(self._found if self._is_stale else ()), *(each for each in matrices if each not in self._found)]
         self._is_stale = False
-        counts = torch.stack([each.detach().count_nonzero() for each in due]).tolist() if due else []
+        counts = _count_nonzero(due) if due else []
         for matrix, count in zip(due, counts, strict=True):
             zeros = matrix.numel() - count
             if matrix in self._found and zeros > max(self._found[matrix][0], _STRAY_ZEROS * matrix.numel()):
@@ -52,6 +52,10 @@ class ZeroWeights:
             if matrix not in self._found or self._found[matrix][0] != zeros:
                 self._found[matrix] = zeros, _has_mask(matrix.detach(), zeros)
         return [self._found[matrix][1] for matrix in matrices]
+
+
+def _count_nonzero(matrices: Sequence[torch.Tensor]) -> list[int]:
+    return torch.stack([each.detach().count_nonzero() for each in matrices]).tolist()
 
 
 def _has_mask(matrix: torch.Tensor, zeros: int) -> bool:

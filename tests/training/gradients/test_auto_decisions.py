@@ -24,7 +24,9 @@ EVEN, LARGE_LAST = [100_000] * 80, [50_000] * 80 + [4_000_000]
 def factors(seconds, movement=0.01, *, are_allowed=True):
     """seconds: of the arithmetic at half a bit, of which a third does not depend on the rank."""
     bits = {codec: float(codec.partition(":")[2]) for codec in FACTORED}
-    return FactorCosts(bits, {codec: seconds * (1 + 4 * each) / 3 for codec, each in bits.items()}, are_allowed, movement)
+    return FactorCosts(
+        bits, {codec: seconds * (1 + 4 * each) / 3 for codec, each in bits.items()}, are_allowed, movement
+    )
 
 
 class Simulation:
@@ -165,23 +167,23 @@ def test_the_probe_corrects_what_the_bytes_cannot_explain(measured, wanted):
 @pytest.mark.parametrize(
     ("rate", "costs", "wanted"),
     [
-        (1e8, factors(0.15), "elias:2"),
-        (1e7, factors(0.15), "lowrank:0.5"),
+        (5e8, factors(0.03), "int4"),
+        (5e7, factors(0.03), "lowrank:0.5"),
         (1e7, factors(3.0), "elias:2"),  # The products take longer than the bytes that they save.
-        (1e6, factors(0.15), "lowrank:0.125"),
-        (1e6, factors(0.15, 0.0003), "lowrank:0.0625"),  # Fine-tuning needs few further steps for it.
-        (1e5, factors(0.15), "lowrank:0.0625"),
-        (1e5, factors(0.15, are_allowed=False), "elias:2"),
+        (3.5e6, factors(0.03), "lowrank:0.125"),
+        (3.5e6, factors(0.03, 0.0003), "lowrank:0.0625"),  # Fine-tuning needs few further steps for it.
+        (1e5, factors(0.03), "lowrank:0.0625"),
+        (1e5, factors(0.03, are_allowed=False), "elias:2"),
     ],
 )
 def test_below_two_bits_it_weighs_bytes_against_products_and_further_steps(simulation, rate, costs, wanted):
     simulation.factors = costs
-    assert simulation.train(40, rate, 0.1 if rate == 1e8 else 0.8, LARGE_LAST) == wanted and len(simulation.course) <= 3
+    assert simulation.train(40, rate, 0.8, LARGE_LAST) == wanted and len(simulation.course) <= 3
 
 
 def test_it_leaves_factors_when_the_link_recovers_or_weights_get_masked(simulation):
     simulation.factors = factors(0.15)
-    for rate, wanted in (1e6, "lowrank:0.125"), (25e9, "none"), (1e6, "lowrank:0.125"):
+    for rate, wanted in (1e6, "lowrank:0.0625"), (25e9, "none"), (1e6, "lowrank:0.0625"):
         assert simulation.train(60, rate, 0.8, LARGE_LAST) == wanted
     simulation.factors = factors(0.15, are_allowed=False)
     assert simulation.train(16, 1e6, 0.8, LARGE_LAST) == "elias:2"

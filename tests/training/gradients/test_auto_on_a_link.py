@@ -1,6 +1,7 @@
 """What codec="auto" sends between hosts, whose interfaces count the bytes. Only the first test times a real link."""
 
 import copy
+import math
 import statistics
 from itertools import pairwise
 from types import SimpleNamespace
@@ -16,6 +17,9 @@ import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll.optim.buckets.order import BucketOrder  # noqa: E402
 from pycoll.training.gradients.auto import auto_codec, step_timer  # noqa: E402
+from pycoll.training.gradients.auto.candidates import FINE_TUNING_MOVEMENT  # noqa: E402
+from pycoll.training.gradients.auto.factor_costs import FactorWatch  # noqa: E402
+from pycoll.training.gradients.reducer import Reducer  # noqa: E402
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 WIDTH = 512
@@ -127,6 +131,105 @@ def test_the_wait_for_the_order_of_buckets_is_not_taken_for_computation(front_en
         assert [step.compute for step in steps] == [0.25]
 
     run_on_hosts((0, 1), body)
+
+
+def delayed(model):
+    inner = torch.optim.Adam(model.parameters(), 1e-3)
+    return model, pycoll.DistributedOptimizer(inner, model.named_parameters(), codec="auto", delay=1)
+
+
+def hooked_in_buckets(model):
+    """DDP's first pass then has several buckets."""
+    torch.distributed.init_process_group("pycoll")
+    model = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.1, find_unused_parameters=True)
+    model.register_comm_hook(pycoll.torch.state(codec="auto"), pycoll.torch.compress_hook)
+    return model, sgd(model)
+
+
+@pytest.mark.parametrize("front_end", [wrapped, sharded, delayed, hooked, hooked_in_buckets])
+def test_on_a_link_that_is_known_to_be_slow_the_first_step_is_compressed(front_end, monkeypatch):
+    monkeypatch.setenv("PYCOLL_LINK", "16Mbit/s,0ms")
+    codecs, start = [], Reducer.start
+    monkeypatch.setattr(Reducer, "start", lambda *a, **k: codecs.append(a[0].auto.choice.codec) or start(*a, **k))
+
+    def body(rank):
+        model, optimizer = front_end(torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(2))))
+        loss_of(model, rank, 0).backward()
+        optimizer.step()
+        assert set(codecs) == {"int4" if front_end is sharded else "elias:2"}
+
+    with pretend_rate(1.6e7):
+        run_on_hosts((0, 1), body)
+
+
+def wide():
+    return torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(5)))
+
+
+def partly_masked():
+    net = wide()
+    net[0].weight.data *= (mask := torch.rand(WIDTH, WIDTH) < 0.5)
+    net[0].forward = lambda x: x @ (net[0].weight * mask).T + net[0].bias
+    return net
+
+
+def with_a_hook():
+    net = wide()
+    net[0].weight.register_hook(torch.triu)
+    return net
+
+
+def narrow():
+    return torch.nn.Sequential(torch.nn.Linear(WIDTH, 64), torch.nn.Linear(64, 20_000))
+
+
+def small():
+    return torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH))
+
+
+@pytest.mark.parametrize(
+    ("front_end", "make", "codec", "bits"),
+    [
+        (wrapped, wide, "lowrank:0.0625", 0.12),
+        (hooked, wide, "lowrank:0.0625", 0.12),
+        (delayed, wide, "lowrank:0.0625", 0.12),
+        (delayed, partly_masked, "lowrank:0.", 0.65),
+        *((wrapped, make, "elias:2", 2.8) for make in (with_a_hook, narrow, small)),
+    ],
+)
+def test_it_goes_below_two_bits_where_factors_suit_the_model(front_end, make, codec, bits, caplog):
+    def body(rank):
+        torch.manual_seed(0)
+        net = make()
+        zeros, comm, counts = net[0].weight == 0, pycoll.init(), []
+        model, optimizer = front_end(net)
+        for step in range(7):
+            optimizer.zero_grad()
+            loss_of(model, rank, step).backward()
+            optimizer.step()
+            net.state_dict()
+            comm.barrier()
+            counts.append(sent_by_host())
+        sent = statistics.median(after - before for before, after in pairwise(counts[-4:]))
+        assert 8 * sent < bits * sum(each.numel() for each in net.parameters()) and not net[0].weight[zeros].any()
+        assert len(set(comm.allgather_object(net[0].weight.detach().numpy().tobytes()))) == 1
+        assert rank or f'codec="{codec}' in [line for line in caplog.messages if "trains with" in line][-1]
+
+    with pretend_rate(3e3):
+        run_on_hosts((0, 1), body)
+
+
+@pytest.mark.parametrize(("rate", "is_small"), [(1e-6, True), (1e-3, False)])
+def test_it_knows_fine_tuning_by_how_far_a_step_moves_the_weights(rate, is_small):
+    net, watch = wide(), FactorWatch()
+    matrices, optimizer = [layer.weight for layer in net], torch.optim.Adam(net.parameters(), rate)
+    assert watch.costs(matrices, are_used=False).movement == math.inf
+    for step in range(3):
+        watch.note_step(matrices)
+        loss_of(net, 0, step).backward()
+        optimizer.step()
+        optimizer.param_groups[0]["lr"] = 1e-7  # Its decay does not make a run one of fine-tuning.
+    assert (watch.costs(matrices, are_used=False).movement < FINE_TUNING_MOVEMENT) == is_small
 
 
 def test_the_sharded_optimizer_compresses_without_a_residual_and_resumes():

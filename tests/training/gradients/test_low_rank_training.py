@@ -167,7 +167,10 @@ def test_below_half_a_bit_vectors_take_a_byte_whatever_their_neighbours_sizes(co
         vectors = nn.ParameterList(torch.zeros(count, dtype=dtype) for count in (40, 40, 20_000, 8))
         optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(vectors, 0.1), None, comm, codec=codec)
         numbers = torch.Generator().manual_seed(0)
-        wanted = [(size * torch.randn(len(x), generator=numbers)).to(dtype) for x, size in zip(vectors[:3], sizes, strict=True)]
+        wanted = [
+            (size * torch.randn(len(x), generator=numbers)).to(dtype)
+            for x, size in zip(vectors[:3], sizes, strict=True)
+        ]
         for vector, gradient in zip(vectors, wanted, strict=False):
             vector.grad = gradient.clone()
         optimizer.step()

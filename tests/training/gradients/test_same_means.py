@@ -21,9 +21,10 @@ import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll.torch.ddp.compression_hook import HookState  # noqa: E402
 from pycoll.training.gradients.auto.auto_codec import STOCHASTIC  # noqa: E402
-from pycoll.training.gradients.auto.candidates import AVERAGING, LOW_RANK  # noqa: E402
+from pycoll.training.gradients.auto.candidates import AVERAGING  # noqa: E402
 from pycoll.training.gradients.feedback_rule import encoding_for  # noqa: E402
 
+LOW_RANK = "lowrank:0.5"
 RANKS, SHAPE, STEPS = 2, (256, 128), 3
 CODECS = {
     **{choice.codec: pycoll.Compression(choice.codec) for choice in AVERAGING[1:]},

@@ -17,10 +17,10 @@ MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elia
 HOST_FACTORS = {4: 1.0, 8: 2.0, 32: 2.1}
 #: Those of low-rank factors, from the suite's transformer of width 256 on two hosts. More hosts add what they add to
 #: "elias:2". With Muon they are unmeasured, and so no candidates.
-FACTORED = {"lowrank:0.5": 0.09, "lowrank:0.25": 0.15, "lowrank:0.125": 0.25, "lowrank:0.0625": 0.45}
+FACTORED = {"lowrank:0.5": 0.09, "lowrank:0.25": 0.17, "lowrank:0.125": 0.28, "lowrank:0.0625": 0.44}
 #: Those of all candidates in the suite's fine-tuning tasks, which tolerate far fewer bits.
 FINE_TUNING_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.01, "elias:3": 0.01, "elias:2": 0.01}
-FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.04, "lowrank:0.125": 0.06, "lowrank:0.0625": 0.12}
+FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.04, "lowrank:0.125": 0.06, "lowrank:0.0625": 0.10}
 #: A run counts as fine-tuning while no step has changed a typical matrix by this share of its norm. The suite's
 #: fine-tuning changes it by 0.0003, and its transformer by 0.013. The residuals of both are equally long.
 FINE_TUNING_MOVEMENT = 0.002
