@@ -186,7 +186,7 @@ def main() -> None:
         keep_only_medians(RESULTS / "calls.json")
     for (page, name), text in tables().items():
         page.write_text(marked(name).sub(text, page.read_text()))
-    report.plot(finetuning(), IMAGES / "slow-link.png")
+    report.plot(dict.fromkeys(finetuning().rates, finetuning()), IMAGES / "slow-link.png")
     names = "finetune", "small-batch"
     batches = {TOKENS * stored(name)["settings"]["sequences"]: finetuning(name) for name in names}
     report.plot_gains(batches, dict(zip(batches, break_evens(), strict=True)), IMAGES / "second-machine.png")

@@ -314,7 +314,9 @@ def test_the_stored_sample_resumes_with_its_trial_weights():
     assert (checkpoint_and_end(None, sample["checkpoints"])[1] - sample["end"]).abs().max() > 1e-3
 
 
-@pytest.mark.parametrize(("key", "value"), [("version", 2), ("weights", [1]), ("norms", None), ("is_first", "no")])
+@pytest.mark.parametrize(
+    ("key", "value"), [("version", 2), ("weights", [1]), ("norms", None), ("share", -1), ("is_first", "no")]
+)
 def test_a_damaged_or_newer_entry_is_refused(key, value):
     checkpoints = torch.load(SAMPLE)["checkpoints"]
     for checkpoint in checkpoints:
@@ -456,10 +458,9 @@ def test_sparse_and_large_gradients_stay_the_scripts_own(monkeypatch):
         for _ in range(3):
             optimizer.zero_grad()
             net(torch.tensor([comm.rank])).square().sum().backward()
-            own = [p.grad.to_dense().clone() for p in net.parameters()]
             optimizer.step()
             optimizer.synchronize()
-            assert all(p.grad.equal(each) for p, each in zip(net.parameters(), own, strict=True))
+            assert not any(is_common(comm, each.grad) for each in net.parameters())
         assert is_common(comm, weights(net))
         optimizer.close()
 

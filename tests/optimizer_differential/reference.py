@@ -4,6 +4,7 @@ import copy
 from contextlib import contextmanager
 
 import torch
+from torch.nn.utils import get_total_norm
 
 from .replica import Replica
 
@@ -20,7 +21,8 @@ def run_alone(script):
     replicas = [Replica(script, 0, 0) for _ in range(before)]
     for replica in replicas:
         replica.begin(0)
-    trials = [None] * before  # With a delay, each worker takes its gradients at these weights.
+    # With a delay: the weights at which each worker takes its gradients, and the share of its own in the trial step.
+    trials, shares, means = [None] * before, [1] * before, []
     for step in range(script.steps):
         if script.resume and step == script.resume_at:
             has_own_model = period or script.resume == "snapshot"
@@ -28,7 +30,7 @@ def run_alone(script):
             for replica in replicas:
                 replica.model.zero_grad()  # No checkpoint has the last step's gradients.
                 replica.norms = {}
-            trials = [trials[worker % before] for worker in range(after)]
+            trials, shares = ([each[worker % before] for worker in range(after)] for each in (trials, shares))
         for worker, replica in enumerate(replicas):
             replica.change_layers(step)
             replica.optimizer.zero_grad(script.set_to_none)
@@ -38,9 +40,14 @@ def run_alone(script):
                     replica.backward(step, worker, number)
         own = [[p.grad for p in replica.parameters()] for replica in replicas]
         if is_delayed and step:
-            trials = [_trial_weights(replica, step) for replica in replicas]
+            trials = [
+                _trial_weights(replica, step, share, means) for replica, share in zip(replicas, shares, strict=True)
+            ]
         if not period:
             _average_gradients(replicas)
+        if is_delayed:
+            means = [None if p.grad is None else p.grad.clone() for p in replicas[0].parameters()]
+            shares = [min(float(_norm(means) / _norm(gradients)), 1) for gradients in own]
         for replica in replicas:
             replica.clip(step)
             replica.optimizer.step()
@@ -56,11 +63,18 @@ def run_alone(script):
     return [replica.result() for replica in replicas]
 
 
-def _trial_weights(replica, step):
-    """The result of a step with this worker's own gradients."""
+def _norm(gradients):
+    return get_total_norm([each for each in gradients if each is not None])
+
+
+def _trial_weights(replica, step, share, means):
+    """The result of a step with a mix of this worker's own gradients and the last means."""
     trial = copy.deepcopy(replica)
     for parameter, its_copy in zip(replica.parameters(), trial.parameters(), strict=True):
         its_copy.grad = None if parameter.grad is None else parameter.grad.clone()
+    for parameter, mean in zip(trial.parameters(), means, strict=False):
+        if parameter.grad is not None and mean is not None:
+            parameter.grad.lerp_(mean, 1 - share)
     trial.clip(step)
     trial.optimizer.step()
     return [parameter.detach() for parameter in trial.parameters()]

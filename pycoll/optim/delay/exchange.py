@@ -21,6 +21,7 @@ from ..buckets.builder import BucketBuilder
 from ..buckets.queue import BucketQueue
 from ..group import Group
 from ..parameters.parameter_set import ParameterSet
+from .estimate import MeanEstimate
 
 
 class CopiedParameters(ParameterSet):
@@ -50,7 +51,7 @@ class Exchange(GradientAveraging):
         self, group: Group, copies: CopiedParameters, buckets: BucketQueue[Any], builder: BucketBuilder
     ) -> None:
         super().__init__(group, copies, buckets, builder)
-        self.copies = copies
+        self.copies, self.estimate = copies, MeanEstimate(copies.copy_of)
         self._pool = ThreadPoolExecutor(1, "pycoll-delay")
         self._thread: threading.Thread | None = None
         self._future: Future[None] | None = None
@@ -66,7 +67,7 @@ class Exchange(GradientAveraging):
     def start(self, *, has_overflowed: bool) -> None:
         """Copies the gradients as they are now, and starts to average them. Collective.
 
-        has_overflowed: sends NaN in their place.
+        The parameters are left with an estimate of the mean. has_overflowed: sends NaN in their place.
         """
         if self._error:
             raise self._error
@@ -81,6 +82,7 @@ class Exchange(GradientAveraging):
                 parameter.grad = copy.grad.clone()
             if has_overflowed:
                 copy.grad.fill_(math.nan)
+        self.estimate.replace_gradients()
         if (first := next(iter(self.copies.copy_of), None)) is not None and first.is_cuda:
             self._stream = self._stream or torch.cuda.Stream(first.device, priority=-1)
             self._stream.wait_stream(torch.cuda.current_stream(first.device))
@@ -105,7 +107,9 @@ class Exchange(GradientAveraging):
     def _run(self) -> None:
         self._thread = threading.current_thread()
         with torch.cuda.stream(self._stream) if self._stream else nullcontext():
+            self.estimate.note_own()
             self._finish_round()
+            self.estimate.note_means()
             self._reducer.end_step()
             if self._stream:
                 await_devices(self._group.comm)

@@ -1,8 +1,8 @@
 """A DistributedOptimizer's step with delay=1.
 
 Step t sends its gradients, and returns without their mean. Step t + 1 applies that mean as step t would have: with its
-clipping and its learning rate. Meanwhile a trial step with the rank's own gradients predicts the result, and the
-gradients of step t + 1 are taken there.
+clipping and its learning rate. Meanwhile a trial step with the rank's estimate of the mean predicts the result, and
+the gradients of step t + 1 are taken there.
 
 A rank may apply the mean earlier, without the others, and so does before the script evaluates or saves the model.
 """
@@ -33,6 +33,8 @@ from .steps import Options, TrialStep, former_options, options_of
 from .weights import TrialWeights
 
 KEY, VERSION = "delay", 1  # These belong to the entry in a state dict.
+_LISTS: dict[str, Any] = {"weights": torch.Tensor, "checksums": int}
+_LISTS |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
 
 
 class LateClip:
@@ -116,7 +118,7 @@ class DelayedAveraging(Strategy):
             for parameter, copy in self._exchange.copies.copy_of.items():
                 parameter.grad = None if copy.grad is None else copy.grad.clone()
             match_strides(self._optimizer)
-            update.is_averaged = True
+            update.is_averaged, self._exchange.estimate.share = True, 1.0  # These may still have a loss scale.
             self._group.bypass.note_average()
 
     def is_synchronized(self) -> bool:
@@ -141,7 +143,7 @@ class DelayedAveraging(Strategy):
         return clip()  # torch's function calls clip_later().
 
     def clip_later(self, strategies: Sequence[DelayedAveraging], parameters: list[torch.Tensor], clip: Clip) -> Any:
-        """Clips this rank's gradients for the trial step, and their means once those are there. Collective.
+        """Clips this rank's estimate for the trial step, and the means once those are there. Collective.
 
         strategies: of all these parameters. Returns the norm of the last step's mean, which all ranks have.
         """
@@ -295,24 +297,30 @@ class DelayedAveraging(Strategy):
         return self._exchange.residuals()
 
     def state_dict(self, *, is_common: bool) -> dict[str, Any]:
-        return {} if is_common else {KEY: {"version": VERSION, **self._weights.state_dict(), **self._common_state()}}
+        if is_common:
+            return {}
+        own = self._weights.state_dict() | self._exchange.estimate.state_dict()
+        return {KEY: {"version": VERSION, **own, **self._common_state()}}
 
     def read(self, saved: Sequence[Entries]) -> list[dict[str, Any]]:
         """What load() takes of the ranks' entries "pycoll". Any rank's trial weights serve. Raises InvalidArgument."""
         parts = [each.part(KEY).versioned(VERSION) for each in saved if KEY in each.state]
         for part in parts:
-            for key, kinds in ("weights", torch.Tensor), ("checksums", int), ("norms", torch.Tensor | None):
+            for key, kinds in _LISTS.items():
                 if not isinstance(got := part.get(key), list) or not all(isinstance(each, kinds) for each in got):
                     raise part.wrong(key, f"a list of {'numbers' if kinds is int else 'tensors'}")
+            part.positive("share")
             part.flag("is_first")
             part.flag("has_overflowed")
         return [dict(part.state) for part in parts]
 
     def load(self, saved: list[dict[str, Any]]) -> None:
         self._weights.has_trial, self._norms, self._has_overflowed = False, [], False
+        self._exchange.estimate.load(1.0, [])
         if saved:
             own = saved[self._group.comm.rank % len(saved)]
             self._weights.load(own["weights"], own["checksums"])
+            self._exchange.estimate.load(own["share"], own["means"])
             self._take(own)
 
     def broadcast(self, root: int) -> None:

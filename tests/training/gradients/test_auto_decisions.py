@@ -167,7 +167,7 @@ def test_the_probe_corrects_what_the_bytes_cannot_explain(measured, wanted):
 @pytest.mark.parametrize(
     ("rate", "costs", "wanted"),
     [
-        (5e8, factors(0.03), "int4"),
+        (5e8, factors(0.03), "elias:3"),
         (5e7, factors(0.03), "lowrank:0.5"),
         (1e7, factors(3.0), "elias:2"),  # The products take longer than the bytes that they save.
         (3.5e6, factors(0.03), "lowrank:0.125"),

@@ -290,7 +290,8 @@ class AutoCodec(Codec):
             self._hysteresis = min(2 * self._hysteresis, _MOST_HYSTERESIS)
         self._tried.add(self.choice)
         self._usual = self._before = None
-        if not (choice.error_reset or self.choice.error_reset):
+        is_ruled_out = self.choice in FACTORING and self.choice.codec not in step.predicted
+        if not (choice.error_reset or self.choice.error_reset or is_ruled_out):
             self._before = _Change(self.choice.codec, step, self._steps)
 
     def _check_change(self, step: Step) -> str:
