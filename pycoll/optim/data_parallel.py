@@ -15,6 +15,7 @@ from ..runtime.environment.settings import on_divergence
 from ..runtime.messages.agreement import agreement
 from ..runtime.monitor.journal import journal
 from ..training.gradients.auto.contents import contents_of
+from ..training.gradients.auto.link_probe import Workload
 from ..training.gradients.reducer import Reducer
 from .broadcast import broadcast_model, note_first_broadcast, training_stats
 from .buckets import Named
@@ -78,12 +79,12 @@ class DataParallelOptimizer(OptimizerWrapper):
         if self._group.recovery:
             self._group.recovery.start(self._comm)
 
-    def _choose_first(self, *, scatters: bool = False) -> None:
+    def _choose_first(self, describe: Callable[[Workload], Workload]) -> None:
         """Lets "auto" compress the first step on a slow link. Collective."""
         reducer = self._reducer
         if reducer.auto and (how := reducer.compression):
             contents = [contents_of(how, [entry.parameter for entry in bucket.entries]) for bucket in self._buckets]
-            self._group.repeat(lambda: reducer.choose_first(contents, lambda work: work._replace(scatters=scatters)))
+            self._group.repeat(lambda: reducer.choose_first(contents, describe))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size}, buckets={len(self._buckets)})"

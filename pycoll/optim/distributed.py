@@ -22,7 +22,6 @@ from ..training.gradients.auto.auto_codec import is_auto
 from ..training.gradients.auto.candidates import AVERAGING
 from ..training.gradients.bucket_size import DEFAULT_BYTES
 from ..training.gradients.compression import Compression
-from ..training.gradients.feedback_rule import holds_back
 from ..training.gradients.reducer import Reducer
 from ..training.gradients.warnings import warn_if_idle, warn_if_sparse
 from ..training.state.checkpoint import entries_of, gather_states, states_of
@@ -35,7 +34,7 @@ from .buckets.codec_buckets import CodecBuckets, read_without_codec, state_witho
 from .buckets.order import KEY as ORDER
 from .data_parallel import DataParallelOptimizer
 from .delay.exchange import CopiedParameters, Exchange
-from .delay.steps import obstacle as obstacle_to_delay
+from .delay.obstacle import obstacle_to_delay
 from .delay.strategy import DelayedAveraging
 from .error_reset_strategy import ErrorResetStrategy, read_changes
 from .frameworks import TakesKeras
@@ -145,7 +144,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
                 raise InvalidArgument(f"{who}: error_reset cannot be used, since {cause}")
             if how and how.momentum:
                 check_no_momentum(optimizer)
-            if delay and (cause := self._obstacle_to_delay(error_reset=error_reset)):
+            if delay and (cause := obstacle_to_delay(optimizer, how, error_reset=error_reset, continues=self.goes_on)):
                 raise InvalidArgument(f"{who}: delay=1 cannot be used, since {cause}")
         super().__init__(comm, Reducer(how), on_members)
         group, parameters = self._group, self._parameters
@@ -171,23 +170,12 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             if auto:
                 self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._buckets)
         self._start()
-        self._choose_first()
+        self._choose_first(exchange.describe if copies else lambda work: work)
         if self._builder:
             self._builder.after_choice()
         if how and not auto:
             warn_if_idle(who, how, self._buckets.parameters())
             warn_if_sparse(who, comm.rank, how, self._buckets.parameters())
-
-    def _obstacle_to_delay(self, *, error_reset: bool) -> str:
-        how = self._compression
-        if error_reset:
-            return "error_reset overlaps its exchange with the next step already"
-        if self.goes_on:
-            return 'on_failure="continue" must be able to repeat an average before the next step begins'
-        if how and (how.momentum or holds_back(how.codec)):
-            what = "momentum correction" if how.momentum else repr(how.codec)
-            return f'{what} delays most of a gradient by further steps; use a codec such as "auto"'
-        return obstacle_to_delay(self.optimizer)
 
     # A step, which the strategy carries out.
 

@@ -127,7 +127,7 @@ class ShardedOptimizer(DividedOptimizer):
             broadcast_state_dict(self._comm, self.optimizer, 0)
         note_first_broadcast(self._comm)
         self._shards.cut_state()
-        self._choose_first(scatters=True)
+        self._choose_first(lambda work: work._replace(scatters=True))
         trained = self._buckets.parameters()
         warn_if_sparse(type(self).__name__, comm.rank, gradients, trained)
         for how in filter(None, (None if self._reducer.auto else gradients, weights)):

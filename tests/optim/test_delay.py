@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+from support.launch import run_group
 
 torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
@@ -233,6 +234,9 @@ ENDS = {
     "synchronize": lambda net, holder: holder[0].synchronize(),
     "the optimizer's state": lambda net, holder: holder[0].state_dict(),
     "the wrapped optimizer's state": lambda net, holder: holder[0].optimizer.state_dict(),
+    "a load of the wrapped optimizer": lambda net, holder: holder[0].optimizer.load_state_dict(
+        torch.optim.AdamW(net.parameters()).state_dict()
+    ),
     "the model's state": lambda net, holder: net.state_dict(),
     "eval": lambda net, holder: loss_of(net.eval(), 0),
     "no_grad": lambda net, holder: torch.no_grad()(loss_of)(net, 0),
@@ -432,6 +436,24 @@ def test_a_loop_that_the_delay_would_change_is_refused(rest, words):
         optimizer.close()
 
     loopback.run(2, run)
+
+
+@pytest.mark.slow
+def test_a_compiled_model_takes_trial_steps():
+    def body(comm):
+        ends = []
+        for compiles in False, True:
+            net = network()
+            optimizer, called = delayed(comm, net), torch.compile(net, backend="aot_eager") if compiles else net
+            for step in range(5):
+                optimizer.zero_grad()
+                called(numbers(10 * step + comm.rank, 16, 8)).square().mean().backward()
+                optimizer.step()
+            optimizer.close()
+            ends.append(weights(net))
+        torch.testing.assert_close(*ends)
+
+    run_group(2, body)
 
 
 def test_a_script_without_modules_is_not_delayed_and_is_told_so(caplog):

@@ -15,6 +15,7 @@ import torch
 
 from ...comm.internal import await_devices
 from ...errors import Error
+from ...training.gradients.auto.link_probe import Workload
 from ..averaging import GradientAveraging
 from ..buckets import Named
 from ..buckets.builder import BucketBuilder
@@ -61,8 +62,13 @@ class Exchange(GradientAveraging):
     def adapt(self) -> None:
         """Lets "auto" choose the codec of the next exchange. Now and then it is collective."""
         if self._reducer.auto:
-            self._reducer.adapt(lambda work: work._replace(is_delayed=True))
+            self._reducer.adapt(self.describe)
             self._builder.after_choice()
+
+    def describe(self, work: Workload) -> Workload:
+        """The script's hooks are on the parameters, and not on their copies."""
+        parameter_of = {copy: parameter for parameter, copy in self.copies.copy_of.items()}
+        return work._replace(is_delayed=True, matrices=[parameter_of[copy] for copy in work.matrices])
 
     def start(self, *, has_overflowed: bool) -> None:
         """Copies the gradients as they are now, and starts to average them. Collective.

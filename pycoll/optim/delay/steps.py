@@ -8,25 +8,7 @@ from typing import Any
 
 import torch
 
-from ...training.gradients.auto.candidates import is_sgd
-from ..modes import has_modes
-
 Options = list[dict[str, Any]]  # of each parameter group
-
-
-def obstacle(optimizer: torch.optim.Optimizer) -> str:
-    """Why this optimizer cannot train with a delay; "" if it can."""
-    kind = type(optimizer).__name__
-    if is_sgd(optimizer):
-        return f"{kind} diverges with late gradients; use an adaptive optimizer such as AdamW or Muon"
-    if isinstance(optimizer, torch.optim.LBFGS):
-        return f"{kind} needs the gradients of its own step"
-    if has_modes(optimizer):
-        return f"{kind}.eval() changes the weights before the last update has reached them"
-    parts = (each for value in vars(optimizer).values() for each in (value if isinstance(value, list) else [value]))
-    if any(isinstance(part, torch.optim.Optimizer) for part in parts):
-        return f"{kind} steps another optimizer, whose state the trial step would change"
-    return ""
 
 
 def options_of(optimizer: torch.optim.Optimizer) -> Options:

@@ -10,7 +10,6 @@ A rank may apply the mean earlier, without the others, and so does before the sc
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -29,43 +28,13 @@ from ..parameters.parameter_set import ParameterSet
 from ..strategy import Closure, Strategy
 from .exchange import Exchange
 from .model_watch import ModelWatch
-from .steps import Options, TrialStep, former_options, options_of
+from .steps import TrialStep, former_options, options_of
+from .update import LateClip, Update
 from .weights import TrialWeights
 
 KEY, VERSION = "delay", 1  # These belong to the entry in a state dict.
 _LISTS: dict[str, Any] = {"weights": torch.Tensor, "checksums": int}
 _LISTS |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
-
-
-class LateClip:
-    """A call by which the script has clipped the gradients of some optimizers. It is repeated once, on their means."""
-
-    def __init__(self, clip: Clip, parameters: list[torch.Tensor], exchanges: list[Exchange]) -> None:
-        self._clip, self._exchanges, self._norm = clip, exchanges, None
-        self._copies = [each.copies.copy_of[p] for p in parameters for each in exchanges if p in each.copies.copy_of]
-
-    def run(self) -> Any:
-        """Returns what the call returns."""
-        exchanges, self._exchanges = self._exchanges, []
-        for exchange in exchanges:
-            exchange.wait()
-        if exchanges:
-            with torch.no_grad():
-                self._norm = self._clip(self._copies)
-        return self._norm
-
-
-@dataclass
-class Update:
-    """What one of the script's steps has asked for."""
-
-    is_scaled: bool = False  # A GradScaler has looked at its gradients,
-    has_overflowed: bool = False  # and this rank's were not finite.
-    is_sent: bool = False
-    is_averaged: bool = False  # synchronize() has given the parameters the means, so this update is not delayed.
-    clips: list[LateClip] = field(default_factory=list)
-    stamps: Stamps | None = None  # of the gradients, once they are sent
-    options: Options = field(default_factory=list)
 
 
 class DelayedAveraging(Strategy):
@@ -82,7 +51,10 @@ class DelayedAveraging(Strategy):
         # The script learns these of a mean in the next step.
         self._norms: list[Any] = []
         self._has_overflowed = False
-        self._saving = optimizer.register_state_dict_pre_hook(lambda _: self.flush())
+        self._handles = [  # A script may save and load the wrapped optimizer itself.
+            optimizer.register_state_dict_pre_hook(lambda _: self.flush()),
+            optimizer.register_load_state_dict_pre_hook(lambda *_: self.cancel()),
+        ]
         hooks.delay = self
 
     def add(self, trained: list[Named]) -> None:
@@ -352,5 +324,6 @@ class DelayedAveraging(Strategy):
         finally:
             self._delayed = None
             self._watch.close()
-            self._saving.remove()
+            for handle in self._handles:
+                handle.remove()
             self._exchange.close()

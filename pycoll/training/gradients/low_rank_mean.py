@@ -55,7 +55,7 @@ class ZeroWeights:
 
 
 def _count_nonzero(matrices: Sequence[torch.Tensor]) -> list[int]:
-    return torch.stack([each.detach().count_nonzero() for each in matrices]).tolist()
+    return torch.stack([each.detach().count_nonzero().to(matrices[0].device) for each in matrices]).tolist()
 
 
 def _has_mask(matrix: torch.Tensor, zeros: int) -> bool:

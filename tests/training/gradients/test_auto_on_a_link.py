@@ -194,6 +194,7 @@ def small():
         (hooked, wide, "lowrank:0.0625", 0.12),
         (delayed, wide, "lowrank:0.0625", 0.12),
         (delayed, partly_masked, "lowrank:0.", 0.65),
+        (delayed, with_a_hook, "elias:2", 2.8),
         *((wrapped, make, "elias:2", 2.8) for make in (with_a_hook, narrow, small)),
     ],
 )

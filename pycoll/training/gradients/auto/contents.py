@@ -23,9 +23,12 @@ class Contents(NamedTuple):
 
 def contents_of(compression: Compression, parameters: Sequence[Any]) -> Contents:
     """Describes a bucket with the gradients of these torch parameters."""
+    from ...state.equal_tensors import is_plain
+
     matrices = list(filter(compression.takes, parameters))
     elements = sum(matrix.numel() for matrix in matrices)
-    return Contents(parameters[0].detach(), elements, 0 < len(matrices) < len(parameters), matrices)
+    splits = 0 < len(matrices) < len(parameters)
+    return Contents(parameters[0].detach(), elements, splits, matrices if all(map(is_plain, matrices)) else ())
 
 
 def workload_of(buckets: Iterable[Contents]) -> Workload:

@@ -42,7 +42,7 @@ class FactorWatch:
         if not chosen:
             return
         rows = [each.as_strided((_SAMPLE,), ((each.numel() - 1) // (_SAMPLE - 1),)).float() for each in chosen]
-        before, self._sample = self._sample, torch.stack(rows)
+        before, self._sample = self._sample, torch.stack([row.to(rows[0].device) for row in rows])
         if before is not None and before.shape == self._sample.shape:
             moved = ((self._sample - before).norm(dim=1) / before.norm(dim=1)).nanmedian()
             self._movement = moved if self._movement is None else torch.fmax(self._movement, moved)

@@ -1,0 +1,42 @@
+"""What the script has asked of a step whose mean is still to come."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from ...runtime.torch_internals.clipping import Clip
+from ..parameters.hooks import Stamps
+from .exchange import Exchange
+from .steps import Options
+
+
+class LateClip:
+    """A call by which the script has clipped the gradients of some optimizers. It is repeated once, on their means."""
+
+    def __init__(self, clip: Clip, parameters: list[torch.Tensor], exchanges: list[Exchange]) -> None:
+        self._clip, self._exchanges, self._norm = clip, exchanges, None
+        self._copies = [each.copies.copy_of[p] for p in parameters for each in exchanges if p in each.copies.copy_of]
+
+    def run(self) -> Any:
+        """Returns what the call returns."""
+        exchanges, self._exchanges = self._exchanges, []
+        for exchange in exchanges:
+            exchange.wait()
+        if exchanges:
+            with torch.no_grad():
+                self._norm = self._clip(self._copies)
+        return self._norm
+
+
+@dataclass
+class Update:
+    """What one of the script's steps has asked for."""
+
+    is_scaled: bool = False  # A GradScaler has looked at its gradients,
+    has_overflowed: bool = False  # and this rank's were not finite.
+    is_sent: bool = False
+    is_averaged: bool = False  # synchronize() has given the parameters the means, so this update is not delayed.
+    clips: list[LateClip] = field(default_factory=list)
+    stamps: Stamps | None = None  # of the gradients, once they are sent
+    options: Options = field(default_factory=list)
