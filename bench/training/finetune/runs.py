@@ -39,6 +39,7 @@ SEQUENCES = 2
 LONGER, LONGER_ALONE = 2, 2.5
 # These steps map memory, DDP rebuilds its buckets, and PowerSGD's hook sends dense gradients. "auto" also chooses.
 WARM_UP, WARM_UP_OF_AUTO = 2, 4
+HOOK_WARM_UP_RATE = "1gbit"  # On a slow link, dense steps would take most of a job.
 # Timed steps on each slower link. Those of dense gradients take minutes, and hardly vary.
 PACE_STEPS, DENSE_PACE_STEPS = 3, 2
 SHORT_RUN = 5  # timed steps on the fastest link, of a job that needs no curve of its own
@@ -183,8 +184,9 @@ class Measurement:
     def _run(self, method: str, rates: list[str], seed: int, options: list[str]) -> list[Run]:
         """One job times every rate: its link changes between steps, which leaves its losses as they are."""
         hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER, DELAY) else []
-        with Hosts(2, rates[0]) as hosts:
-            links = itertools.pairwise([rates[0], *slower_links(method, rates), rates[0]])
+        first = max(rates[0], HOOK_WARM_UP_RATE, key=bits) if is_hook(method) else rates[0]
+        with Hosts(2, first) as hosts:
+            links = itertools.pairwise([first, *slower_links(method, rates), rates[0]])
             steps = enumerate(links, warm_up_of(method) + 1)
             changes = {step: hosts.rate_change(new) for step, (old, new) in steps if new != old}
             options = [*options, *hook, "--before", json.dumps(changes)]

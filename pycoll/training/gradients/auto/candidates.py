@@ -17,17 +17,17 @@ MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elia
 HOST_FACTORS = {4: 1.0, 8: 2.0, 32: 2.1}
 #: Those of low-rank factors, from the suite's transformer of width 256 on two hosts. More hosts add what they add to
 #: "elias:2". With Muon they are unmeasured, and so no candidates.
-FACTORED = {"lowrank:0.5": 0.09, "lowrank:0.25": 0.17, "lowrank:0.125": 0.28, "lowrank:0.0625": 0.44}
+FACTORED = {"lowrank:0.5": 0.09, "lowrank:0.25": 0.17, "lowrank:0.125": 0.29, "lowrank:0.0625": 0.44}
 #: Those of all candidates in the suite's fine-tuning tasks, which tolerate far fewer bits.
 FINE_TUNING_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.01, "elias:3": 0.01, "elias:2": 0.01}
-FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.04, "lowrank:0.125": 0.06, "lowrank:0.0625": 0.10}
+FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.03, "lowrank:0.125": 0.06, "lowrank:0.0625": 0.11}
 #: A run counts as fine-tuning while no step has changed a typical matrix by this share of its norm. The suite's
 #: fine-tuning changes it by 0.0003, and its transformer by 0.013. The residuals of both are equally long.
 FINE_TUNING_MOVEMENT = 0.002
 #: Smaller models, and those whose typical matrix is narrower, need 40 % more steps at half a bit already.
 _LEAST_FACTORED, _LEAST_WIDTH = 1 << 20, 256
 #: What delay=1 adds: to the steps of fine-tuning and of other training, and to the computation of a step.
-DELAY_EXTRA_STEPS, DELAY_EXTRA_COMPUTE = {True: 0.02, False: 0.15}, 0.08
+DELAY_EXTRA_STEPS, DELAY_EXTRA_COMPUTE = {True: 0.01, False: 0.18}, 0.08
 _LEAST_DELAY_GAIN = 1.15
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not

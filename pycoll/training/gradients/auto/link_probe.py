@@ -21,7 +21,7 @@ _FIRST_ELEMENTS, _MOST_ELEMENTS = 1 << 14, 1 << 21
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
 _LEAST_SECONDS, _LEAST_LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
-_LONG_SECONDS = 0.2  # Noise adds little to a collective that takes longer, so it is timed once.
+_LONG_SECONDS = 0.2  # If even the shortest trial takes longer, noise adds little, and each codec is timed once.
 _NOISE_FACTOR = 1.25  # The gains that two probes find can differ by this factor.
 _CHANGE_FACTOR = 1.5  # Rates that differ by this factor are of different links.
 _LOSSLESS_GAIN = 1.5  # Lossless compression makes a dense byte at most so many times as fast as an encoded one.
@@ -138,7 +138,9 @@ def probe(
     )
     counts = np.minimum(count * work.like.itemsize // widths, most)
     trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
-    repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1]) if dense < _LONG_SECONDS else 1
+    repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
+    if count <= _FIRST_ELEMENTS and dense - latency > max(_LONG_SECONDS, enough):
+        repeats = 1
     runs = [[trial.run() for trial in trials] for _ in range(repeats)]
     kernels = [
         kernel_seconds(codec, work.like, max(work.sizes)) if codec and work.is_cuda else 0 for codec in codecs.values()
