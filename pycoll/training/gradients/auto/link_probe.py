@@ -17,11 +17,11 @@ from ....comm.internal import await_devices
 from .candidates import NONE, WORTHWHILE
 from .device_costs import kernel_seconds
 
-_FIRST_ELEMENTS, _MOST_ELEMENTS = 1 << 14, 1 << 21
+_FIRST_ELEMENTS, _MOST_ELEMENTS = 1 << 16, 1 << 21
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
 _LEAST_SECONDS, _LEAST_LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
-_LONG_SECONDS = 0.2  # If even the shortest trial takes longer, noise adds little, and each codec is timed once.
+_LONG_SECONDS = 0.2  # Where dense elements took longer, the codecs get fewer bytes, and the dense time stands.
 _NOISE_FACTOR = 1.25  # The gains that two probes find can differ by this factor.
 _CHANGE_FACTOR = 1.5  # Rates that differ by this factor are of different links.
 _LOSSLESS_GAIN = 1.5  # Lossless compression makes a dense byte at most so many times as fast as an encoded one.
@@ -136,18 +136,20 @@ def probe(
             for codec in codecs.values()
         ]
     )
-    counts = np.minimum(count * work.like.itemsize // widths, most)
+    share = min(max(_LONG_SECONDS, 2 * enough) / dense, 1)
+    counts = np.clip(share * count * work.like.itemsize // widths, 1, most)
     trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
     repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
-    if count <= _FIRST_ELEMENTS and dense - latency > max(_LONG_SECONDS, enough):
-        repeats = 1
     runs = [[trial.run() for trial in trials] for _ in range(repeats)]
     kernels = [
         kernel_seconds(codec, work.like, max(work.sizes)) if codec and work.is_cuda else 0 for codec in codecs.values()
     ]
     shared = reduced(comm, work.across, np.append(runs, [*kernels, time.perf_counter() - begin]), "avg")
     whole, coding = shared[: -len(kernels) - 1].reshape(repeats, -1, 2).min(0).T
-    seconds = without_noise(np.maximum(whole - latency, 0) / counts, widths, list(map(type, codecs.values())))
+    seconds = np.maximum(whole - latency, 0) / counts
+    if share < 1 and whole[0] > enough:  # Otherwise the long trial has met a stall.
+        seconds[0] = (dense - latency) / count
+    seconds = without_noise(seconds, widths, list(map(type, codecs.values())))
     if work.is_cuda:  # Its host takes as long for a bucket of any size.
         processor = shared[-len(kernels) - 1 : -1] + coding * len(work.sizes) / sum(work.sizes)
     else:
