@@ -525,6 +525,20 @@ def test_other_delays_are_refused(delay):
     loopback.run(1, run)
 
 
+def test_after_close_the_wrapped_optimizer_trains_alone():
+    def run(comm):
+        net = network()
+        optimizer = delayed(comm, net)
+        train(comm, net, optimizer, range(4))
+        optimizer.close()
+        optimizer.state_dict()
+        before = weights(net)
+        loss_of(net, 0)
+        assert weights(net).equal(before) and not any(each._forward_pre_hooks for each in net.modules())
+
+    loopback.run(2, run)
+
+
 def test_a_lost_rank_is_reported_by_the_next_step():
     def run(comm):
         net = network()

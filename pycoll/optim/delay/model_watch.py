@@ -47,6 +47,7 @@ class ModelWatch(ForwardWatch):
             for name in _STATE_HOOKS:
                 remove_hook(getattr(module, name), self._state_hook)
         super().close()
+        self._modules.clear()
 
     def _adopt(self, module: torch.nn.Module) -> None:
         super()._adopt(module)

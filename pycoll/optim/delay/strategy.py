@@ -322,7 +322,7 @@ class DelayedAveraging(Strategy):
         try:
             self.cancel()
         finally:
-            self._delayed = None
+            self._delayed, self._weights.has_trial = None, False
             self._watch.close()
             for handle in self._handles:
                 handle.remove()

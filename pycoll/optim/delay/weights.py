@@ -47,7 +47,14 @@ class TrialWeights:
     @property
     def is_edited(self) -> bool:
         """Whether the script has changed the shared weights since keep_shared()."""
-        return not self.is_trial and self._sums() != self._shared_sums
+        if self.is_trial:
+            return False
+        # While a moving average is swapped in, each layer's call asks, and the smallest parameter tells.
+        self._check_types()
+        pairs = sorted(zip(self._weights(), self._shared_sums, strict=False), key=lambda pair: pair[0].numel())
+        if any(checksums_of([smallest]) != [wanted] for smallest, wanted in pairs[:1]):
+            return True
+        return self._sums() != self._shared_sums
 
     @contextmanager
     def making_trial(self) -> Iterator[None]:
@@ -117,10 +124,13 @@ class TrialWeights:
         for (_, parameter), tensor in zip(self.named, tensors, strict=True):
             parameter.data = tensor
 
-    def _sums(self) -> list[int]:
+    def _check_types(self) -> None:
         for (name, parameter), copy in zip(self.named, self.shared, strict=True):
             if (parameter.dtype, parameter.shape, parameter.device) != (copy.dtype, copy.shape, copy.device):
                 raise recast_error(name)
+
+    def _sums(self) -> list[int]:
+        self._check_types()
         return checksums_of(self._weights())
 
     def _first_unlike(self, sums: list[int]) -> str:

@@ -40,8 +40,10 @@ def remove_hook(hooks: Any, hook: Callable[..., None]) -> None:
 
 
 def has_gradient_hook(parameter: torch.Tensor) -> bool:
-    """Whether the script has called its register_hook(), by which it may change the gradient."""
-    return bool(parameter._backward_hooks)
+    """Whether the script has given it a hook, by which it may change the gradient before that is averaged."""
+    hooks = (parameter._backward_hooks or {}) | (parameter._post_accumulate_grad_hooks or {})
+    modules = (getattr(getattr(hook, "func", hook), "__module__", None) or "" for hook in hooks.values())
+    return not all(module.startswith("pycoll.") for module in modules)
 
 
 @not_compiled

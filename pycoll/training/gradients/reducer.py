@@ -255,9 +255,9 @@ class Reducer:
     def _workload(self, buckets: Iterable[Contents], describe: Callable[[Workload], Workload]) -> Workload:
         assert self.auto
         optimizers = list(self.auto.optimizers)
-        work = describe(workload_of(buckets))
+        work = workload_of(buckets)
         may_delay = bool(work.matrices and optimizers) and not any(map(is_sgd, optimizers))
-        return work._replace(has_muon=any(map(is_muon, optimizers)), may_delay=may_delay)
+        return describe(work._replace(has_muon=any(map(is_muon, optimizers)), may_delay=may_delay))
 
     def adapt(
         self,

@@ -179,6 +179,15 @@ def with_a_hook():
     return net
 
 
+def with_a_late_hook():
+    def mask(weight):
+        weight.grad.triu_()
+
+    net = wide()
+    net[0].weight.register_post_accumulate_grad_hook(mask)
+    return net
+
+
 def narrow():
     return torch.nn.Sequential(torch.nn.Linear(WIDTH, 64), torch.nn.Linear(64, 20_000))
 
@@ -195,7 +204,7 @@ def small():
         (delayed, wide, "lowrank:0.0625", 0.12),
         (delayed, partly_masked, "lowrank:0.", 0.65),
         (delayed, with_a_hook, "elias:2", 2.8),
-        *((wrapped, make, "elias:2", 2.8) for make in (with_a_hook, narrow, small)),
+        *((wrapped, make, "elias:2", 2.8) for make in (with_a_hook, with_a_late_hook, narrow, small)),
     ],
 )
 def test_it_goes_below_two_bits_where_factors_suit_the_model(front_end, make, codec, bits, caplog):
