@@ -156,7 +156,7 @@ def test_the_readmes_program_is_compressed_on_a_slow_link(tmp_path):
     with Hosts(2, "20mbit") as hosts:  # On this link, a codec pays even if the machine is busy.
         line = ["pycoll", "run", "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), program.file]
         done = run_command(hosts.on(0, line), 200, cwd=tmp_path, env=ENV)
-    choice = r'trains with codec="(elias|int).*, since a step takes about \d+ ms with this codec'
+    choice = r'trains with codec="(elias|int|lowrank).*, since a step takes about \d+ ms with this codec'
     assert re.search(choice, done.stdout + done.stderr), done
     assert float(re.search(r"2 ranks, loss (\S+)", done.stdout)[1]) < 3.2, done  # Predicting zero gives 32.
 

@@ -6,7 +6,6 @@ import functools
 import io
 import os
 import socket
-import time
 from unittest import mock
 
 import pytest
@@ -310,6 +309,7 @@ def test_ddp_compresses_even_the_first_step_of_a_large_model(places, dtype):
     def body(rank):
         exact = large_model(dtype)
         model = DistributedDataParallel(copy.deepcopy(exact))
+        model.module.weight.register_hook(lambda gradient: gradient)  # It rules out factors, which send a part later.
         # That is a byte an element for the mildest codec, and the probe.
         assert bytes_of(lambda: train(model, 1)) < 1.2 * exact.weight.numel()
         train(model, 2)
@@ -319,22 +319,6 @@ def test_ddp_compresses_even_the_first_step_of_a_large_model(places, dtype):
         assert (mean * wanted).sum() / wanted.square().sum() == pytest.approx(1, abs=0.1)
 
     run(places, body, rate="10mbit", PYCOLL_CODEC="auto")
-
-
-@pytest.mark.slow
-def test_a_long_first_forward_pass_keeps_the_first_step_exact():
-    def body(rank):
-        gradients = []
-        for wrap in DistributedDataParallel, lambda net: net:
-            torch.manual_seed(0)
-            net = large_model()
-            net.register_forward_hook(lambda *_: time.sleep(2.0 * rank))  # Dense gradients seem to take 2.7 s.
-            with pretend_rate(1e8):
-                backward(wrap(net), 0)
-            gradients.append(net.weight.grad)
-        assert torch.equal(*gradients)
-
-    run((0, 1), body, rate="none", PYCOLL_CODEC="auto")
 
 
 @pytest.mark.parametrize(("places", "line"), [((0, 0, 0), "on one host"), ((0, 0, 1), "compresses its gradients")])

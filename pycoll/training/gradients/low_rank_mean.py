@@ -1,7 +1,7 @@
 """Means of gradients by PowerSGD with a budget of bits, whose two all-reduces overlap the backward pass."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -15,7 +15,9 @@ from .layout import Layout, is_dense, stored_shape
 from .overlap import BucketOverlap
 from .streams import on_stream, stream_of
 
-_STRAY_ZEROS = 2.0**-16  # A checkpoint in float16 has rounded less than this share of a matrix's weights to zero.
+#: By the bytes of a weight, the share that may be zero by chance: a checkpoint in float16 has rounded some to zero,
+#: and with 16 bits an update sometimes cancels one.
+_STRAY_ZEROS = {4: 2.0**-16, 2: 2.0**-12}
 
 
 def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
@@ -26,46 +28,55 @@ def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> li
     return sorted(parameters, key=lambda parameter: not codec._rank_for(stored_shape(parameter)))
 
 
-class ZeroWeights:
-    """Finds the matrices with weights that are zero, as a mask leaves them. Factors would give these a gradient.
+class Zeros(NamedTuple):
+    """The weights of a matrix that are zero. is_mask: factors would give some of them a gradient.
 
-    All ranks have the same weights, and so find the same. Each search waits for a GPU.
+    rows: otherwise the rows that are all zero, such as a table's for padding, if there are any. Factors keep those.
     """
 
+    number: int
+    is_mask: bool = False
+    rows: torch.Tensor | None = None
+
+
+class ZeroWeights:
+    """Finds masked weights. All ranks have the same weights, and so find the same. Each search waits for a GPU."""
+
     def __init__(self) -> None:
-        self._found: dict[torch.Tensor, tuple[int, bool]] = {}  # the number of zeros, and whether they count
+        self._found: dict[torch.Tensor, Zeros] = {}
         self._is_stale = False
-        self.newly_masked: set[torch.Tensor] = set()  # These have got further zeros since an earlier search.
 
     def begin_pass(self) -> None:
         self._is_stale = True
 
-    def of(self, matrices: Sequence[torch.Tensor]) -> list[bool]:
+    def of(self, matrices: Sequence[torch.Tensor]) -> list[Zeros]:
         """The first call of a pass searches all matrices that it has seen."""
         due = [*(self._found if self._is_stale else ()), *(each for each in matrices if each not in self._found)]
         self._is_stale = False
-        counts = _count_nonzero(due) if due else []
-        for matrix, count in zip(due, counts, strict=True):
-            zeros = matrix.numel() - count
-            if matrix in self._found and zeros > max(self._found[matrix][0], _STRAY_ZEROS * matrix.numel()):
-                self.newly_masked.add(matrix)
-            if matrix not in self._found or self._found[matrix][0] != zeros:
-                self._found[matrix] = zeros, _has_mask(matrix.detach(), zeros)
-        return [self._found[matrix][1] for matrix in matrices]
+        for matrix, count in zip(due, _count_nonzero(due) if due else (), strict=True):
+            if matrix not in self._found or self._found[matrix].number != matrix.numel() - count:
+                self._found[matrix] = _classify(matrix.detach(), matrix.numel() - count)
+        return [self._found[matrix] for matrix in matrices]
 
 
 def _count_nonzero(matrices: Sequence[torch.Tensor]) -> list[int]:
     return torch.stack([each.detach().count_nonzero().to(matrices[0].device) for each in matrices]).tolist()
 
 
-def _has_mask(matrix: torch.Tensor, zeros: int) -> bool:
-    """Factors keep whole rows at zero, such as a table's for padding. Among zeros alone, a mask would not show."""
-    stray = _STRAY_ZEROS * matrix.numel()
-    if zeros <= stray or zeros == matrix.numel() or not is_dense(matrix):
-        return zeros > stray
+def _classify(matrix: torch.Tensor, number: int) -> Zeros:
+    stray = _STRAY_ZEROS[matrix.itemsize] * matrix.numel()
+    if number <= stray or number == matrix.numel():  # Among zeros alone, a mask would not show.
+        return Zeros(number, number > stray)
+    weights = _as_stored(matrix)
+    (rows,) = torch.where(~weights.any(1))
+    is_mask = number - len(rows) * weights.shape[1] > stray
+    return Zeros(number, is_mask, None if is_mask else rows)
+
+
+def _as_stored(matrix: torch.Tensor) -> torch.Tensor:
+    """Its elements as those of its gradient lie in a bucket."""
     rows, columns = stored_shape(matrix)
-    empty_rows = rows - int(matrix.as_strided((rows, columns), (columns, 1)).any(1).sum())
-    return zeros - empty_rows * columns > stray
+    return (matrix if is_dense(matrix) else matrix.contiguous()).as_strided((rows, columns), (columns, 1))
 
 
 class LowRankMean:
@@ -80,22 +91,23 @@ class LowRankMean:
     ) -> LowRankWork:
         """Sends the short factors. `overlap` sends the long ones once those have come."""
         matrices = [matrix.view(shape) for matrix, shape in zip(bucket.matrices, self._shapes, strict=True)]
-        encoding["feedback"]._unfactored = {i for i, has_mask in enumerate(zeros.of(self._parameters)) if has_mask}
-        if zeros.newly_masked and bucket.view and bucket.view.residual is not None:
-            self._clear_masked(bucket.view.residual, zeros.newly_masked)
+        found, feedback = zeros.of(self._parameters), encoding["feedback"]
+        feedback._unfactored = {i for i, each in enumerate(found) if each.is_mask}
+        if feedback.residual is not None and any(each.is_mask or each.rows is not None for each in found):
+            self._clear_masked(feedback.residual, found)
         overlap.send_ready()
         work = LowRankWork(start_factored_mean(channel, matrices, **encoding), channel, overlap, matrices[0])
         overlap.unfinished.append(work)
         return work
 
-    def _clear_masked(self, residual: torch.Tensor, due: set[torch.Tensor]) -> None:
+    def _clear_masked(self, residual: torch.Tensor, found: list[Zeros]) -> None:
         """What earlier gradients have left for a weight would move it after the script has masked it."""
         parts = residual.split([parameter.numel() for parameter in self._parameters])
-        for parameter, part in zip(self._parameters, parts, strict=True):
-            if parameter in due:
-                due.remove(parameter)
-                weights = parameter.detach() if is_dense(parameter) else parameter.detach().contiguous()
-                part.masked_fill_(weights.as_strided(part.shape, (1,)) == 0, 0)
+        for parameter, shape, part, zeros in zip(self._parameters, self._shapes, parts, found, strict=True):
+            if zeros.is_mask:
+                part.view(shape).masked_fill_(_as_stored(parameter.detach()) == 0, 0)
+            elif zeros.rows is not None:
+                part.view(shape).index_fill_(0, zeros.rows, 0)
 
 
 class LowRankWork:

@@ -58,7 +58,7 @@ class FactorWatch:
         shapes = [stored_shape(matrix) for matrix in matrices]
         if not (are_used or factors_suit(shapes)):
             return None
-        unmasked = [shape for shape, has in zip(shapes, ZeroWeights().of(matrices), strict=True) if not has]
+        unmasked = [shape for shape, its in zip(shapes, ZeroWeights().of(matrices), strict=True) if not its.is_mask]
         count, typical = sum(map(math.prod, shapes)), typical_shape(shapes)
         bits, seconds = {}, {}
         for name in FACTORED:
