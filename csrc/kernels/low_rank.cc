@@ -16,7 +16,7 @@ uint32_t tasks_of(Step step, const Bucket& bucket, const Matrix& m) {
     case Step::scale_short: return m.rank + 1;
     case Step::round_basis: return uint32_t((short_side(m) + kPiece - 1) / kPiece);
     case Step::round_long: return uint32_t((long_side(m) + kPiece - 1) / kPiece);
-    case Step::eliminate_beside: return (m.rank + Panel::kColumnsOfTask - 1) / Panel::kColumnsOfTask;
+    case Step::eliminate_right: return (m.rank + Panel::kColumnsOfTask - 1) / Panel::kColumnsOfTask;
     case Step::eliminate_below: return m.rank - Panel(bucket, m).end;
     case Step::eliminate_diagonal:
     case Step::decide:

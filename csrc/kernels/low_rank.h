@@ -20,7 +20,7 @@ enum class Step : uint8_t {
   round_short,   // These seven make the mean of the short factors orthonormal.
   multiply_rows,
   eliminate_diagonal,  // These three run in turn, once for each panel of rows.
-  eliminate_beside,
+  eliminate_right,
   eliminate_below,
   combine_rows,
   round_basis,

@@ -33,7 +33,7 @@ from .buckets.builder import BucketBuilder
 from .buckets.codec_buckets import CodecBuckets, read_without_codec, state_without_codec
 from .buckets.order import KEY as ORDER
 from .data_parallel import DataParallelOptimizer
-from .delay.exchange import CopiedParameters, Exchange
+from .delay.background import BackgroundAveraging, CopiedParameters
 from .delay.obstacle import obstacle_to_delay
 from .delay.strategy import DelayedAveraging
 from .error_reset_strategy import ErrorResetStrategy, read_changes
@@ -162,15 +162,15 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         else:
             self._builder = BucketBuilder(group, averaged, self._buckets, self._bucket_bytes, self._codec)
             if copies:
-                exchange = Exchange(group, copies, self._buckets, self._builder)
-                self._strategy = self._delay = DelayedAveraging(group, parameters, exchange, self._hooks)
+                background = BackgroundAveraging(group, copies, self._buckets, self._builder)
+                self._strategy = self._delay = DelayedAveraging(group, parameters, background, self._hooks)
                 weakref.finalize(self, self._delay.close).atexit = False
             else:
                 self._strategy = GradientAveraging(group, parameters, self._buckets, self._builder)
             if auto:
                 self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._buckets)
         self._start()
-        self._choose_first(exchange.describe if copies else lambda work: work)
+        self._choose_first(background.describe if copies else lambda work: work)
         if self._builder:
             self._builder.after_choice()
         if how and not auto:

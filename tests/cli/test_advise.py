@@ -182,15 +182,23 @@ def test_a_stronger_codec_must_save_more_than_its_further_steps(compute, wanted)
     assert report.recommendation(training, report.rows_of(training, SLOW), SLOW).startswith(f"Use {wanted}: ")
 
 
-@pytest.mark.parametrize(("seconds", "is_named"), [(1e-8, True), (1e-3, False)])
-def test_low_rank_is_named_with_its_costs_where_it_is_faster(seconds, is_named):
+@pytest.mark.parametrize(
+    ("side", "seconds", "compute", "wanted", "delays"),
+    [
+        (1024, 1e-8, 0, "lowrank:0.5", False),
+        (1024, 1e-8, 0.1, "lowrank:0.5", True),
+        (1024, 1e-3, 0, "elias:2", False),
+        (512, 1e-8, 0, "elias:2", False),  # Factors do not suit so small a model.
+    ],
+)
+def test_low_rank_and_a_delay_are_recommended_where_they_pay(side, seconds, compute, wanted, delays):
     codecs = {name: pycoll.codec.parse(name) for name in ("elias:2", "lowrank:0.5")}
     speeds = dict(zip(codecs.values(), (Speed(1e-9, bytes=0.25), Speed(seconds)), strict=True))
-    training = report.Training([Bucket(((1024, 1024),))], codecs, [], speeds, 1e-10, 0, evidence.LANGUAGE_MODEL)
+    training = report.Training([Bucket(((side, side),))], codecs, [], speeds, 1e-10, compute, evidence.LANGUAGE_MODEL)
     *_, two_bits, low_rank = rows = report.rows_of(training, SLOW)
     assert low_rank.bytes == pytest.approx(two_bits.bytes / 4, rel=0.05)
     said = report.recommendation(training, rows, SLOW)
-    assert said.startswith("Use elias:2") and ("above the dense loss on transformers" in said) == is_named
+    assert said.startswith(f"Use {wanted}") and ("delay=1" in said) == delays
 
 
 def test_local_methods_share_a_round_among_steps_and_hide_it_behind_their_delay():

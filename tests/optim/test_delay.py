@@ -17,7 +17,7 @@ from torch.nn.utils import clip_grad_norm_  # noqa: E402
 
 import pycoll  # noqa: E402
 from pycoll import loopback  # noqa: E402
-from pycoll.optim.delay.exchange import Exchange  # noqa: E402
+from pycoll.optim.delay.background import BackgroundAveraging  # noqa: E402
 
 SAMPLE = Path(__file__).parents[1] / "released" / "delay-1" / "checkpoint.pt"
 
@@ -202,8 +202,8 @@ def test_equal_data_gives_the_weights_of_a_single_process(loop):
 
 @pytest.mark.parametrize("codec", [None, "elias:2", "lowrank:0.25"])
 def test_a_step_returns_before_the_other_ranks_have_sent_anything(monkeypatch, codec):
-    may_send, plain = threading.Event(), Exchange._run
-    monkeypatch.setattr(Exchange, "_run", lambda exchange: (may_send.wait(60), plain(exchange)))
+    may_send, plain = threading.Event(), BackgroundAveraging._run
+    monkeypatch.setattr(BackgroundAveraging, "_run", lambda background: (may_send.wait(60), plain(background)))
 
     def run(comm):
         net = network(64)
@@ -216,7 +216,7 @@ def test_a_step_returns_before_the_other_ranks_have_sent_anything(monkeypatch, c
         comm.barrier()
         train(comm, net, optimizer, [3], clips=True)
         loss_of(net, 0).backward()
-        assert not optimizer._strategy._exchange._future.done() and is_common(comm, before := weights(net))
+        assert not optimizer._strategy._background._future.done() and is_common(comm, before := weights(net))
         may_send.set()
         optimizer.close()
         assert is_common(comm, weights(net)) and not before.equal(weights(net))

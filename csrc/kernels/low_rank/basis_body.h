@@ -69,7 +69,7 @@ PYCOLL_DEVICE void eliminate_diagonal(Team& team, const Matrix& m, Panel panel) 
 
 // The panel's rows have `rank` further columns that are not zero.
 template <class Team>
-PYCOLL_DEVICE void eliminate_beside(Team& team, const Matrix& m, Panel panel, uint32_t task) {
+PYCOLL_DEVICE void eliminate_right(Team& team, const Matrix& m, Panel panel, uint32_t task) {
   const size_t done = size_t(task) * Panel::kColumnsOfTask;
   const size_t count = m.rank - done < Panel::kColumnsOfTask ? m.rank - done : Panel::kColumnsOfTask;
   for (size_t k = panel.first + 1; k < panel.end; ++k)

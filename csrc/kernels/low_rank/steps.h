@@ -24,8 +24,8 @@ PYCOLL_DEVICE void run_step(Team& team, const Bucket& bucket, const Matrix& m, u
     multiply_rows(team, m, task);
   } else if constexpr (step == Step::eliminate_diagonal) {
     eliminate_diagonal(team, m, Panel(bucket, m));
-  } else if constexpr (step == Step::eliminate_beside) {
-    eliminate_beside(team, m, Panel(bucket, m), task);
+  } else if constexpr (step == Step::eliminate_right) {
+    eliminate_right(team, m, Panel(bucket, m), task);
   } else if constexpr (step == Step::eliminate_below) {
     eliminate_below(team, m, Panel(bucket, m), task);
   } else if constexpr (step == Step::combine_rows) {

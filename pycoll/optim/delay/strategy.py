@@ -26,7 +26,7 @@ from ..group import Group
 from ..parameters.hooks import GradientHooks, Stamps
 from ..parameters.parameter_set import ParameterSet
 from ..strategy import Closure, Strategy
-from .exchange import Exchange
+from .background import BackgroundAveraging
 from .model_watch import ModelWatch
 from .steps import TrialStep, former_options, options_of
 from .update import LateClip, Update
@@ -40,8 +40,10 @@ _LISTS |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
 class DelayedAveraging(Strategy):
     """Every rank steps with the mean of all ranks' gradients, one step late. hooks: those of the optimizer."""
 
-    def __init__(self, group: Group, parameters: ParameterSet, exchange: Exchange, hooks: GradientHooks) -> None:
-        self._group, self._parameters, self._exchange, self._hooks = group, parameters, exchange, hooks
+    def __init__(
+        self, group: Group, parameters: ParameterSet, background: BackgroundAveraging, hooks: GradientHooks
+    ) -> None:
+        self._group, self._parameters, self._background, self._hooks = group, parameters, background, hooks
         self._optimizer = optimizer = parameters.optimizer
         self._weights, self._trial_step = TrialWeights(), TrialStep(optimizer)
         self._watch = ModelWatch(self._weights, self._before_read)
@@ -59,8 +61,8 @@ class DelayedAveraging(Strategy):
 
     def add(self, trained: list[Named]) -> None:
         self._weights.add(trained)
-        self._exchange.copies.add_copies(trained, self._weights.shared[len(self._weights.shared) - len(trained) :])
-        self._exchange.add(trained)
+        self._background.copies.add_copies(trained, self._weights.shared[len(self._weights.shared) - len(trained) :])
+        self._background.add(trained)
         self._watch.add(parameter for _, parameter in trained)
         self._watch.arm()
 
@@ -87,10 +89,10 @@ class DelayedAveraging(Strategy):
         elif not update.is_averaged:
             self._send()
             self._await_mean(update)
-            for parameter, copy in self._exchange.copies.copy_of.items():
+            for parameter, copy in self._background.copies.copy_of.items():
                 parameter.grad = None if copy.grad is None else copy.grad.clone()
             match_strides(self._optimizer)
-            update.is_averaged, self._exchange.estimate.share = True, 1.0  # These may still have a loss scale.
+            update.is_averaged, self._background.estimate.share = True, 1.0  # These may still have a loss scale.
             self._group.bypass.note_average()
 
     def is_synchronized(self) -> bool:
@@ -121,7 +123,7 @@ class DelayedAveraging(Strategy):
         """
         for each in strategies:
             each._send()
-        late, number = LateClip(clip, parameters, [each._exchange for each in strategies]), len(self._present.clips)
+        late, number = LateClip(clip, parameters, [each._background for each in strategies]), len(self._present.clips)
         with suppress(RuntimeError):  # error_if_nonfinite is to raise for the mean, and so on all ranks.
             clip(parameters)
         for each in strategies:
@@ -188,8 +190,8 @@ class DelayedAveraging(Strategy):
         group.end_round()
         group.end_step(self._parameters.trained)
         self._weights.keep_shared()
-        self._exchange.adapt()
-        self._exchange.start(has_overflowed=update.has_overflowed)
+        self._background.adapt()
+        self._background.start(has_overflowed=update.has_overflowed)
         update.is_sent, update.stamps = True, Stamps(self._parameters.gradients())
 
     def _catch_up(self) -> None:
@@ -217,7 +219,7 @@ class DelayedAveraging(Strategy):
 
     def _await_mean(self, update: Update) -> list[Any]:
         """Clips it, and returns the norms."""
-        self._exchange.wait()
+        self._background.wait()
         return [clip.run() for clip in update.clips]
 
     def _is_usable(self, update: Update) -> bool:
@@ -230,7 +232,7 @@ class DelayedAveraging(Strategy):
     @contextmanager
     def _using_means(self) -> Iterator[None]:
         """Inside, the parameters have the means in place of this rank's gradients."""
-        copies = self._exchange.copies.copy_of
+        copies = self._background.copies.copy_of
         own = [parameter.grad for parameter in copies]
         try:
             for parameter, copy in copies.items():
@@ -260,18 +262,18 @@ class DelayedAveraging(Strategy):
             with torch.inference_mode(False), torch.autocast(self._device.type, enabled=False):
                 self._apply()
                 self._weights.keep_shared()
-        self._exchange.wait()
+        self._background.wait()
         self._weights.refuses_edits = False
         return True
 
     def residuals(self) -> list[torch.Tensor]:
-        self._exchange.wait()
-        return self._exchange.residuals()
+        self._background.wait()
+        return self._background.residuals()
 
     def state_dict(self, *, is_common: bool) -> dict[str, Any]:
         if is_common:
             return {}
-        own = self._weights.state_dict() | self._exchange.estimate.state_dict()
+        own = self._weights.state_dict() | self._background.estimate.state_dict()
         return {KEY: {"version": VERSION, **own, **self._common_state()}}
 
     def read(self, saved: Sequence[Entries]) -> list[dict[str, Any]]:
@@ -288,11 +290,11 @@ class DelayedAveraging(Strategy):
 
     def load(self, saved: list[dict[str, Any]]) -> None:
         self._weights.has_trial, self._norms, self._has_overflowed = False, [], False
-        self._exchange.estimate.load(1.0, [])
+        self._background.estimate.load(1.0, [])
         if saved:
             own = saved[self._group.comm.rank % len(saved)]
             self._weights.load(own["weights"], own["checksums"])
-            self._exchange.estimate.load(own["share"], own["means"])
+            self._background.estimate.load(own["share"], own["means"])
             self._take(own)
 
     def broadcast(self, root: int) -> None:
@@ -326,4 +328,4 @@ class DelayedAveraging(Strategy):
             self._watch.close()
             for handle in self._handles:
                 handle.remove()
-            self._exchange.close()
+            self._background.close()

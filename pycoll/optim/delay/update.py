@@ -7,23 +7,23 @@ import torch
 
 from ...runtime.torch_internals.clipping import Clip
 from ..parameters.hooks import Stamps
-from .exchange import Exchange
+from .background import BackgroundAveraging
 from .steps import Options
 
 
 class LateClip:
     """A call by which the script has clipped the gradients of some optimizers. It is repeated once, on their means."""
 
-    def __init__(self, clip: Clip, parameters: list[torch.Tensor], exchanges: list[Exchange]) -> None:
-        self._clip, self._exchanges, self._norm = clip, exchanges, None
-        self._copies = [each.copies.copy_of[p] for p in parameters for each in exchanges if p in each.copies.copy_of]
+    def __init__(self, clip: Clip, parameters: list[torch.Tensor], backgrounds: list[BackgroundAveraging]) -> None:
+        self._clip, self._backgrounds, self._norm = clip, backgrounds, None
+        self._copies = [each.copies.copy_of[p] for p in parameters for each in backgrounds if p in each.copies.copy_of]
 
     def run(self) -> Any:
         """Returns what the call returns."""
-        exchanges, self._exchanges = self._exchanges, []
-        for exchange in exchanges:
-            exchange.wait()
-        if exchanges:
+        backgrounds, self._backgrounds = self._backgrounds, []
+        for background in backgrounds:
+            background.wait()
+        if backgrounds:
             with torch.no_grad():
                 self._norm = self._clip(self._copies)
         return self._norm

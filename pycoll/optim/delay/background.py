@@ -45,7 +45,7 @@ class CopiedParameters(ParameterSet):
         return [copy.grad for _, copy in self.trained if copy.grad is not None]
 
 
-class Exchange(GradientAveraging):
+class BackgroundAveraging(GradientAveraging):
     """From start() to wait(), the thread alone may use the buckets, the reducer and the group's communicator."""
 
     def __init__(
