@@ -18,7 +18,7 @@ from pycoll.codec import factored_bucket, low_rank, most_bytes
 from pycoll.codec.feedback import Feedback
 from pycoll.torch.ddp.compression_hook import HookState
 from pycoll.torch.payloads import slices
-from pycoll.training.gradients import low_rank_mean
+from pycoll.training.gradients import zero_weights
 
 #: The kernels that each method of _core.LowRank launches for 32 matrices. tests/workers/device_low_rank.py checks it.
 LOW_RANK_KERNELS = {"add_gradients": 3, "scale_short": 1, "orthonormalize": 12, "round_long": 1, "make_guesses": 2}
@@ -179,7 +179,7 @@ def two_machines(gpus: int) -> Iterator[None]:
             (HookState, "_travels_by", lambda self, group: True),
             (slices, "_core", SimpleNamespace(Payloads=_Payloads)),
             (factored_bucket, "_core", SimpleNamespace(LowRank=_LowRank)),
-            (low_rank_mean, "_count_nonzero", _count_nonzero),
+            (zero_weights, "_count_nonzero", _count_nonzero),
             (low_rank, "check_storage", lambda *_: None),
             (low_rank, "plain_arithmetic", lambda like: torch.autocast("cpu", enabled=False)),
         ):

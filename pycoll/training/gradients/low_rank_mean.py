@@ -1,7 +1,7 @@
 """Means of gradients by PowerSGD with a budget of bits, whose two all-reduces overlap the backward pass."""
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 
@@ -11,13 +11,10 @@ from ...comm.internal import start_factored_mean
 from ...errors import Error
 from .bucket import Bucket
 from .compression import Compression
-from .layout import Layout, is_dense, stored_shape
+from .layout import Layout, stored_shape
 from .overlap import BucketOverlap
 from .streams import on_stream, stream_of
-
-#: By the bytes of a weight, the share that may be zero by chance: a checkpoint in float16 has rounded some to zero,
-#: and with 16 bits an update sometimes cancels one.
-_STRAY_ZEROS = {4: 2.0**-16, 2: 2.0**-12}
+from .zero_weights import Zeros, ZeroWeights, as_stored
 
 
 def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
@@ -26,57 +23,6 @@ def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> li
     if not codec.has_encoded_factors:
         return list(parameters)
     return sorted(parameters, key=lambda parameter: not codec._rank_for(stored_shape(parameter)))
-
-
-class Zeros(NamedTuple):
-    """The weights of a matrix that are zero. is_mask: factors would give some of them a gradient.
-
-    rows: otherwise the rows that are all zero, such as a table's for padding, if there are any. Factors keep those.
-    """
-
-    number: int
-    is_mask: bool = False
-    rows: torch.Tensor | None = None
-
-
-class ZeroWeights:
-    """Finds masked weights. All ranks have the same weights, and so find the same. Each search waits for a GPU."""
-
-    def __init__(self) -> None:
-        self._found: dict[torch.Tensor, Zeros] = {}
-        self._is_stale = False
-
-    def begin_pass(self) -> None:
-        self._is_stale = True
-
-    def of(self, matrices: Sequence[torch.Tensor]) -> list[Zeros]:
-        """The first call of a pass searches all matrices that it has seen."""
-        due = [*(self._found if self._is_stale else ()), *(each for each in matrices if each not in self._found)]
-        self._is_stale = False
-        for matrix, count in zip(due, _count_nonzero(due) if due else (), strict=True):
-            if matrix not in self._found or self._found[matrix].number != matrix.numel() - count:
-                self._found[matrix] = _classify(matrix.detach(), matrix.numel() - count)
-        return [self._found[matrix] for matrix in matrices]
-
-
-def _count_nonzero(matrices: Sequence[torch.Tensor]) -> list[int]:
-    return torch.stack([each.detach().count_nonzero().to(matrices[0].device) for each in matrices]).tolist()
-
-
-def _classify(matrix: torch.Tensor, number: int) -> Zeros:
-    stray = _STRAY_ZEROS[matrix.itemsize] * matrix.numel()
-    if number <= stray or number == matrix.numel():  # Among zeros alone, a mask would not show.
-        return Zeros(number, number > stray)
-    weights = _as_stored(matrix)
-    (rows,) = torch.where(~weights.any(1))
-    is_mask = number - len(rows) * weights.shape[1] > stray
-    return Zeros(number, is_mask, None if is_mask else rows)
-
-
-def _as_stored(matrix: torch.Tensor) -> torch.Tensor:
-    """Its elements as those of its gradient lie in a bucket."""
-    rows, columns = stored_shape(matrix)
-    return (matrix if is_dense(matrix) else matrix.contiguous()).as_strided((rows, columns), (columns, 1))
 
 
 class LowRankMean:
@@ -105,7 +51,7 @@ class LowRankMean:
         parts = residual.split([parameter.numel() for parameter in self._parameters])
         for parameter, shape, part, zeros in zip(self._parameters, self._shapes, parts, found, strict=True):
             if zeros.is_mask:
-                part.view(shape).masked_fill_(_as_stored(parameter.detach()) == 0, 0)
+                part.view(shape).masked_fill_(as_stored(parameter.detach()) == 0, 0)
             elif zeros.rows is not None:
                 part.view(shape).index_fill_(0, zeros.rows, 0)
 

@@ -27,8 +27,9 @@ from .store import FeedbackStore, View
 if TYPE_CHECKING:
     import torch
 
-    from .low_rank_mean import LowRankMean, ZeroWeights
+    from .low_rank_mean import LowRankMean
     from .rotated_mean import RotatedMean
+    from .zero_weights import ZeroWeights
 
 VERSION = 3  # It is that of the entry "feedback" in a state dict.
 
@@ -114,7 +115,8 @@ class Reducer:
             _spread_overflow(bucket.gradients)
         encoding = encoding_for(compression, view.feedback, step)
         if codec.has_encoded_factors:
-            from .low_rank_mean import LowRankMean, ZeroWeights
+            from .low_rank_mean import LowRankMean
+            from .zero_weights import ZeroWeights
 
             self._zeros = self._zeros or ZeroWeights()
             return self._mean(LowRankMean, view).start(self.channel, self.overlap, self._zeros, bucket, encoding)

@@ -53,7 +53,7 @@ class FactorWatch:
             return None
         from ....runtime.torch_internals.module_hooks import has_gradient_hook
         from ..layout import stored_shape
-        from ..low_rank_mean import ZeroWeights
+        from ..zero_weights import ZeroWeights
 
         shapes = [stored_shape(matrix) for matrix in matrices]
         if not (are_used or factors_suit(shapes)):
