@@ -1,9 +1,9 @@
 """Routes a parameter's gradients, and torch's functions that read them, to the optimizer that averages them."""
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from operator import is_not
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -12,8 +12,12 @@ from ...errors import InvalidArgument
 from ...runtime.torch_internals.clipping import Clip
 from .gradient_readers import watch_readers
 
-if TYPE_CHECKING:
-    from ..delay.strategy import DelayedAveraging
+
+class Delay(Protocol):
+    """What averages an optimizer's gradients during its next step."""
+
+    def clip_later(self, strategies: Sequence[Any], parameters: list[torch.Tensor], clip: Clip, /) -> Any:
+        """Takes over a call that clips the gradients of these delays. Collective."""
 
 
 class Owner(Protocol):
@@ -68,7 +72,7 @@ class GradientHooks:
         self._hook = on_gradient and _hook(self._owner, on_gradient)
         self._handles: dict[int, RemovableHandle | None] = {}
         self._spent = Stamps([])
-        self.delay: DelayedAveraging | None = None  # It clips the owner's means when they come.
+        self.delay: Delay | None = None  # It clips the owner's means when they come.
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Hooks those of the parameters that have no hook yet."""
