@@ -94,8 +94,11 @@ class BackgroundAveraging(GradientAveraging):
             self._stream.wait_stream(torch.cuda.current_stream(first.device))
         self._future = self._pool.submit(self._run)
 
-    def wait(self) -> None:
-        """Until the copies have the means for their gradients. Raises once what the exchange has raised."""
+    def wait(self, *, is_due: bool = False) -> None:
+        """Until the copies have the means for their gradients. Raises once what the exchange has raised.
+
+        is_due: the next step needs them. "auto" leaves other waits out, since those hide nothing under any codec.
+        """
         if self._future is None:
             return
         if threading.current_thread() is self._thread:  # The garbage collector may run on any thread.
@@ -105,7 +108,7 @@ class BackgroundAveraging(GradientAveraging):
         if self._error:
             raise self._error
         if self._reducer.auto:
-            self._reducer.auto.timer.note_wait(time.perf_counter() - begin)
+            self._reducer.auto.timer.note_wait(time.perf_counter() - begin if is_due else 0.0)
 
     def close(self) -> None:
         self._pool.shutdown(wait=False)

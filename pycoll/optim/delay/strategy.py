@@ -203,14 +203,15 @@ class DelayedAveraging(Strategy):
                 f"{self._group.who}: the model was called in training mode without a backward pass, and with delay=1 "
                 "such a call has other weights on each rank; make it under torch.no_grad(), or after model.eval()"
             )
-        self._apply()
+        self._apply(is_due=True)
         self._weights.has_trial = self._weights.refuses_edits = False
 
-    def _apply(self) -> None:
+    def _apply(self, *, is_due: bool = False) -> None:
         update, self._delayed = self._delayed, None
         if update is None:
             return
         self._norms = []  # Clipping may raise.
+        self._background.wait(is_due=is_due)
         self._norms = self._await_mean(update)
         with self._using_means():
             if self._is_usable(update):

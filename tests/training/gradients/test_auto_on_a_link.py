@@ -162,6 +162,22 @@ def test_on_a_link_that_is_known_to_be_slow_the_first_step_is_compressed(front_e
         run_on_hosts((0, 1), body)
 
 
+def test_with_a_delay_only_the_next_steps_wait_counts(monkeypatch):
+    waits = []
+    monkeypatch.setattr(step_timer.StepTimer, "note_wait", lambda _, seconds: waits.append(seconds))
+
+    def body(rank):
+        model, optimizer = delayed(torch.nn.Linear(WIDTH, WIDTH))
+        for step in range(4):
+            optimizer.zero_grad()
+            loss_of(model, rank, step).backward()
+            optimizer.step()
+        model.state_dict()
+        assert [each > 0 for each in waits] == [False, True, True, False]
+
+    run_on_hosts((0, 1), body)
+
+
 def wide():
     return torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(5)))
 

@@ -124,7 +124,8 @@ def probe(
     count = min(most, max(_FIRST_ELEMENTS, int(rate * enough / work.like.itemsize / 2)))
     while True:
         trial = _Trial(comm, work, None, count)
-        dense = float(reduced(comm, work.across, [trial.run(), trial.run()], "avg")[:, 0].min())
+        first, second = reduced(comm, work.across, [trial.run(), trial.run()], "avg")[:, 0].tolist()
+        dense = second if first > _LONG_SECONDS else min(first, second)  # The first has used up a limiter's burst.
         if dense >= enough or count == most:
             break
         count = min(most, int(count * min(16.0, 1.3 * enough / max(dense - latency, 1e-6))))
