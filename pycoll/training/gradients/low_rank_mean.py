@@ -40,20 +40,24 @@ class LowRankMean:
         found, feedback = zeros.of(self._parameters), encoding["feedback"]
         feedback._unfactored = {i for i, each in enumerate(found) if each.is_mask}
         if feedback.residual is not None and any(each.is_mask or each.rows is not None for each in found):
-            self._clear_masked(feedback.residual, found)
+            self._clear_masked(feedback.residual, matrices, found)
         overlap.send_ready()
         work = LowRankWork(start_factored_mean(channel, matrices, **encoding), channel, overlap, matrices[0])
         overlap.unfinished.append(work)
         return work
 
-    def _clear_masked(self, residual: torch.Tensor, found: list[Zeros]) -> None:
-        """What earlier gradients have left for a weight would move it after the script has masked it."""
+    def _clear_masked(self, residual: torch.Tensor, gradients: list[torch.Tensor], found: list[Zeros]) -> None:
+        """What earlier gradients have left for a weight would move it after the script has masked it.
+
+        A weight that is zero but has a gradient is not masked. It may need its residual in order to move at all.
+        """
         parts = residual.split([parameter.numel() for parameter in self._parameters])
-        for parameter, shape, part, zeros in zip(self._parameters, self._shapes, parts, found, strict=True):
+        for parameter, gradient, part, zeros in zip(self._parameters, gradients, parts, found, strict=True):
+            matrix = part.view(gradient.shape)
             if zeros.is_mask:
-                part.view(shape).masked_fill_(as_stored(parameter.detach()) == 0, 0)
-            elif zeros.rows is not None:
-                part.view(shape).index_fill_(0, zeros.rows, 0)
+                matrix.masked_fill_((as_stored(parameter.detach()) == 0) & (gradient == 0), 0)
+            elif (rows := zeros.rows) is not None:
+                matrix[rows] = matrix[rows].where(gradient[rows].any(1, keepdim=True), 0)
 
 
 class LowRankWork:

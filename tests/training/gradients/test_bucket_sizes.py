@@ -37,7 +37,7 @@ class Training:
     """Four matrices of 1 MiB, unless they are narrower."""
 
     def __init__(self, comm, codec="elias:2", width=512, **options):
-        self.comm, self.weights = comm, [torch.nn.Parameter(torch.zeros(width, width)) for _ in range(4)]
+        self.comm, self.weights = comm, [torch.nn.Parameter(torch.ones(width, width)) for _ in range(4)]
         how = pycoll.Compression(codec, intra_node=True) if codec not in (None, "auto") else codec
         named = [(f"weights{i}", each) for i, each in enumerate(self.weights)]
         inner = torch.optim.SGD(self.weights, 1.0)

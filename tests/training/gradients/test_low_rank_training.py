@@ -159,6 +159,23 @@ def test_masked_weights_stay_zero(mask, start, is_zero_at_first, ranks):
     loopback.run(ranks, run)
 
 
+def test_weights_that_begin_at_zero_follow_their_small_gradients():
+    torch.manual_seed(0)
+    is_small, steps = torch.rand(128, 128) < 0.5, 40
+
+    def run(comm):
+        weights = nn.Parameter(torch.zeros(128, 128))
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD([weights], 1.0), None, comm, codec=CODEC)
+        numbers = torch.Generator().manual_seed(comm.rank)
+        for _ in range(steps):
+            weights.grad = torch.randn(128, 128, generator=numbers).masked_fill_(is_small, 0.1)
+            optimizer.step()
+        assert weights[is_small].all() and weights[is_small].mean().item() == pytest.approx(-0.1 * steps, rel=0.25)
+        optimizer.close()
+
+    loopback.run(2, run)
+
+
 @pytest.mark.parametrize(("codec", "is_rounded"), [("lowrank:0.5", False), ("lowrank:0.25", True)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_below_half_a_bit_vectors_take_a_byte_whatever_their_neighbours_sizes(codec, is_rounded, dtype):
