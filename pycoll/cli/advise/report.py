@@ -14,6 +14,7 @@ from ...training.gradients.auto.candidates import (
     WORTHWHILE,
     best_of,
     delay_gain,
+    delay_steps_on,
     extra_steps_on,
     factors_suit,
 )
@@ -183,7 +184,8 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
             lines.append(f"{row.name} takes {duration(row.exposed)}, but replaces the optimizer; see --methods.")
     if any(codec.is_sparse for codec in codecs.values()):
         lines.append("Top-k of raw gradients raises the loss or diverges, so it needs error_reset=True.")
-    if best is in_step and not group.memory and (gain := delay_gain(training.step(best), compute, best.seconds)):
+    gain = delay_gain(training.step(best), compute, best.seconds, delay_steps_on(_encoders(group)))
+    if best is in_step and not group.memory and gain:
         lines.append(
             f"DistributedOptimizer(..., delay=1) averages during the next step, and should reach a loss {gain:.1f} "
             "times as fast, with an adaptive optimizer such as AdamW (docs/delay.md)."
@@ -215,8 +217,12 @@ def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group:
     return Choice(plain, in_step, paying, best if training.allows_local else in_step)
 
 
+def _encoders(group: Group) -> int:
+    return group.nodes if group.nodes > 1 else group.ranks
+
+
 def _extra_steps(group: Group) -> Mapping[str, float]:
-    return extra_steps_on(group.nodes if group.nodes > 1 else group.ranks)
+    return extra_steps_on(_encoders(group))
 
 
 def _candidates(training: Training, rows: Sequence[Row]) -> dict[str, Row]:

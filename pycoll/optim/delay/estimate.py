@@ -12,7 +12,7 @@ class MeanEstimate:
     """Mixes the rank's own gradient with the last mean.
 
     Its own is current but noisy. Its share is the last mean's norm over that of its own last gradient, and so 1 if
-    there is no noise. With its own alone, the suite's transformer needs 32 % more steps on eight hosts.
+    there is no noise.
     """
 
     def __init__(self, copies: Copies) -> None:

@@ -257,9 +257,9 @@ class Reducer:
     def _workload(self, buckets: Iterable[Contents], describe: Callable[[Workload], Workload]) -> Workload:
         assert self.auto
         optimizers = list(self.auto.optimizers)
-        work = workload_of(buckets)
-        may_delay = bool(work.matrices and optimizers) and not any(map(is_sgd, optimizers))
-        return describe(work._replace(has_muon=any(map(is_muon, optimizers)), may_delay=may_delay))
+        has_muon, has_sgd = any(map(is_muon, optimizers)), any(map(is_sgd, optimizers))
+        work = workload_of(buckets)._replace(has_muon=has_muon, has_sgd=has_sgd)
+        return describe(work._replace(may_delay=bool(work.matrices and optimizers) and not has_sgd))
 
     def adapt(
         self,

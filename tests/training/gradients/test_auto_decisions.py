@@ -32,7 +32,7 @@ def factors(seconds, movement=0.01, *, are_allowed=True):
 class Simulation:
     """Buckets get ready at equal distances in the last 60 % of the computation."""
 
-    has_muon, may_delay, is_delayed, factors, comm = False, False, False, None, COMM
+    has_muon, has_sgd, may_delay, is_delayed, factors, comm = False, False, False, False, None, COMM
 
     def __init__(self, monkeypatch):
         self.now, self.probes, self.choices, self.random = 0.0, 0, [], random.Random(0)
@@ -62,7 +62,7 @@ class Simulation:
         """
         self.link, self.noise, auto = link(rate, latency), noise, self.auto
         work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon)
-        work = work._replace(may_delay=self.may_delay, is_delayed=self.is_delayed)
+        work = work._replace(has_sgd=self.has_sgd, may_delay=self.may_delay, is_delayed=self.is_delayed)
         bits = self.factors.bits if self.factors else {}
         for_each = {**self.link.seconds, **{codec: each / rate for codec, each in bits.items()}}
         for _ in range(steps):
@@ -187,6 +187,14 @@ def test_it_leaves_factors_when_the_link_recovers_or_weights_get_masked(simulati
         assert simulation.train(60, rate, 0.8, LARGE_LAST) == wanted
     simulation.factors = factors(0.15, are_allowed=False)
     assert simulation.train(16, 1e6, 0.8, LARGE_LAST) == "elias:2"
+
+
+def test_short_steps_of_sgd_do_not_count_as_fine_tuning(simulation):
+    def choice(movement, has_sgd):
+        simulation.factors, simulation.has_sgd = factors(0.03, movement), has_sgd
+        return simulation.train(40, 1e7, 0.8, LARGE_LAST)
+
+    assert choice(1e-4, True) == choice(0.01, False) != choice(1e-4, False)
 
 
 def test_muon_gets_no_factors(simulation):

@@ -19,15 +19,16 @@ HOST_FACTORS = {4: 1.0, 8: 2.0, 32: 2.1}
 #: "elias:2". With Muon they are unmeasured, and so no candidates.
 FACTORED = {"lowrank:0.5": 0.09, "lowrank:0.25": 0.17, "lowrank:0.125": 0.29, "lowrank:0.0625": 0.44}
 #: Those of all candidates in the suite's fine-tuning tasks, which tolerate far fewer bits.
-FINE_TUNING_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.01, "elias:3": 0.01, "elias:2": 0.01}
+FINE_TUNING_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.05, "elias:3": 0.0, "elias:2": 0.01}
 FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.03, "lowrank:0.125": 0.06, "lowrank:0.0625": 0.11}
-#: A run counts as fine-tuning while no step has changed a typical matrix by this share of its norm. The suite's
-#: fine-tuning changes it by 0.0003, and its transformer by 0.013. The residuals of both are equally long.
-FINE_TUNING_MOVEMENT = 0.002
+#: A run counts as fine-tuning while no step has changed a typical matrix by this share of its norm. Adam's first step
+#: changes each weight by the learning rate, so this is a rate of 5e-5 for weights of size 0.05.
+FINE_TUNING_MOVEMENT = 0.001
 #: Smaller models, and those whose typical matrix is narrower, need 40 % more steps at half a bit already.
 _LEAST_FACTORED, _LEAST_WIDTH = 1 << 20, 256
-#: What delay=1 adds: to the steps of fine-tuning and of other training, and to the computation of a step.
-DELAY_EXTRA_STEPS, DELAY_EXTRA_COMPUTE = {True: 0.01, False: 0.18}, 0.08
+#: The steps that delay=1 adds to fine-tuning, and to the suite's transformer by the number of hosts.
+FINE_TUNING_DELAY_STEPS, DELAY_STEPS = 0.01, {2: 0.11, 8: 0.25}
+DELAY_EXTRA_COMPUTE = 0.08  # It is an allowance for the second optimizer step and the copies.
 _LEAST_DELAY_GAIN = 1.15
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
@@ -78,18 +79,27 @@ def factors_suit(shapes: Sequence[tuple[int, int]]) -> bool:
 
 def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool = False) -> Mapping[str, float]:
     """A host's ranks add their gradients before they encode, so only hosts count. More than 32 count as 32."""
-    factor = float(np.interp(math.log2(hosts), np.log2(list(HOST_FACTORS)), list(HOST_FACTORS.values())))
+    factor = _on_hosts(hosts, HOST_FACTORS)
     few = MUON_EXTRA_STEPS if has_muon else FINE_TUNING_EXTRA_STEPS if is_fine_tuning else EXTRA_STEPS | FACTORED
     growing = {codec: few["elias:2"] if codec in FACTORED else few[codec] * codec.startswith("elias") for codec in few}
     return {codec: extra + (factor - 1) * growing[codec] for codec, extra in few.items()}
 
 
-def delay_gain(step: float, compute: float, exchange: float, *, is_fine_tuning: bool = False) -> float:
+def delay_steps_on(hosts: int, *, is_fine_tuning: bool = False) -> float:
+    """The share of further steps that delay=1 costs."""
+    return FINE_TUNING_DELAY_STEPS if is_fine_tuning else _on_hosts(hosts, DELAY_STEPS)
+
+
+def _on_hosts(hosts: int, measured: Mapping[int, float]) -> float:
+    return float(np.interp(math.log2(hosts), np.log2(list(measured)), list(measured.values())))
+
+
+def delay_gain(step: float, compute: float, exchange: float, delay_steps: float) -> float:
     """How many times as fast delay=1 should reach a loss, or 0 if it gains too little.
 
     exchange: the seconds that a step's collectives take if nothing overlaps them.
     """
-    delayed = max(compute * (1 + DELAY_EXTRA_COMPUTE), exchange) * (1 + DELAY_EXTRA_STEPS[is_fine_tuning])
+    delayed = max(compute * (1 + DELAY_EXTRA_COMPUTE), exchange) * (1 + delay_steps)
     return step / delayed if step > _LEAST_DELAY_GAIN * delayed > 0 else 0.0
 
 

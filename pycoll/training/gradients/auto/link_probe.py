@@ -34,7 +34,7 @@ class Workload(NamedTuple):
     senders: those that send a payload of error reset. is_compiled: the step is one compiled call, as in Keras.
     blocks: the backward pass waits for each collective. scatters: these are reduce-scatters.
     across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
-    is_networked: one of those groups is. has_muon: this rank has seen that Muon takes the gradients.
+    is_networked: one of those groups is. has_muon, has_sgd: this rank has seen such an optimizer take the gradients.
     matrices: the compressed parameters, if this front end could send their gradients as low-rank factors.
     is_delayed: the buckets travel during the next step. may_delay: the optimizers would allow that.
     """
@@ -49,6 +49,7 @@ class Workload(NamedTuple):
     across: Communicator | None = None
     is_networked: bool = False
     has_muon: bool = False
+    has_sgd: bool = False
     matrices: Sequence[Any] = ()
     is_delayed: bool = False
     may_delay: bool = False

@@ -24,7 +24,7 @@ def cause_of(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
 
 def advice_to_delay(step: Step) -> str:
     """ "" unless a delay would reach a loss clearly sooner."""
-    if not (gain := delay_gain(step.seconds, step.compute, step.exchange, is_fine_tuning=step.is_fine_tuning)):
+    if not (gain := delay_gain(step.seconds, step.compute, step.exchange, step.delay_steps)):
         return ""
     return (
         f'under codec="auto", a step of {duration(step.seconds)} still waits {duration(step.seconds - step.compute)} '

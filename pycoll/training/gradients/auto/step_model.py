@@ -19,6 +19,7 @@ from .candidates import (
     Choice,
     best_of,
     cost_of,
+    delay_steps_on,
     extra_steps_on,
 )
 from .factor_costs import FactorCosts
@@ -44,7 +45,7 @@ class Step(NamedTuple):
 
     outside: before the first bucket and after the last collective, where no codec matters.
     predicted: of a usual step with each codec. It is empty unless a probe has found a slow link.
-    extra_steps: the share of further steps that each codec costs the optimizer.
+    extra_steps: the share of further steps that each codec costs the optimizer. delay_steps: that of delay=1.
     exchange: of the present codec's collectives by the probe, if nothing overlapped them.
     """
 
@@ -56,7 +57,7 @@ class Step(NamedTuple):
     predicted: Mapping[str, float]
     extra_steps: Mapping[str, float] = EXTRA_STEPS
     exchange: float = 0.0
-    is_fine_tuning: bool = False
+    delay_steps: float = 0.0
 
 
 def shared_step(
@@ -75,7 +76,9 @@ def shared_step(
     own = [seconds, usual[0].seconds, seconds - (fmean(sending) if work.blocks else waited), -fmean(sending)]
     own.append(seconds - waited - fmean(step.buckets[-1].ready if step.buckets else 0 for step in usual))
     own.append(work.has_muon)  # A rank without inputs has never stepped its optimizer.
-    own.append(factors.movement if factors else math.inf)
+    own.append(
+        factors.movement if factors and not work.has_sgd else math.inf
+    )  # SGD's steps are short from scratch too.
     codecs, exchange = [], 0.0
     if link:
         costs = _Costs(link, work, factors)
@@ -90,7 +93,8 @@ def shared_step(
     is_fine_tuning = movement < FINE_TUNING_MOVEMENT
     extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon), is_fine_tuning=is_fine_tuning)
     by_codec = _candidates(codecs, predicted, extra_steps)
-    return Step(seconds, fastest, compute, -least, outside, by_codec, extra_steps, exchange, is_fine_tuning)
+    delay_steps = delay_steps_on(encoders_of(comm), is_fine_tuning=is_fine_tuning)
+    return Step(seconds, fastest, compute, -least, outside, by_codec, extra_steps, exchange, delay_steps)
 
 
 def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, factors: FactorCosts | None) -> Step:
