@@ -22,7 +22,7 @@ from harness.command import fail, parser_of
 from harness.document import write
 from harness.hosts import bits, require_hosts
 from training.finetune import report, steps
-from training.finetune.results import GLOBAL_BATCH, POWER_SGD, Results, name_of, rate_name
+from training.finetune.results import DELAY, DENSE, DILOCO, GLOBAL_BATCH, Results, name_of, rate_name
 from training.suite.report import Report
 from training.suite.tasks import ORDINARY_TASKS
 from workloads import scaling
@@ -31,13 +31,12 @@ from workloads.results import cells_by_setting
 from reports import index
 
 RESULTS, IMAGES = BENCH / "results" / "readme", ROOT / "docs" / "images"
-FINETUNE = (
-    "slow_link --model distilbert/distilgpt2 --rates 20mbit 100mbit 1gbit --seeds 0 --codecs auto lowrank:0.5 "
-    "--timeout 3000"
-)
+FINETUNE = "slow_link --model distilbert/distilgpt2 --seeds 0 --timeout 3000 --rates 20mbit 100mbit 1gbit"
 RUNS = {
-    "finetune": f"{FINETUNE} --sequences 8",
-    "small-batch": f"{FINETUNE} --gain --steps 9",
+    "finetune": (
+        f"{FINETUNE} 2500kbit --dense-from 20mbit --sequences 8 --codecs auto auto+delay --powersgd-ranks 1 2 4 16"
+    ),
+    "small-batch": f"{FINETUNE} --gain --steps 9 --codecs auto",
     "calls": "ordinary --settings shm2,mpi,10gbit,2x4-mpi --arrays numpy-float32 --runs 3",
     "fsdp": "apps --settings 2x4 --workloads fsdp_step",
     "ddp": "apps --settings hosts --workloads ddp_step",
@@ -78,10 +77,11 @@ def break_evens() -> tuple[float, float]:
 
 
 def is_complete(finetuned: dict[str, Any]) -> bool:
-    """Whether the file has the last job: that of the last codec or hook, on the slowest link."""
-    settings = finetuned["settings"]
-    last = settings["codecs"][-1] if settings["gain"] else f"{POWER_SGD}:{settings['powersgd_ranks'][-1]}"
-    return bool(Results(finetuned["runs"]).find(method=last, rate=min(settings["rates"], key=bits)))
+    """Whether the file has the last job: DiLoCo's, or that of the last codec on the slowest link."""
+    settings, results = finetuned["settings"], Results(finetuned["runs"])
+    if not settings["gain"]:
+        return DILOCO in results.methods
+    return bool(results.find(method=settings["codecs"][-1], rate=min(settings["rates"], key=bits)))
 
 
 def keep_only_medians(file: Path) -> None:
@@ -124,13 +124,19 @@ def marked(name: str) -> re.Pattern[str]:
 
 
 def headline(results: Results) -> str:
-    lines = ["| link | one machine | Gloo | torch's best hook | pycoll |", "| --- " * 5 + "|"]
+    lines = ["| link | one machine | Gloo | torchft's DiLoCo | torch's best hook | pycoll |", "| --- " * 6 + "|"]
     for rate in results.rates:
-        alone, _, hook, own = methods = results.contenders(rate)
-        times = [results.seconds(method, rate) for method in methods]
-        cells = [f"**{each:,.0f} s**" if each == min(times) else f"{each:,.0f} s" for each in times]
-        notes = ["global batch" * (alone == GLOBAL_BATCH), "", name_of(hook).replace(" hook", ""), name_of(own)]
-        cells = [f"{cell} ({note})" if note else cell for cell, note in zip(cells, notes, strict=True)]
+        alone, *_, hook, own = ran = results.contenders(rate)
+        times = {method: results.seconds(method, rate) for method in ran}
+        notes = {alone: "global batch" * (alone == GLOBAL_BATCH), hook: name_of(hook).replace(" hook", "")}
+        notes |= {own: name_of(own)}
+        cells = []
+        for method in alone, DENSE, DILOCO, hook, own:
+            cell = f"{times[method]:,.0f} s" if method in times else "not run"
+            cell = f"**{cell}**" if times.get(method) == min(times.values()) else cell
+            cells.append(f"{cell} ({notes[method]})" if notes.get(method) else cell)
+        if results.timed(DELAY, rate):
+            cells[-1] += f"; {results.seconds(DELAY, rate):,.0f} s with `delay=1`"
         lines.append(f"| {rate_name(rate)} | {' | '.join(cells)} |")
     return "\n".join(lines)
 

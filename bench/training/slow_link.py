@@ -4,8 +4,9 @@
     sudo .venv/bin/python bench/run.py slow_link --plot out/slow-link.png
 
 With --model, an ordinary DDP script fine-tunes all of a pretrained language model on two emulated hosts, with
-PYCOLL_CODEC=auto or each of --codecs, over plain Gloo, with torch's fp16 and PowerSGD hooks, and on one host alone.
-The codec auto+delay stands for DistributedOptimizer(codec="auto", delay=1) in place of DDP.
+PYCOLL_CODEC=auto or each of --codecs, over plain Gloo, with torch's fp16 and PowerSGD hooks, with torchft's Streaming
+DiLoCo, and on one host alone. The codec auto+delay stands for DistributedOptimizer(codec="auto", delay=1) in place of
+DDP, on the slowest link.
 A time is a method's steps to the dense loss, multiplied by its median step on that link after a warm-up. An existing
 --json file is resumed. The exit code is 1 if a peer reaches the dense loss first, or one machine from 100 Mbit/s on.
 --curves times all steps anew, but takes a method's loss curve from an earlier result if its first losses agree.
@@ -99,7 +100,7 @@ def train_from_scratch(args: argparse.Namespace) -> None:
         (seconds, loss), reached[method] = curves[method][-1], seconds_to_dense_loss(curves, method)
         print(f"{method:32}{seconds:7.1f} s   loss {loss:.4f}   dense loss after {reached[method]:.1f} s", flush=True)
     environment = machine.summary() | {"torch": torch.__version__}
-    settings = settings_of(args, "plot", "model", "text", "rates", "seeds", "powersgd_ranks", "no_dense")
+    settings = settings_of(args, "plot", "model", "text", "rates", "seeds", "powersgd_ranks", "dense_from")
     save(args.json, "pycoll-slow-link/1", environment, settings=settings, curves=curves)
     if args.plot:
         plot(curves, args.rate, args.plot)
@@ -179,7 +180,7 @@ def parse() -> argparse.Namespace:
     add("--powersgd-ranks", nargs="+", type=int, default=[1, 2, 4, 16, 64], help="of torch's hook")
     add("--sequences", type=int, help="of 128 tokens, on each host in a step (default: 2)")
     add("--curves", type=Path, metavar="FILE", help="an earlier result, whose loss curves are used again")
-    add("--no-dense", action="store_true", help="leave out Gloo and the fp16 hook; --curves then gives the dense loss")
+    add("--dense-from", metavar="RATE", help="leave out Gloo, the fp16 hook and DiLoCo on slower links")
     add("--gain", action="store_true", help=f"only measure steps, {GAIN_STEPS} for each seed")
     args = parser.parse_args()
     if not args.model and (args.gain or args.sequences):

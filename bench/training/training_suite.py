@@ -88,7 +88,12 @@ def parse() -> argparse.Namespace:
     parser = parser_of(__doc__)
     add = parser.add_argument
     add("--tasks", nargs="+", choices=TASKS, default=list(TASKS), metavar="TASK", help="any of %(choices)s")
-    add("--methods", nargs="+", metavar="METHOD", help="such as dense 'error_reset codec=int4'")
+    add(
+        "--methods",
+        nargs="+",
+        metavar="METHOD",
+        help="such as 'error_reset codec=int4' or 'dense codec=auto rate=10mbit'",
+    )
     add("--seeds", nargs="+", type=int, default=[0, 1], metavar="SEED", help="seeds of the weights and batches")
     add("--steps", type=int, help="train for this many steps instead of each task's own number")
     add("--lr", type=float, help="train with this learning rate instead of each task's own")

@@ -80,6 +80,15 @@ def test_a_job_is_divided_among_its_links_without_its_warm_up():
     assert runs_of(printed, "auto", ["1gbit"], 0)[0]["seconds"] == seconds[4:]
 
 
+def test_diloco_is_timed_by_the_mean_of_whole_rounds():
+    seconds = [90, 91, *[1] * 19, 41, *[1] * 19, 21, 1, 1, 1]
+    printed = {"seconds": seconds, "bytes": seconds, "cpu_seconds": [(each, 0) for each in seconds], "losses": DENSE}
+    results = Results([*RESULTS.runs, *runs_of(printed | {"logged": []}, "diloco:20", ["1gbit", "100mbit"], 0)])
+    assert [results.seconds("diloco:20", rate) for rate in ("1gbit", "100mbit")] == [8 * 2, 8 * 3]
+    assert "diloco:20" in results.contenders("100mbit") and "diloco:20" not in results.contenders("20mbit")
+    assert results.table().endswith("| torchft's Streaming DiLoCo | 0.0 | 8 |  | 24 (3.0) | 16 (2.0) |")
+
+
 @pytest.mark.parametrize(
     ("method", "losses", "codecs", "rate"),
     [
@@ -121,14 +130,29 @@ def test_a_tiny_model_is_measured_resumed_and_timed_anew(tmp_path):
     transformers.GPT2Tokenizer(vocab=words, merges=[]).save_pretrained(tmp_path)
     config = transformers.GPT2Config(vocab_size=4, n_layer=1, n_embd=64, n_head=2, bos_token_id=0, eos_token_id=0)
     transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
-    (text := tmp_path / "text").write_text("aab " * 3000)
-    options = ["--model", tmp_path, "--text", text, "--steps", "8", "--seeds", "0", "--rates", "5mbit", "1gbit"]
-    options += ["--powersgd-ranks", "4", "--json", tmp_path / "runs.json", "--plot", tmp_path / "plot.png"]
+    (text := tmp_path / "text").write_text("aab " * 9000)
+    options = [
+        "--model",
+        tmp_path,
+        "--text",
+        text,
+        "--steps",
+        "12",
+        "--seeds",
+        "0",
+        "--rates",
+        "2mbit",
+        "5mbit",
+        "1gbit",
+    ]
+    options += ["--dense-from", "5mbit", "--powersgd-ranks", "4"]
+    options += ["--json", tmp_path / "runs.json", "--plot", tmp_path / "plot.png"]
     first, again = (run_command([sys.executable, BENCH / "run.py", "slow_link", *options], 500) for _ in range(2))
     runs = json.loads((tmp_path / "runs.json").read_text())["runs"]
     results = Results(runs)
-    assert results.methods == ["gloo", "alone", "alone-global", "auto", "fp16", "powersgd:4"], first
+    assert results.methods == ["gloo", "alone", "alone-global", "auto", "fp16", "powersgd:4", "diloco:20"], first
     assert all(each["losses"][-1][1] < each["losses"][0][1] for each in runs if each["losses"])
+    assert results.methods_at("2mbit") == ["alone", "alone-global", "auto", "powersgd:4"]
     (slow,) = results.timed("gloo", "5mbit")
     assert min(slow["seconds"]) > 0.8 * 8 * slow["bytes"] / 5e6, "the link did not slow down"
     assert results.timed("auto", "5mbit")[0]["logged"] and (tmp_path / "plot.png").exists()

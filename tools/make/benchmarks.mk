@@ -1,6 +1,6 @@
 # The benchmarks that go beyond `make bench`. bench/README.md explains them.
 
-bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks jargon) ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
+bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks jargon torchft) ## every figure and the plot of the README, on a clean commit; root, 20 GB, two hours
 	.venv/bin/python bench/run.py readme
 
 SYSTEMS ?= survivors survivors-mpi survivors-ulfm survivors-server hosts-survivors hosts-survivors-8 \
@@ -12,7 +12,7 @@ bench-systems: $(addprefix $(OPENMPI)/,build demo test frameworks proxy) $(addsu
 	.venv/bin/python bench/run.py remeasure $(SYSTEMS)
 
 BENCH_FINETUNE ?=
-bench-finetune: $(addprefix $(OPENMPI)/,build demo frameworks jargon) ## seconds to the dense loss of distilgpt2 with --codec auto, compared with Gloo, its hooks and one machine; root, 20 GB, two hours
+bench-finetune: $(addprefix $(OPENMPI)/,build demo frameworks jargon torchft) ## seconds to the dense loss of distilgpt2 with --codec auto, compared with Gloo, its hooks and one machine; root, 20 GB, two hours
 	.venv/bin/python bench/run.py slow_link --model distilbert/distilgpt2 --json out/finetune.json --plot out/finetune.png $(BENCH_FINETUNE)
 
 # Installing the package would also start a dictionary server.

@@ -8,9 +8,9 @@ from typing import NoReturn
 from harness.hosts import bits
 from harness.targets import Targets
 
-from .results import AUTO, DELAY, DENSE, Results, is_alone, is_codec, is_hook, name_of, rate_name
+from .results import AUTO, DELAY, DENSE, DILOCO, Results, is_alone, is_codec, is_hook, name_of, rate_name
 
-COLOURS = {DENSE: "tab:gray", DELAY: "tab:green"}
+COLOURS = {DENSE: "tab:gray", DELAY: "tab:green", DILOCO: "tab:red"}
 
 
 def colour_of(method: str) -> str:
@@ -29,7 +29,7 @@ def plot(links: Mapping[str, Results], path: Path) -> None:
         seed = results.seeds[0]
         axes.axhline(results.dense_loss(seed), color="black", linewidth=0.8, linestyle=":", label="the dense loss")
         ends = []
-        for method in results.contenders(rate) + [DELAY] * (DELAY in results.methods):
+        for method in results.contenders(rate) + [DELAY] * (DELAY in results.methods_at(rate)):
             course, colour = results.course(method, rate, seed), colour_of(method)
             is_reached = math.isfinite(course.seconds)
             label = name_of(method).strip("`") + (f": {course.seconds:,.0f} s" if is_reached else ": not reached")

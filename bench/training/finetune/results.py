@@ -5,7 +5,6 @@ each step after the job's warm-up, the median `bytes` of a step, the job's `peak
 `cpu_seconds` are those of the script's thread and of all others. The run on a job's fastest link also has the seconds
 of the `warm_up` steps, and the job's `losses` as pairs of step and held-out loss, if it was evaluated.
 If they come from another file, `curve_from` is the commit that measured them, and `checked` has the job's own losses.
-Where Gloo was not timed, its run has only such losses.
 
 A method is one of the constants below, "powersgd:RANK", or a value of PYCOLL_CODEC.
 """
@@ -24,9 +23,11 @@ SCHEMA = "pycoll-finetune/2"
 DENSE, FP16, POWER_SGD, AUTO = "gloo", "fp16", "powersgd", "auto"
 ALONE, GLOBAL_BATCH = "alone", "alone-global"
 VIEWS, WRAPPER, DELAY = "views", "wrapper", "auto+delay"
+DILOCO_ROUND = 20  # steps, in which it averages each weight once
+DILOCO = f"diloco:{DILOCO_ROUND}"
 NAMES = {DENSE: "Gloo", FP16: "fp16 hook", ALONE: "one machine", GLOBAL_BATCH: "one machine, global batch"}
 NAMES |= {VIEWS: "`--codec auto` with bucket views", WRAPPER: '`DistributedOptimizer` with `"auto"`'}
-NAMES |= {DELAY: '`codec="auto", delay=1`'}
+NAMES |= {DELAY: '`codec="auto", delay=1`', DILOCO: "torchft's Streaming DiLoCo"}
 SAME_LOSS = 5e-4  # relative. For distilgpt2, that is half of what the last step to the dense loss gains.
 Run = dict[str, Any]
 
@@ -64,9 +65,14 @@ def choices_of(run: Run) -> list[str]:
     return re.findall(r'trains with codec="([^"]+)"', "\n".join(run["logged"]))
 
 
-def pace_of(runs: Iterable[Run]) -> float:
-    """The median seconds of a step."""
-    return float(statistics.median(seconds for run in runs for seconds in run["seconds"]))
+def typical(method: str, values: Iterable[float]) -> float:
+    """The median of a method's steps. DiLoCo waits and sends in few of them, so its runs get the mean."""
+    return float((statistics.mean if method == DILOCO else statistics.median)(values))
+
+
+def pace_of(runs: Sequence[Run]) -> float:
+    """The typical seconds of a step."""
+    return typical(runs[0]["method"], (seconds for run in runs for seconds in run["seconds"]))
 
 
 @dataclass(frozen=True)
@@ -102,12 +108,14 @@ class Results:
 
     @property
     def rates(self) -> list[str]:
-        return sorted({run["rate"] for run in self.runs if run["seconds"] and not is_alone(run["method"])}, key=bits)
+        return sorted({run["rate"] for run in self.runs if not is_alone(run["method"])}, key=bits)
 
     @property
     def methods(self) -> list[str]:
-        """Those that were timed."""
-        return list(dict.fromkeys(run["method"] for run in self.runs if run["seconds"]))
+        return list(dict.fromkeys(run["method"] for run in self.runs))
+
+    def methods_at(self, rate: str) -> list[str]:
+        return [method for method in self.methods if self.timed(method, rate)]
 
     def find(self, **wanted: Any) -> list[Run]:
         return [run for run in self.runs if wanted.items() <= run.items()]
@@ -151,38 +159,40 @@ class Results:
         return statistics.mean(self.course(method, rate, seed).seconds for seed in self.seeds)
 
     def break_even(self) -> float:
-        """The gain above which two hosts reach the dense loss before one machine, with "auto" on the slowest link."""
-        rate = self.rates[0]
+        """The gain above which two hosts reach the dense loss before one machine, with "auto" on the fastest link."""
+        rate = self.rates[-1]
         two_hosts, alone = (sum(self.course(m, rate, seed).steps for seed in self.seeds) for m in (AUTO, ALONE))
         return 2 * two_hosts / alone
 
     def contenders(self, rate: str) -> list[str]:
-        """The fastest way to use one machine, plain Gloo if it ran, torch's fastest hook, and pycoll's option.
+        """The fastest way to use one machine, Gloo and DiLoCo if they ran, torch's fastest hook, and pycoll's option.
 
         That option is "auto", which users try first, unless a named codec is more than 5 % faster.
         """
+        methods = self.methods_at(rate)
         alone, hook, codec = (
-            min(filter(kind, self.methods), key=lambda method: self.seconds(method, rate))
+            min(filter(kind, methods), key=lambda method: self.seconds(method, rate))
             for kind in (is_alone, is_hook, is_codec)
         )
-        if AUTO in self.methods and self.seconds(AUTO, rate) <= 1.05 * self.seconds(codec, rate):
+        if AUTO in methods and self.seconds(AUTO, rate) <= 1.05 * self.seconds(codec, rate):
             codec = AUTO
-        return [alone, *[DENSE] * (DENSE in self.methods), hook, codec]
+        return [alone, *(each for each in (DENSE, DILOCO) if each in methods), hook, codec]
 
-    def table(self, rates: Sequence[str] = ()) -> str:
+    def table(self) -> str:
         """A row for each method, and a column for each rate. Several figures in a cell are those of the seeds."""
-        rates = rates or self.rates
+        rates = self.rates
         lines = [["method", "MB a step", "steps", *map(rate_name, rates)], ["---"] * (3 + len(rates))]
         for method in self.methods:
-            sent = (megabytes(self.timed(method, rate)[0]["bytes"]) for rate in rates)
-            courses = [[self.course(method, rate, seed) for seed in self.seeds] for rate in rates]
-            steps = (", ".join(_figure(each.steps, each.losses[-1][0]) for each in row) for row in courses)
-            times = (
-                ", ".join(_figure(each.seconds, each.losses[-1][0] * each.pace) for each in row)
+            timed = [rate for rate in rates if self.timed(method, rate)]
+            sent = (megabytes(self.timed(method, rate)[0]["bytes"]) for rate in timed)
+            courses = {rate: [self.course(method, rate, seed) for seed in self.seeds] for rate in timed}
+            steps = (", ".join(_figure(each.steps, each.losses[-1][0]) for each in row) for row in courses.values())
+            times = {
+                rate: ", ".join(_figure(each.seconds, each.losses[-1][0] * each.pace) for each in row)
                 + f" ({row[0].pace:.1f})"
-                for row in courses
-            )
-            lines.append([name_of(method), _by_rate(sent), _by_rate(steps), *times])
+                for rate, row in courses.items()
+            }
+            lines.append([name_of(method), _by_rate(sent), _by_rate(steps), *(times.get(rate, "") for rate in rates)])
         return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 

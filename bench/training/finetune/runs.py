@@ -3,7 +3,6 @@
 import argparse
 import itertools
 import json
-import statistics
 import sys
 from importlib.metadata import version
 from pathlib import Path
@@ -20,6 +19,8 @@ from .results import (
     AUTO,
     DELAY,
     DENSE,
+    DILOCO,
+    DILOCO_ROUND,
     FP16,
     GLOBAL_BATCH,
     POWER_SGD,
@@ -31,6 +32,8 @@ from .results import (
     choices_of,
     is_codec,
     is_hook,
+    pace_of,
+    typical,
 )
 
 SCRIPT = Path(__file__).with_name("script.py")
@@ -41,7 +44,7 @@ LONGER, LONGER_ALONE = 2, 2.5
 WARM_UP, WARM_UP_OF_AUTO = 2, 4
 HOOK_WARM_UP_RATE = "1gbit"  # On a slow link, dense steps would take most of a job.
 # Timed steps on each slower link. Those of dense gradients take minutes, and hardly vary.
-PACE_STEPS, DENSE_PACE_STEPS = 3, 2
+PACE_STEPS, OWN_PACE_STEPS = 3, {DENSE: 1, FP16: 1, DILOCO: DILOCO_ROUND}
 SHORT_RUN = 5  # timed steps on the fastest link, of a job that needs no curve of its own
 FIRST_EVALUATION = 8  # The script evaluates after this step at the latest.
 CURVE = "losses", "curve_from"
@@ -54,12 +57,12 @@ def warm_up_of(method: str) -> int:
 
 def slower_links(method: str, rates: list[str]) -> list[str]:
     """The rates of a job's first steps after its warm-up. The warm-up and all later steps have rates[0]."""
-    return [rate for rate in rates[1:] for _ in range(DENSE_PACE_STEPS if method in (DENSE, FP16) else PACE_STEPS)]
+    return [rate for rate in rates[1:] for _ in range(OWN_PACE_STEPS.get(method, PACE_STEPS))]
 
 
 def short_run(method: str, rates: list[str]) -> int:
     """The steps that time a method on these links."""
-    return warm_up_of(method) + len(slower_links(method, rates)) + SHORT_RUN
+    return warm_up_of(method) + len(slower_links(method, rates)) + (DILOCO_ROUND if method == DILOCO else SHORT_RUN)
 
 
 def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -> list[Run]:
@@ -71,9 +74,11 @@ def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -
         steps = [first + at for at, link in enumerate(links) if link == rate]
         if method == DELAY:  # An evaluation does the part of the next step that waits for the mean and applies it.
             steps = [step for step in steps if step not in dict(printed["losses"])]
+        if method == DILOCO:
+            steps = steps[: len(steps) - len(steps) % DILOCO_ROUND]
         run = {"method": method, "rate": rate, "seed": seed, **printed}
         run |= {name: [printed[name][step] for step in steps] for name in ("seconds", "cpu_seconds")}
-        run["bytes"] = statistics.median(printed["bytes"][step] for step in steps)
+        run["bytes"] = typical(method, (printed["bytes"][step] for step in steps))
         runs.append(run | ({"warm_up": printed["seconds"][:first]} if rate == rates[0] else {"losses": []}))
     return runs
 
@@ -96,6 +101,9 @@ class Measurement:
         if not args.text.exists():
             fail(f"{args.text} is missing; `make bench-finetune` fetches the default text")
         self._args, self._rates = args, sorted(set(args.rates), key=bits, reverse=True)
+        self._dense_rates = [rate for rate in self._rates if bits(rate) >= bits(args.dense_from or rate)]
+        if not self._dense_rates:
+            fail(f"--dense-from {args.dense_from} is above all --rates, but Gloo must run to find the dense loss")
         self._sequences = args.sequences or SEQUENCES
         if args.steps <= (setup := max(WARM_UP_OF_AUTO, WARM_UP + PACE_STEPS * (len(self._rates) - 1))):
             fail(f"wanted more than {setup} steps for the warm-up and the slower links, but --steps is {args.steps}")
@@ -114,31 +122,25 @@ class Measurement:
         """pycoll's jobs lie between those of its closest rivals, in case the machine's speed drifts."""
         args = self._args
         for seed in args.seeds:
-            self._take_dense_curve(seed) if args.no_dense else self._train(DENSE, self._rates, seed)
+            self._train(DENSE, self._dense_rates, seed)
             self._alone(seed)
             for codec in args.codecs or [AUTO]:
                 # The choice of "auto" depends on the link, so each rate has a job of its own.
-                for rates in [[rate] for rate in self._rates] if codec in (AUTO, DELAY) else [self._rates]:
+                jobs = {AUTO: [[rate] for rate in self._rates], DELAY: [self._rates[-1:]]}
+                for rates in jobs.get(codec, [self._rates]):
                     self._train(codec, rates, seed)
-            if not args.no_dense:
-                self._job(FP16, self._rates, seed, ["--steps", str(short_run(FP16, self._rates))])
+            self._job(FP16, self._dense_rates, seed, ["--steps", str(short_run(FP16, self._dense_rates))])
             for rank in args.powersgd_ranks:
                 self._train(f"{POWER_SGD}:{rank}", self._rates, seed)
+            # It takes whole rounds to time, so a stored curve would save nothing.
+            rounds = ["--least-steps", str(short_run(DILOCO, self._dense_rates))]
+            self._job(DILOCO, self._dense_rates, seed, self._training(seed) + rounds)
 
     def run_steps(self) -> None:
         """Short runs of one machine, and of pycoll's codecs or front ends. They take turns, once for each seed."""
         methods = ALONE, *(self._args.codecs or (AUTO, VIEWS, WRAPPER))
         for seed, rate, method in itertools.product(self._args.seeds, self._rates, methods):
             self._job(method, [rate], seed, ["--steps", str(self._args.steps)])
-
-    def _take_dense_curve(self, seed: int) -> None:
-        """The short run of one machine shows that the stored curves are of this training."""
-        known = [run for run in self._stored.find(method=DENSE, seed=seed) if run["losses"]] if self._stored else []
-        if not known:
-            fail(f"--no-dense needs --curves with the losses of Gloo under seed {seed}")
-        if not self.results.find(method=DENSE, seed=seed):
-            untimed = {"method": DENSE, "rate": "none", "seed": seed, "seconds": [], "logged": []}
-            self.results.runs.append(untimed | {key: known[0][key] for key in CURVE})
 
     def _train(self, method: str, rates: list[str], seed: int) -> None:
         """Until the dense loss, unless a short run agrees with a stored curve."""
@@ -164,7 +166,7 @@ class Measurement:
             return True
         what = f"{self._args.curves} has no curve of {' '.join([first['method'], *choices_of(first)])}"
         what += f" and seed {first['seed']} with the steps and losses {first['losses']}"
-        if first["method"] == (ALONE if self._args.no_dense else DENSE):
+        if first["method"] == DENSE:
             fail(f"{what}; measure without --curves")
         print(f"{what}, so it is measured", flush=True)
         return False
@@ -183,7 +185,7 @@ class Measurement:
 
     def _run(self, method: str, rates: list[str], seed: int, options: list[str]) -> list[Run]:
         """One job times every rate: its link changes between steps, which leaves its losses as they are."""
-        hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER, DELAY) else []
+        hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER, DELAY, DILOCO) else []
         first = max(rates[0], HOOK_WARM_UP_RATE, key=bits) if is_hook(method) else rates[0]
         with Hosts(2, first) as hosts:
             links = itertools.pairwise([first, *slower_links(method, rates), rates[0]])
@@ -235,7 +237,7 @@ class Measurement:
             self.results.runs.append(run)
             loss = ", loss {1:.4f} after step {0}".format(*run["losses"][-1]) if run["losses"] else ""
             what = f"{run['method']}, link {run['rate']}, seed {run['seed']}"
-            print(f"{what}: {statistics.median(run['seconds']):.2f} s a step{loss}", flush=True)
+            print(f"{what}: {pace_of([run]):.2f} s a step{loss}", flush=True)
         environment = machine.describe() | {name: version(name) for name in ("torch", "transformers")}
         save(self._args.json, SCHEMA, environment, settings=self._settings, runs=self.results.runs)
 

@@ -5,6 +5,7 @@ seconds of its own thread and of all others in each step, and its peak memory.
 """
 
 import argparse
+import contextlib
 import gzip
 import json
 import os
@@ -23,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 CONTEXT, SEQUENCES, HELD_OUT, LEARNING_RATE = 128, 2, 16, 5e-5
 EVALUATE_EVERY = 4
 WRAPPERS: dict[str, dict[str, Any]] = {"wrapper": {}, "auto+delay": {"delay": 1}}
+DILOCO = "diloco"
 
 
 def sequences(args: argparse.Namespace) -> tuple[torch.Tensor, torch.Tensor]:
@@ -73,16 +75,24 @@ def run_between_steps(command: list[str]) -> None:
 def train(args: argparse.Namespace) -> dict[str, Any]:
     rank, size = dist.get_rank(), dist.get_world_size()
     rows, held_out = sequences(args)
-    batches = rows.split(args.sequences)[rank::size][: args.most_steps or args.steps]
-    if len(rows) < (wanted := args.sequences * size * (args.most_steps or args.steps)):
+    most_steps = max(args.most_steps or args.steps, args.least_steps)
+    batches = rows.split(args.sequences)[rank::size][:most_steps]
+    if len(rows) < (wanted := args.sequences * size * most_steps):
         raise SystemExit(f"wanted {wanted} sequences of {CONTEXT} tokens to train on, but {args.text} has {len(rows)}")
     net = transformers.AutoModelForCausalLM.from_pretrained(args.model).float().train()
-    model = distributed(net, args.hook) if size > 1 and args.hook not in WRAPPERS else net
+    name, _, sync_every = args.hook.partition(":")
+    model = distributed(net, args.hook) if size > 1 and name not in (*WRAPPERS, DILOCO) else net
     optimizer: Any = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
+    stack = contextlib.ExitStack()
     if args.hook in WRAPPERS:
         import pycoll
 
         optimizer = pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec="auto", **WRAPPERS[args.hook])
+        stack.callback(optimizer.close)
+    elif name == DILOCO:
+        from streaming_diloco import streaming_diloco
+
+        stack.enter_context(streaming_diloco(net, optimizer, int(sync_every)))
     torch.manual_seed(size * args.seed + rank)
     seconds, sent, losses, cpu = [], [], [], []
     dist.barrier()
@@ -99,13 +109,12 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
         # Evaluations are not timed, but take as long as a step, so the first half has fewer.
         if args.evaluate and (step == args.steps or step % (EVALUATE_EVERY * (1 + (2 * step < args.steps))) == 0):
             losses.append((step, held_out_loss(net, held_out)))
-            if step >= args.steps and min(loss for _, loss in losses) <= args.until:
+            if step >= max(args.steps, args.least_steps) and min(loss for _, loss in losses) <= args.until:
                 break
-    if args.hook in WRAPPERS:
-        optimizer.close()
+    stack.close()
     sums = [None] * size
     dist.all_gather_object(sums, [float(each.detach().sum(dtype=torch.float64)) for each in net.parameters()])
-    if any(each != sums[0] for each in sums):
+    if name != DILOCO and any(each != sums[0] for each in sums):
         raise SystemExit("the ranks ended with different weights")
     usage = {"cpu_seconds": cpu, "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10}
     return {"seconds": seconds, "losses": losses, "bytes": sent, **usage}
@@ -119,7 +128,7 @@ def main() -> None:
     add(
         "--hook",
         default="",
-        help='torch\'s hook "fp16" or "powersgd:RANK"; "views" of buckets; "wrapper" or "auto+delay"',
+        help='torch\'s hook "fp16" or "powersgd:RANK"; "views" of buckets; "wrapper"; "auto+delay"; "diloco:STEPS"',
     )
     add("--sequences", type=int, default=SEQUENCES, help="of each rank in a step")
     add("--seed", type=int, default=0)
@@ -127,6 +136,7 @@ def main() -> None:
     add("--evaluate", action="store_true")
     add("--until", type=float, default=0, help="go on after --steps until the held-out loss has been this low")
     add("--most-steps", type=int, help="but no longer than this")
+    add("--least-steps", type=int, default=0, help="and in any case this long")
     add("--before", type=json.loads, default={}, help="JSON with the command that rank 0 runs before a step")
     args = parser.parse_args()
     transformers.logging.set_verbosity_error()

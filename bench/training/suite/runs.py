@@ -1,6 +1,7 @@
 """One run of the training suite, on emulated hosts."""
 
 import math
+import time
 from dataclasses import replace
 from typing import Any
 
@@ -25,13 +26,18 @@ TORCH_POWERSGD = "torch-powersgd"
 
 
 def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:
-    """Returns the loss, the accuracy and the bytes that a host sent. Exits if a rank fails. each: ranks of a host."""
+    """Returns the loss, the accuracy and the bytes that a host sent. Exits if a rank fails. each: ranks of a host.
+
+    A method that ends like " rate=10mbit" runs on such links, and also returns its seconds.
+    """
+    method, _, rate = method.partition(" rate=")
     if method == SHORTER:
         task, method = replace(task, steps=round(SHORTER_SHARE * task.steps)), DENSE
     task.data()  # The ranks are forks, so they share the data and the first weights.
     torch.manual_seed(seed)
     model, ranks = task.model(), 1 if method == ALONE else task.ranks
-    results = training.run([rank // each for rank in range(ranks)], lambda _: _rank(task, model, method, seed), timeout)
+    hosts = [rank // each for rank in range(ranks)]
+    results = training.run(hosts, lambda _: _rank(task, model, method, seed, bool(rate)), timeout, rate or "none")
     traffic = {key: sum(result[key] for result in results) // ranks for key in ("bytes", "payload_bytes")}
     return training.agreed(results) | traffic
 
@@ -58,7 +64,7 @@ def _rank_of_half_a_bit(trained: list[torch.nn.Parameter]) -> int:
     return math.ceil(0.5 * sum(each.numel() for each in matrices) / (32 * sides))
 
 
-def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[str, Any]:
+def _rank(task: Task, model: torch.nn.Module, method: str, seed: int, is_timed: bool) -> dict[str, Any]:
     comm, train = pycoll.init(), task.data().train
     batches = task.batches(comm.rank, seed)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -76,7 +82,7 @@ def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[st
 
     model.train()
     comm.barrier()
-    before = bytes_sent(), payload()
+    before = bytes_sent(), payload(), time.perf_counter()
     for step, (rows, factor) in enumerate(zip(batches, task.factors(comm.rank, seed), strict=True)):
         for optimizer in optimizers:
             optimizer.param_groups[0]["lr"] = task.lr_at(step)
@@ -85,6 +91,8 @@ def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> dict[st
         optimizer.synchronize()
     comm.barrier()
     result = {"bytes": bytes_sent() - before[0], "payload_bytes": payload() - before[1]}
+    if is_timed:
+        result |= {"seconds": time.perf_counter() - before[2]}
     result |= {"weights": training.checksum(trained), **(task.evaluate(model) if comm.rank == 0 else {})}
     comm.barrier()
     for optimizer in wrapped:
