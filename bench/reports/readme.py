@@ -23,6 +23,7 @@ from harness.document import write
 from harness.hosts import bits, require_hosts
 from training.finetune import report, steps
 from training.finetune.results import DELAY, DENSE, DILOCO, GLOBAL_BATCH, Results, name_of, rate_name
+from training.finetune.runs import TURNS
 from training.suite.report import Report
 from training.suite.tasks import ORDINARY_TASKS
 from workloads import scaling
@@ -34,7 +35,8 @@ RESULTS, IMAGES = BENCH / "results" / "readme", ROOT / "docs" / "images"
 FINETUNE = "slow_link --model distilbert/distilgpt2 --seeds 0 --timeout 3000 --rates 20mbit 100mbit 1gbit"
 RUNS = {
     "finetune": (
-        f"{FINETUNE} 2500kbit --dense-from 20mbit --sequences 8 --codecs auto auto+delay --powersgd-ranks 1 2 4 16"
+        f"{FINETUNE} 2500kbit --dense-from 20mbit --sequences 8 --codecs auto auto+delay --powersgd-ranks 1 2 4 16 "
+        "--repeat 100mbit 20mbit 2500kbit"
     ),
     "small-batch": f"{FINETUNE} --gain --steps 9 --codecs auto",
     "calls": "ordinary --settings shm2,mpi,10gbit,2x4-mpi --arrays numpy-float32 --runs 3",
@@ -77,11 +79,10 @@ def break_evens() -> tuple[float, float]:
 
 
 def is_complete(finetuned: dict[str, Any]) -> bool:
-    """Whether the file has the last job: DiLoCo's, or that of the last codec on the slowest link."""
-    settings, results = finetuned["settings"], Results(finetuned["runs"])
-    if not settings["gain"]:
-        return DILOCO in results.methods
-    return bool(results.find(method=settings["codecs"][-1], rate=min(settings["rates"], key=bits)))
+    """Whether the file has the last job: the delay's last turn, or that of the last codec on the slowest link."""
+    settings = finetuned["settings"]
+    last = {"method": settings["codecs"][-1], "rate": min(settings["rates"], key=bits)}
+    return bool(Results(finetuned["runs"]).find(**last, **{} if settings["gain"] else {"turn": TURNS - 1}))
 
 
 def keep_only_medians(file: Path) -> None:

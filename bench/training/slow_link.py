@@ -100,7 +100,7 @@ def train_from_scratch(args: argparse.Namespace) -> None:
         (seconds, loss), reached[method] = curves[method][-1], seconds_to_dense_loss(curves, method)
         print(f"{method:32}{seconds:7.1f} s   loss {loss:.4f}   dense loss after {reached[method]:.1f} s", flush=True)
     environment = machine.summary() | {"torch": torch.__version__}
-    settings = settings_of(args, "plot", "model", "text", "rates", "seeds", "powersgd_ranks", "dense_from")
+    settings = settings_of(args, "plot", "model", "text", "rates", "seeds", "powersgd_ranks", "dense_from", "repeat")
     save(args.json, "pycoll-slow-link/1", environment, settings=settings, curves=curves)
     if args.plot:
         plot(curves, args.rate, args.plot)
@@ -181,6 +181,7 @@ def parse() -> argparse.Namespace:
     add("--sequences", type=int, help="of 128 tokens, on each host in a step (default: 2)")
     add("--curves", type=Path, metavar="FILE", help="an earlier result, whose loss curves are used again")
     add("--dense-from", metavar="RATE", help="leave out Gloo, the fp16 hook and DiLoCo on slower links")
+    add("--repeat", nargs="+", default=[], metavar="RATE", help="time the closest rivals three times on these links")
     add("--gain", action="store_true", help=f"only measure steps, {GAIN_STEPS} for each seed")
     args = parser.parse_args()
     if not args.model and (args.gain or args.sequences):

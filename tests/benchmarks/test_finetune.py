@@ -60,6 +60,12 @@ def test_seconds_to_the_dense_loss(method, rate, seconds):
     assert RESULTS.seconds(method, rate) == pytest.approx(seconds)
 
 
+def test_a_long_run_counts_as_one_of_the_turns():
+    turns = [run("auto", "1gbit", seconds) for seconds in ([1.0], [1.1])]
+    assert Results([*RESULTS.runs, *turns]).seconds("auto", "1gbit") == pytest.approx(8 * 1.1)
+    assert Results([run("auto", "1gbit", [2.0] * 9), *turns, *RESULTS.runs[:1]]).course("auto", "1gbit", 0).pace == 1.1
+
+
 def test_each_side_gets_its_fastest_method():
     assert RESULTS.contenders("1gbit") == ["alone-global", "gloo", "fp16", "auto"]
     assert RESULTS.contenders("20mbit") == ["alone-global", "gloo", "powersgd:16", "lowrank:0.5"]
@@ -161,10 +167,11 @@ def test_a_tiny_model_is_measured_resumed_and_timed_anew(tmp_path):
     stored = json.loads((tmp_path / "runs.json").read_text())
     stored["runs"] = [each for each in runs if each["method"] != "powersgd:4"]
     (tmp_path / "curves.json").write_text(json.dumps(stored))
-    options += ["--curves", tmp_path / "curves.json", "--json", tmp_path / "anew.json"]
+    options += ["--curves", tmp_path / "curves.json", "--json", tmp_path / "anew.json", "--repeat", "2mbit"]
     ended = run_command([sys.executable, BENCH / "run.py", "slow_link", *options], 500)
     anew = Results(json.loads((tmp_path / "anew.json").read_text())["runs"])
     assert anew.methods == results.methods, ended
+    assert [len(anew.timed(method, "2mbit")) for method in ("alone", "auto", "powersgd:4")] == [3, 3, 3]
     for method in ("gloo", "alone"):
         old, new = (each.find(method=method)[0] for each in (results, anew))
         assert new["losses"] == old["losses"] and new["checked"] and new["seconds"] != old["seconds"]

@@ -5,6 +5,7 @@ each step after the job's warm-up, the median `bytes` of a step, the job's `peak
 `cpu_seconds` are those of the script's thread and of all others. The run on a job's fastest link also has the seconds
 of the `warm_up` steps, and the job's `losses` as pairs of step and held-out loss, if it was evaluated.
 If they come from another file, `curve_from` is the commit that measured them, and `checked` has the job's own losses.
+A run that only times a method again has the number of its `turn`.
 
 A method is one of the constants below, "powersgd:RANK", or a value of PYCOLL_CODEC.
 """
@@ -71,8 +72,8 @@ def typical(method: str, values: Iterable[float]) -> float:
 
 
 def pace_of(runs: Sequence[Run]) -> float:
-    """The typical seconds of a step."""
-    return typical(runs[0]["method"], (seconds for run in runs for seconds in run["seconds"]))
+    """The typical seconds of a step, as the median of the runs."""
+    return statistics.median(typical(run["method"], run["seconds"]) for run in runs)
 
 
 @dataclass(frozen=True)

@@ -46,6 +46,7 @@ HOOK_WARM_UP_RATE = "1gbit"  # On a slow link, dense steps would take most of a 
 # Timed steps on each slower link. Those of dense gradients take minutes, and hardly vary.
 PACE_STEPS, OWN_PACE_STEPS = 3, {DENSE: 1, FP16: 1, DILOCO: DILOCO_ROUND}
 SHORT_RUN = 5  # timed steps on the fastest link, of a job that needs no curve of its own
+TURNS = 3  # of a method that --repeat times again
 FIRST_EVALUATION = 8  # The script evaluates after this step at the latest.
 CURVE = "losses", "curve_from"
 MODEL_FILES = ["config.json", "tokenizer*.json", "vocab.json", "merges.txt", "model*.safetensors*"]
@@ -104,6 +105,8 @@ class Measurement:
         self._dense_rates = [rate for rate in self._rates if bits(rate) >= bits(args.dense_from or rate)]
         if not self._dense_rates:
             fail(f"--dense-from {args.dense_from} is above all --rates, but Gloo must run to find the dense loss")
+        if unknown := set(args.repeat) - set(self._rates):
+            fail(f"--repeat takes some of --rates, but got {', '.join(unknown)}")
         self._sequences = args.sequences or SEQUENCES
         if args.steps <= (setup := max(WARM_UP_OF_AUTO, WARM_UP + PACE_STEPS * (len(self._rates) - 1))):
             fail(f"wanted more than {setup} steps for the warm-up and the slower links, but --steps is {args.steps}")
@@ -135,6 +138,24 @@ class Measurement:
             # It takes whole rounds to time, so a stored curve would save nothing.
             rounds = ["--least-steps", str(short_run(DILOCO, self._dense_rates))]
             self._job(DILOCO, self._dense_rates, seed, self._training(seed) + rounds)
+        if args.repeat:
+            self._repeat(args.seeds[0])
+
+    def _repeat(self, seed: int) -> None:
+        """Times the closest rivals again, in turns, since the machine's speed drifts as much as they differ."""
+        first = Results([run for run in self.results.runs if "turn" not in run])
+        jobs = [(ALONE, "none")]
+        for rate in self._args.repeat:
+            methods = first.contenders(rate)[-2:] + [DELAY] * (DELAY in first.methods_at(rate))
+            jobs += [(method, rate) for method in methods]
+        for turn, (method, rate) in itertools.product(range(1, TURNS), jobs):
+            if not self.results.find(method=method, rate=rate, turn=turn):
+                steps = ["--steps", str(short_run(method, [rate]))]
+                if method == ALONE:
+                    runs = self._run_alone(seed, steps, WARM_UP + SHORT_RUN // 2)
+                else:
+                    runs = self._run(method, [rate], seed, steps)
+                self._add([run | {"turn": turn} for run in runs])
 
     def run_steps(self) -> None:
         """Short runs of one machine, and of pycoll's codecs or front ends. They take turns, once for each seed."""

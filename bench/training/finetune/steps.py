@@ -18,8 +18,8 @@ def table(results: Results, rates: Sequence[str] = ()) -> str:
 
 def _row(results: Results, method: str, rate: str) -> list[str]:
     runs = results.timed(method, rate)
-    step, usage = pace_of(runs), (each for run in runs for each in run["cpu_seconds"])
-    own, others = (typical(method, each) for each in zip(*usage, strict=True))
+    usage = ([typical(method, part) for part in zip(*run["cpu_seconds"], strict=True)] for run in runs)
+    step, (own, others) = pace_of(runs), map(statistics.median, zip(*usage, strict=True))
     times = (f"{each:.2f}" for each in (results.gain(method, rate), step, own, others, max(step - own - others, 0)))
     sent, peak = (statistics.median(run[name] for run in runs) for name in ("bytes", "peak_mib"))
     return [rate and rate_name(rate), name_of(method), *times, megabytes(sent), f"{peak:,.0f}"]
