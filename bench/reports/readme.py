@@ -50,7 +50,6 @@ CALLS = {
 }
 SUITE = BENCH / "results" / "training-suite.json"
 SMALL_BATCH_TRAINING = BENCH / "results" / "finetune-small-batch.json"  # RUNS times only its steps.
-GPU_PACE = BENCH / "results" / "finetune-2500kbit.json"
 README, TRAINING_PAGE = ROOT / "README.md", ROOT / "docs" / "performance" / "training.md"
 OVERVIEW = ROOT / "docs" / "performance.md"
 MANY_HOSTS, RANKS = BENCH / "results" / "many-hosts.json", BENCH / "results" / "ranks.json"
@@ -109,7 +108,6 @@ def tables() -> dict[tuple[Path, str], str]:
         (README, "headline"): headline(finetuning()),
         (README, "other results"): other_results(),
         (TRAINING_PAGE, "times"): finetuning().table(),
-        (TRAINING_PAGE, "times at a GPU's pace"): Results(json.loads(GPU_PACE.read_text())["runs"]).table(),
         (TRAINING_PAGE, "steps"): steps.table(finetuning(), ["20mbit"]),
         (TRAINING_PAGE, "steps of the small batch"): steps.table(finetuning("small-batch")),
         (OVERVIEW, "conditions"): conditions(),

@@ -39,9 +39,6 @@ def test_the_sentences_of_the_readme_have_the_stored_results():
     _, small = readme.break_evens()
     slowest, slow = (small / readme.finetuning("small-batch").gain("auto", rate) for rate in ("20mbit", "100mbit"))
     text = readme.README.read_text()
-    assert f"{100 * (slow - 1):.0f} % longer at 100 Mbit/s, and {slowest:.1f} times as long at 20 Mbit/s" in text
-    paced = readme.Results(json.loads(readme.GPU_PACE.read_text())["runs"])
-    auto, delay, hook = (paced.seconds(method, "2500kbit") for method in ("auto", "auto+delay", "powersgd:1"))
-    assert f"takes {auto:.0f} s, `delay=1` {delay:.0f} s, and PowerSGD of rank 1 {hook:.0f} s" in text
+    assert f"{100 * (slow - 1):.0f} % longer at 100 Mbit/s, and {100 * (slowest - 1):.0f} % longer at 20 Mbit/s" in text
     losses = readme.two_bit_losses()
     assert f"up to {max(losses.values()):.1f} % above uncompressed training on {len(losses)} small tasks" in text

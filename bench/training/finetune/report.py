@@ -63,9 +63,10 @@ def plot_gains(batches: Mapping[int, Results], break_evens: Mapping[int, float],
         label = f"{tokens:,} tokens per host, break-even in time to the loss"
         axes.axhline(break_evens[tokens], color=colour, linestyle=":", label=label)
     axes.axhspan(0, 1, color="0.92", label="fewer tokens than one machine")
-    axes.set(xscale="log", ylim=(0, 2), xlabel="rate of each host's link", ylabel="tokens per second ÷ one machine's")
+    axes.set(xscale="log", ylim=(0, 2.1), xlabel="rate of each host's link", ylabel="tokens per second ÷ one machine's")
     axes.set_title("What a second machine gains on distilgpt2")
-    axes.set_xticks([bits(rate) for rate in results.rates], [rate_name(rate) for rate in results.rates])
+    rates = sorted({rate for results in batches.values() for rate in results.rates}, key=bits)
+    axes.set_xticks(list(map(bits, rates)), list(map(rate_name, rates)))
     axes.minorticks_off()
     axes.legend(fontsize=8, loc="lower right")
     axes.grid(alpha=0.3)
