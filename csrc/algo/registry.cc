@@ -26,6 +26,14 @@ bool has_many_ranks(const SelectionInput& q) {
 bool can_be_direct(const SelectionInput& q) {
   return q.medium == Medium::shared ? !q.codec : is_one_shot(q);
 }
+// A dense algorithm can sum the entries of some codecs without decoding them.
+bool has_no_payloads(const SelectionInput& q) {
+  return !q.codec || q.codec->properties().summed_width;
+}
+// An allreduce of tiles keeps every rank's entries, and a tree would select among them again.
+bool can_be_tree(const SelectionInput& q) {
+  return !q.codec || q.codec->properties().allreduce != codec::Allreduce::tiles;
+}
 bool can_be_multilevel(const SelectionInput& q) {
   return q.has_several_leaders();
 }
@@ -160,7 +168,8 @@ constexpr Algorithm kRows[] = {
     {"ring", Kind::reduce_scatter, reduce_scatter_by<ring_reduce_scatter>, ring_cost},
     {"ring", Kind::allgather, [](On o) { ring_allgather(o.net, with_own_chunk(o), o.layout); }, ring_cost},
 
-    {.name = "tree", .kind = Kind::allreduce, .run = allreduce_by<tree_allreduce>, .cost = tree_cost, .uniform = false},
+    {.name = "tree", .kind = Kind::allreduce, .run = allreduce_by<tree_allreduce>, .cost = tree_cost,
+     .applies = can_be_tree, .uniform = false},
     {.name = "tree", .kind = Kind::broadcast, .run = [](On o) { tree_broadcast(o.net, o.out, o.root); },
      .cost = tree_cost, .early_sends = only_at_root<first_of_pair>, .uniform = false},
     {.name = "tree", .kind = Kind::reduce,
@@ -173,11 +182,11 @@ constexpr Algorithm kRows[] = {
      .run = [](On o) { tree_scatter(o.net, o.in, o.out, o.root, o.layout, o.scratch); },
      .cost = binomial_cost, .uniform = false},
 
-    {"doubling", Kind::allreduce, allreduce_by<doubling_allreduce>, doubling_cost, first_of_pair},
+    {"doubling", Kind::allreduce, allreduce_by<doubling_allreduce>, doubling_cost, first_of_pair, never, has_no_payloads},
     {.name = "doubling", .kind = Kind::barrier, .run = already_done, .cost = doubling_cost,
      .applies = uses_doubling_handshake, .fallback = Algo::dissemination, .by_setting = false},
 
-    {"halving", Kind::allreduce, allreduce_by<halving_allreduce>, halving_cost},
+    {"halving", Kind::allreduce, allreduce_by<halving_allreduce>, halving_cost, nullptr, never, has_no_payloads},
 
     {.name = "circulant", .kind = Kind::allreduce, .run = allreduce_by_circulant, .cost = circulant_cost,
      .rounds_once = has_many_ranks},
@@ -276,6 +285,17 @@ constexpr decltype(&two_shot_allreduce) kCompressedAllreduces[] = {
     with_parameters_of<codec::SharedScale, shared_scale_allreduce>,
 };
 
+decltype(&two_shot_allreduce) allreduce_for(const Net& net, size_t count, const Compression& how) {
+  const codec::Properties codec = how.codec.properties();
+  const auto usual = kCompressedAllreduces[size_t(codec.allreduce)];
+  if (codec.summed_width) return usual;
+  if (how.algo == Algo::tree) return encoded_tree_allreduce;
+  if (how.algo == Algo::ring) return codec.is_sparse ? one_shot_allreduce : two_shot_allreduce;
+  const bool takes_one_shot = suits_one_shot(how.codec, count, net.size(), net.round_trip()) &&
+                              one_shot_pays(how.codec, count, net.size(), how.link, false, how.is_hidden);
+  return takes_one_shot ? one_shot_allreduce : usual;
+}
+
 // The rows with their numbers, and an index of them, made by the compiler.
 struct AlgorithmIndex {
   static constexpr size_t kSize = std::size(kRows);
@@ -299,6 +319,11 @@ struct AlgorithmIndex {
 };
 constexpr AlgorithmIndex kIndex;
 static_assert(kIndex.number_of("multilevel") == Algo::multilevel, "a new algorithm goes at the end of the table");
+constexpr auto kRowsBetweenNodes = [] {
+  auto rows = kIndex.rows;
+  for (Algorithm& row : rows) row.two_levels = true;
+  return rows;
+}();
 
 }  // namespace
 
@@ -324,6 +349,10 @@ const Algorithm* row_between_sites(Kind kind, Algo algo) {
     case Kind::reduce: return &kSitesRow<Kind::reduce>;
     default: return nullptr;
   }
+}
+
+const Algorithm& row_between_nodes(Kind kind, Algo algo) {
+  return kRowsBetweenNodes[size_t(find_algorithm(kind, algo) - kIndex.rows.data())];
 }
 
 const Algorithm* row_by_tree(Kind kind) {
@@ -360,10 +389,7 @@ void sum_entries(Net& net, Buffer entries, const Compression& how, int divisor, 
 
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   how.feedback.report = {};
-  const bool takes_one_shot = suits_one_shot(how.codec, in.count, net.size(), net.round_trip()) &&
-                              one_shot_pays(how.codec, in.count, net.size(), how.link, false, how.is_hidden);
-  const auto allreduce =
-      takes_one_shot ? one_shot_allreduce : kCompressedAllreduces[size_t(how.codec.properties().allreduce)];
+  const auto allreduce = allreduce_for(net, in.count, how);
   const bool has_segments = allreduce == two_shot_allreduce || allreduce == coarse_allreduce;
   if (how.list && (!has_segments || relays(how))) {
     const CodecSpan packing(trace::Phase::encode, &how.codec);

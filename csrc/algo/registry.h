@@ -69,7 +69,9 @@ const Algorithm* find_algorithm(Kind kind, Algo algo);
 // "hierarchical" would run on one.
 const Algorithm* row_between_sites(Kind kind, Algo algo);
 const Algorithm* row_by_tree(Kind kind);
-// Their entry points, in dense/hierarchical_sites.cc and dense/invariant.cc.
+// The variant of a flat algorithm that carries a codec's payloads between nodes, inside which data stays dense.
+const Algorithm& row_between_nodes(Kind kind, Algo algo);
+// The entry points of the first two variants, in dense/hierarchical_sites.cc and dense/invariant.cc.
 void hierarchical_between_sites(Kind kind, const Operands& operands);
 void halving_by_tree(Kind kind, const Operands& operands);
 // dense/multilevel.cc. The second says how many ranks of a host carry an allreduce or allgather of this size.

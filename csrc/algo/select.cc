@@ -72,7 +72,9 @@ bool spares_slow_hosts(const SelectionInput& q) {
 // Inside a node, memory is faster than a codec.
 Algo with_codec(const SelectionInput& q) {
   const Algo asked = on_one_level(q.kind, q.asked), wish = q.named();
-  if (q.has_levels() && !q.intra_node) {
+  // Between uneven nodes an allgather forwards every rank's payload, so a flat algorithm does that over all ranks.
+  const bool is_flat = q.kind == Kind::allgather && !q.even_nodes && asked != Algo::automatic;
+  if (q.has_levels() && !q.intra_node && !is_flat) {
     // Named in a call, "hierarchical" would work between the sites.
     if (spares_slow_hosts(q) && (wish == Algo::automatic || wish == Algo::multilevel)) return Algo::multilevel;
     return q.kind == Kind::allreduce || q.even_nodes ? Algo::hierarchical : Algo::multilevel;
@@ -199,9 +201,10 @@ Algo on_one_level(Kind kind, Algo asked) {
 }
 
 Algo for_payloads(const codec::Codec& codec, Kind kind, size_t count, int ranks, Algo asked) {
+  if (asked != Algo::automatic) return asked;
   if (const size_t width = codec.properties().summed_width; width && kind == Kind::allreduce)
-    return asked != Algo::automatic ? asked : sum_inside_codec(codec.entries(count) * width, ranks);
-  return are_many(ranks) && asked != Algo::pairwise ? Algo::circulant : Algo::pairwise;
+    return sum_inside_codec(codec.entries(count) * width, ranks);
+  return are_many(ranks) ? Algo::circulant : Algo::pairwise;
 }
 
 bool is_summed_by_default(const codec::Codec& codec, Kind kind, Algo asked) {
@@ -230,7 +233,11 @@ bool accepts(const SelectionInput& q) {
 
 const Algorithm& choose(const SelectionInput& q, const Table& tuned) {
   if (q.is_invariant) return for_invariant_sum(q, tuned);
-  if (!works_between_sites(q)) return without_variants(q, tuned);
+  if (!works_between_sites(q)) {
+    const Algorithm& row = without_variants(q, tuned);
+    const bool names_route = q.codec && row.two_levels && on_one_level(q.kind, q.asked) != Algo::automatic;
+    return names_route ? row_between_nodes(q.kind, q.asked) : row;
+  }
   SelectionInput named = q;
   named.asked = Algo::hierarchical;
   return *row_between_sites(q.kind, works_between_sites(named) ? Algo::hierarchical : Algo::multilevel);

@@ -139,9 +139,8 @@ std::optional<Engine::Item> Engine::take_message() {
   const auto first = std::ranges::find_if(queue_, [](const Item& item) { return point_to_point(item.call.kind); });
   has_new_messages_ = holds_message_ = false;
   if (first == queue_.end()) return {};
-  const auto conflicts = [&](const Call& call) {
-    return Footprint(first->call, rank_).conflicts_with(Footprint(call, rank_));
-  };
+  const Footprint message(first->call, rank_);
+  const auto conflicts = [&](const Call& call) { return message.conflicts_with(Footprint(call, rank_)); };
   holds_message_ = !first->call.device.is_host() || (running_ && conflicts(*running_)) ||
                    std::ranges::any_of(overlapping_, conflicts, &Item::call) ||
                    std::ranges::any_of(queue_.begin(), first, conflicts, &Item::call);

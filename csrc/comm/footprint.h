@@ -14,34 +14,48 @@ class Footprint {
   // Of a list, only the first `most` arrays count.
   Footprint(const Call& call, int rank, size_t most = SIZE_MAX) {
     if (!call.device.is_host()) return;
-    if (call.in.data) read_.push_back(call.in);
     auto& out = call.kind == Kind::broadcast && rank == call.root ? read_ : written_;
-    if (call.out.data) out.push_back(call.out);
+    read_.push_back(call.in);
+    out.push_back(call.out);
     std::copy_n(call.pieces_in.begin(), std::min(call.pieces_in.size(), most), std::back_inserter(read_));
     std::copy_n(call.pieces_out.begin(), std::min(call.pieces_out.size(), most), std::back_inserter(out));
+    sort(read_);
+    sort(written_);
   }
 
   // Error feedback changes its residual and its own state.
   void add(const codec::Feedback& feedback) {
     written_.push_back({reinterpret_cast<const std::byte*>(&feedback), sizeof feedback});
-    if (feedback.residual.data) written_.push_back(feedback.residual);
+    written_.push_back(feedback.residual);
+    sort(written_);
   }
 
   bool empty() const { return read_.empty() && written_.empty(); }
-  // Whether one of the two writes what the other uses.
+  // Whether one of the two writes what the other uses. The time is linear in their numbers of arrays.
   bool conflicts_with(const Footprint& other) const {
     return overlap(written_, other.written_) || overlap(written_, other.read_) || overlap(read_, other.written_);
   }
 
  private:
-  static bool overlap(const std::vector<ConstBuffer>& some, const std::vector<ConstBuffer>& others) {
-    for (const ConstBuffer& one : some)
-      for (const ConstBuffer& other : others)
-        if (std::max(one.data, other.data) < std::min(one.at(one.count), other.at(other.count))) return true;
+  using Arrays = std::vector<ConstBuffer>;  // by address, without empty ones
+
+  static void sort(Arrays& arrays) {
+    std::erase_if(arrays, [](const ConstBuffer& array) { return !array.data || array.count == 0; });
+    std::ranges::sort(arrays, {}, &ConstBuffer::data);
+  }
+  // An array that ends before the other list's next one begins can overlap none of that list's later ones.
+  static bool overlap(const Arrays& some, const Arrays& others) {
+    for (auto one = some.begin(), other = others.begin(); one != some.end() && other != others.end();)
+      if (one->at(one->count) <= other->data)
+        ++one;
+      else if (other->at(other->count) <= one->data)
+        ++other;
+      else
+        return true;
     return false;
   }
 
-  std::vector<ConstBuffer> read_, written_;
+  Arrays read_, written_;
 };
 
 }  // namespace pycoll

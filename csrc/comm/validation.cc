@@ -8,7 +8,7 @@ namespace {
 std::string why_refused(const Call& call, const std::string& transport, bool is_invariant) {
   if (!algo::find_algorithm(call.kind, call.algo)) return "which does not do that collective";
   if (is_invariant) return "which cannot sum this call in the order that PYCOLL_INVARIANT=1 wants";
-  if (call.compression.codec) return "which cannot run this call with a codec, wanted one that sends messages";
+  if (call.compression.codec) return "which cannot run this call with a codec, wanted pairwise, circulant or ring";
   if (call.algo == Algo::mpi) return "which wants host arrays below 1 GiB, in a plaintext job of a multithreaded MPI";
   return call.algo == Algo::nccl ? why_not_nccl(call) : concat("which cannot run this call over ", transport);
 }

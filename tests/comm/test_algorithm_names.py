@@ -25,6 +25,33 @@ def test_stored_numbers_keep_their_names():
     assert _core.ALGOS[:11] == released.split()
 
 
+@pytest.mark.parametrize("codec", ["int4", "elias:2", "topk:0.05"])
+def test_ring_and_tree_carry_a_codec_and_its_residual(codec):
+    def rank(comm):
+        x = np.random.default_rng(comm.rank).standard_normal(100_003, np.float32)
+        exact, sent = comm.allreduce(x.copy()), {}
+        for algo in "ring", "tree":
+            feedback, total = pycoll.Feedback(x), np.zeros_like(x)
+            for _ in range(3):
+                total += comm.allreduce(x.copy(), codec=parse(codec), feedback=feedback, algo=algo)
+            assert comm.events()[-1]["algorithm"] == algo
+            sent[algo] = comm.allgather_object(feedback.report["wire_bytes"])
+            np.testing.assert_allclose(total + comm.allreduce(feedback.residual.copy()), 3 * exact, atol=1e-4)
+        assert max(sent["ring"]) < 1.05 * min(sent["ring"]) and max(sent["tree"]) > 1.5 * min(sent["tree"])
+        assert max(sent["ring"] + sent["tree"]) < x.nbytes / 2
+
+    run_group(5, rank, transport="tcp")
+
+
+@pytest.mark.parametrize(("codec", "algo"), [("int8", "doubling"), ("topk:0.1", "halving"), ("tiles:0.06", "tree")])
+def test_an_algorithm_that_cannot_carry_a_codec_is_refused(codec, algo):
+    def rank(comm):
+        with pytest.raises(pycoll.InvalidArgument, match=f'"{algo}", which cannot run this call with a codec'):
+            comm.allreduce(np.ones(100, np.float32), codec=parse(codec), algo=algo)
+
+    run_group(3, rank, transport="tcp")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_algo_accepts_the_name_in_an_event(transport):

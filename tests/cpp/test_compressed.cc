@@ -48,18 +48,21 @@ TEST("an identity codec is a plain sum in rank order") {
   }
 }
 
-// The control: a ring in which every rank decodes, adds and encodes again what it passes on.
-static Floats quantized_ring(int ranks, size_t count, const Codec& codec) {
-  Floats sum = input(0, count);
-  std::vector<std::byte> wire(codec.most_bytes(count));
-  for (int rank = 1; rank < ranks; ++rank) {
-    const size_t bytes = codec.encode(sum, nullptr, {}, wire);
-    sum = input(rank, count);
-    codec::decode_add(sum, std::span(wire).first(bytes), "in the control");
+TEST("a named algorithm carries every codec: the same bits on all ranks, and nothing is lost") {
+  for (const Shape& shape : {messages(1), messages(2), messages(3), messages(7), Shape{4, {}}, Shape{5, {2, 2, 1}}}) {
+    const Comms comms = threads::make(shape);
+    for (const size_t count : {size_t(0), size_t(5), size_t(shape.ranks == 3 || !kQuick ? 70001 : 17001)}) {
+      const std::vector<double> sum = exact_sum(shape.ranks, count);
+      for (const Named& named : all_codecs())
+        for (const Algo algo : {Algo::ring, Algo::tree, Algo::circulant}) {
+          if (algo == Algo::tree && named.codec->properties().allreduce == codec::Allreduce::tiles) continue;
+          const std::string what = concat(named.name, " by ", name_of(algo), ", ", shape.ranks, " ranks, ", count);
+          const Result result = run_on(comms, {named.codec, count, 1, true, ReduceOp::avg, false, algo});
+          check_agreement(result, what);
+          check_conserved(result, sum, shape.ranks, rounding(shape.ranks), what);
+        }
+    }
   }
-  const size_t bytes = codec.encode(sum, nullptr, {}, wire);
-  codec::decode_into(sum, std::span(wire).first(bytes), "in the control");
-  return sum;
 }
 
 TEST("the error of two shots stays flat as ranks grow, that of a quantized ring grows") {
@@ -67,14 +70,13 @@ TEST("the error of two shots stays flat as ranks grow, that of a quantized ring 
   // and one of the sum. A ring: P errors of growing partial sums.
   const size_t count = 1 << 14;
   const auto codec = blocks(ValueFormat::int8);
-  const auto relative = [&](const Floats& got, int ranks) {
-    return rms_error(got, exact_sum(ranks, count)) / std::sqrt(double(ranks));
+  const auto relative = [&](int ranks, Algo algo) {
+    const Result result = run(messages(ranks), {codec, count, 1, false, ReduceOp::sum, false, algo});
+    return rms_error(result.out[0], exact_sum(ranks, count)) / std::sqrt(double(ranks));
   };
   const int many = kQuick ? 8 : 16;
-  const double two = relative(run(messages(2), {codec, count, 1, false}).out[0], 2);
-  const double flat = relative(run(messages(many), {codec, count, 1, false}).out[0], many);
-  const double ring_two = relative(quantized_ring(2, count, *codec), 2);
-  const double ring = relative(quantized_ring(many, count, *codec), many);
+  const double two = relative(2, Algo::automatic), flat = relative(many, Algo::automatic);
+  const double ring_two = relative(2, Algo::ring), ring = relative(many, Algo::ring);
   CHECK(flat < 1.3 * two, "two shots: ", two, " with 2 ranks, ", flat, " with ", many);
   CHECK(ring > 1.6 * ring_two, "ring: ", ring_two, " with 2 ranks, ", ring, " with ", many);
 }
@@ -107,8 +109,11 @@ TEST("what is too small for a shared scale stays in the residual") {
 
 TEST("a NaN or an infinity anywhere is seen by every rank") {
   for (const Named& named : all_codecs())
+   for (const Algo algo : {Algo::automatic, Algo::ring, Algo::tree})
     for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
+      if (algo == Algo::tree && named.codec->properties().allreduce == codec::Allreduce::tiles) continue;
       Wanted wanted{named.codec, 900};
+      wanted.algo = algo;
       wanted.input = [&](int rank) {
         Floats x = input(rank, 900);
         if (rank == 1) x[613] = bad;

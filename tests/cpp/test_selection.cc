@@ -80,7 +80,9 @@ std::vector<Call> calls_of(const Collective& collective, size_t count, int rank,
   for (Call call : std::vector(calls))
     for (const Algo algo : collective.named) {
       call.algo = algo;
-      if (!call.compression.codec || algo != hierarchical) calls.push_back(call);
+      const Planning planning{ranks, ranks, Medium::messages, automatic, {}};
+      if (!call.compression.codec || (algo != hierarchical && algo::accepts(selection_input_of(call, planning))))
+        calls.push_back(call);
     }
   return calls;
 }
@@ -279,6 +281,7 @@ TEST("selection: the name of a choice is accepted, and sends the same messages")
       Call named = call;
       named.algo = plan_of(call, planning).algo();
       const std::string text = text_of(named, planning.size, planning.nodes);
+      CHECK(!call.compression.codec || call.algo == automatic || named.algo == call.algo, text);
       CHECK(algo::accepts(selection_input_of(named, planning)) && plan_of(named, planning).algo() == named.algo, text);
       // A name also applies to the short allreduce of shared scales.
       if (call.algo != automatic || (call.compression.codec && !call.compression.codec->properties().encodes_alone))

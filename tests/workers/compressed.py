@@ -286,7 +286,7 @@ def bad_input():
         ("an array of i32", lambda: comm.allreduce(np.ones(6, np.int32), codec=Int8())),
         ("step is -1", lambda: comm.allreduce(x, codec=Int8(), step=-1)),
         ("step is 1.5", lambda: comm.allreduce(x, codec=Int8(), step=1.5)),
-        ("wanted one that sends messages", lambda: comm.allreduce(x, codec=Int8(), algo="direct")),
+        ("wanted pairwise, circulant or ring", lambda: comm.allreduce(x, codec=Int8(), algo="direct")),
         ("out array of 5 elements", lambda: comm.allreduce(x, out=np.ones(5, F), codec=Int8())),
     ):
         raises(pycoll.InvalidArgument, words, call)

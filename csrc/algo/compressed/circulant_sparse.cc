@@ -12,7 +12,7 @@
 #include <bit>
 #include <cmath>
 
-#include "algo/compressed/circulant_shots.h"
+#include "algo/compressed/relayed_shots.h"
 #include "algo/local.h"
 #include "algo/window.h"
 #include "codec/sparse.h"

@@ -8,6 +8,7 @@
 // Under a bound (kernels/feedback_rule.h) that holds less what is cleared, and only encoders read the residual. So an
 // owner's residual is judged against the sum of its chunk, and one of elements that this rank does not encode stays.
 #pragma once
+#include "algo/collectives.h"
 #include "algo/compressed/array_list.h"
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
@@ -73,9 +74,15 @@ inline Buffer residual_to_add(const Compression& how, Range range) {
   return how.residual.data && !is_bounded(how) ? how.residual[range] : Buffer{};
 }
 
-// Whether payloads take few rounds, through other ranks, in place of one message for each pair.
+// Whether payloads pass through other ranks, in place of one message for each pair.
 inline bool relays(const Compression& how) {
-  return how.algo == Algo::circulant;
+  return how.algo == Algo::circulant || how.algo == Algo::ring;
+}
+
+// Gives all ranks each one's part of `x`, by the route of the payloads.
+inline void allgather_payloads(Net& net, Buffer x, const Layout& layout, const Compression& how, Scratch& scratch) {
+  if (how.algo == Algo::ring) return ring_allgather(net, x, layout);
+  relays(how) ? circulant_allgather(net, x, layout, scratch) : pairwise_allgather(net, x, layout);
 }
 
 // Runs body(in, out) on float32, for an algorithm that cannot convert halves by segment.
@@ -129,6 +136,8 @@ void compressed_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layou
 // The residual is as long as `in`, which may be this rank's chunk of `out`. Ranks end with the same bits.
 void compressed_allgather(Net& net, ConstBuffer in, Buffer out, const Layout& layout, const Compression& how,
                           Scratch& scratch);
+// encoded_tree.cc: for any codec that encodes an array alone.
+void encoded_tree_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 // tiles.cc: keeps every rank's entries.
 Layout layout_of_tiles(size_t count, size_t tile, size_t ranks);
 bool tiles_take_one_shot(const codec::Codec& codec, int ranks);

@@ -7,7 +7,7 @@
 // A compressed reduce-scatter or allgather has one dense ring inside the node for the chunks of each node, and the
 // codec's operation on the N chunks of a rail. Short chunks of many ranks are sorted by rail, and take one operation
 // inside the node for all nodes.
-#include "algo/compressed/circulant_shots.h"
+#include "algo/compressed/relayed_shots.h"
 #include "algo/compressed/compressed.h"
 #include "algo/local.h"
 #include "algo/rails.h"
@@ -136,7 +136,7 @@ void uneven_allgather(const Operands& o, const Compression& how) {
                                  .node = o.node,
                                  .has_slow_hosts = o.has_slow_hosts});
   };
-  CirculantShots shots(o.net, o.layout, how, o.scratch);
+  RelayedShots shots(o.net, o.layout, how, o.scratch);
   how.feedback.report.sent = shots.allgather(o.in, o.out, how.residual, exchange);
 }
 

@@ -132,7 +132,7 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
 }  // namespace
 
 void coarse_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
-  if (in.count == 0 || !coarse_takes_one_shot(how.codec, net.size()))
+  if (in.count == 0 || relays(how) || !coarse_takes_one_shot(how.codec, net.size()))
     return two_shot_allreduce(net, in, out, how, scratch);
   (in.device.is_host() ? pair_allreduce : one_shot_allreduce)(net, in, out, how, scratch);
 }
@@ -161,16 +161,17 @@ void OneShot::decode(const Inputs& payloads, Buffer out, const Compression& how)
 // The calls are known to match by now, so the residual is changed in place.
 void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   codec::Report& report = how.feedback.report = {};
+  if (in.count == 0) return;
   Stopwatch clock;
   const Buffer all = borrow(how.sums, how.payloads.bytes(how.codec, in.count) * size_t(net.size()), DType::u8);
   const Layout layout = layout_of(Partition{all.count, size_t(net.size())});
   const Bytes own = all[layout[size_t(net.rank())]].span();
   write_payload(in, how.residual, net.rank(), how, own);
   report.encode = clock.lap(trace::Phase::encode);
-  if (!how.owners.empty() && forwarding_pays(how.codec.most_bytes(in.count), how.link))
+  if (!how.owners.empty() && how.algo != Algo::ring && forwarding_pays(how.codec.most_bytes(in.count), how.link))
     multilevel_among(Kind::allgather, net, how.owners, all, layout, scratch);
   else
-    relays(how) ? circulant_allgather(net, all, layout, scratch) : pairwise_allgather(net, all, layout);
+    allgather_payloads(net, all, layout, how, scratch);
   report.wire = clock.lap();
   Inputs payloads;
   for (const Range& range : layout) payloads.push_back(all.at(range.begin));

@@ -4,7 +4,7 @@
 // Cost of P ranks, S bytes encoded, D bytes dense: one shot, (P-1) S sent by each in one round. Where that is more,
 // (S + D)(P-1)/P in two: each rank sends whole tiles to their owners, who add them up and send the sums to all, dense.
 // Many ranks pass payloads on for each other: ceil(log2 P) rounds for each of those, and S log2(P) / 2 to the owners.
-#include "algo/compressed/circulant_shots.h"
+#include "algo/compressed/relayed_shots.h"
 #include "algo/local.h"
 
 namespace pycoll::algo {
@@ -36,7 +36,7 @@ void through_owners(Net& net, ConstBuffer in, Buffer out, const Compression& how
   report.wire = clock.lap();
   how.payloads.sum(codec, {out[chunks[rank]], how.divisor}, payloads);
   report.decode = clock.lap(trace::Phase::decode);
-  relays(how) ? circulant_allgather(net, out, chunks, scratch) : pairwise_allgather(net, out, chunks);
+  allgather_payloads(net, out, chunks, how, scratch);
   report.wire += clock.lap();
   report.sent = codec.entries(in.count);
   report.kept = in.count;

@@ -8,10 +8,10 @@
 // A slow host (lone_hosts.h) has no chunk, and so sends S.
 //
 // The first shot alone is a reduce-scatter, of S - c_r bytes sent; the second an allgather, of (P-1) c_r. Each takes
-// half of the rounds. Many ranks take those of circulant_shots.cc.
+// half of the rounds. Many ranks take those of relayed_shots.cc.
 #include <bit>
 
-#include "algo/compressed/circulant_shots.h"
+#include "algo/compressed/relayed_shots.h"
 #include "algo/compressed/compressed.h"
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
@@ -264,7 +264,7 @@ class TwoShot {
 // Runs body(shots), with the shots that suit the number of ranks.
 template <class Body>
 void with_shots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch, Body&& body) {
-  if (relays(how)) return body(CirculantShots(net, layout, how, scratch));
+  if (relays(how)) return body(RelayedShots(net, layout, how, scratch));
   body(TwoShot(net, layout, how, scratch));
 }
 

@@ -148,9 +148,11 @@ PeerPath peer_path(const Call& call, int ranks) {
   // Many ranks encode partial sums again on their way, which gives other bits.
   static_assert(kernels::Chunks::kMost == algo::kFewRanks);
   if (algo::are_many(ranks)) return PeerPath::none;
-  // A named dense algorithm sends messages, as it does without a codec.
+  // A named algorithm sends messages, as it does without a codec.
   if (is_summed_densely(call.kind, *call.compression.codec))
     return call.algo == Algo::automatic ? PeerPath::widened : PeerPath::none;
+  if (const Algo route = algo::on_one_level(call.kind, call.algo); route != Algo::automatic && route != Algo::pairwise)
+    return PeerPath::none;
   Scratch unused;
   const auto kernels = codec::chunk_codecs().find(*call.compression.codec, unused);
   return !kernels ? PeerPath::none : kernels->is_fused() ? PeerPath::fused : PeerPath::widened;

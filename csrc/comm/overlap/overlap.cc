@@ -54,7 +54,15 @@ bool Overlap::needs_turn(const Call& call) const {
   return algo == Algo::mpi || (may_share && algo == Algo::multilevel && !algo::goes_through_leaders(input));
 }
 
+// Only the end of a call can lift a refusal, and a long list takes time to compare.
 bool Overlap::admit(const Call& call) {
+  if (&call == refused_) return false;
+  const bool is_admitted = reserve_for(call);
+  if (!is_admitted && !is_empty()) refused_ = &call;
+  return is_admitted;
+}
+
+bool Overlap::reserve_for(const Call& call) {
   if (failure_ || running_.size() == kTags || needs_turn(call)) return false;
   // RandomK needs the same step on all ranks. A call without a codec counts for it only if that call fails.
   const Compression& how = call.compression;
@@ -135,6 +143,7 @@ void Overlap::advance(const std::function<bool()>& is_interrupted, Deadline dead
 FiberCall& Overlap::pop() {
   show_agreement();
   is_agreement_shown_ = false;
+  refused_ = nullptr;
   Slot& slot = *running_.front().slot;
   running_.pop_front();
   slot.is_free = true;

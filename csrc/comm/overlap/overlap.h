@@ -51,6 +51,7 @@ class Overlap {
   };
 
   bool needs_turn(const Call& call) const;
+  bool reserve_for(const Call& call);
   Slot& slot_for(size_t array_bytes);
   void show_agreement();
 
@@ -60,6 +61,7 @@ class Overlap {
   std::deque<Slot> slots_;
   std::deque<Running> running_;
   std::optional<Running> admitted_;
+  const Call* refused_ = nullptr;    // since the last pop()
   bool is_agreement_shown_ = false;  // of the oldest call
   std::exception_ptr failure_;
 };

@@ -153,7 +153,15 @@ class Bench:
         before = self.comm.stats()["wire_bytes"]
         for _ in range(calls):
             timer.call_untimed()
+        self._check_algorithm()
         return int(self._largest((self.comm.stats()["wire_bytes"] - before) / calls))
+
+    def _check_algorithm(self) -> None:
+        """Some names fall back to another algorithm, whose times must not appear under the name that was given."""
+        if (named := self.arguments.algo) not in (None, "auto"):
+            calls = [event for event in self.comm.events() if event["operation"] == self.collective.name]
+            if calls and (ran := calls[-1]["algorithm"]) != named:
+                raise InvalidArgument(f"--algo {named} does not apply to these ranks and this size; {ran} would run")
 
     def _largest(self, value: float) -> float:
         worst = np.array([value], np.float64)

@@ -10,7 +10,10 @@
 //   reduce_scatter  1 + log2 W rounds   less than 1.5 S sent by a rank if chunks are equal and the codec has at least
 //                                       one bit; sparse payloads take q rounds and about S q / 2
 //   allgather       q rounds            S(P-1)/P
-#include "algo/compressed/circulant_shots.h"
+//
+// A ring runs only if a call names it. Each shot takes P - 1 rounds and sends S(P-1)/P, but its reduce-scatter encodes
+// the partial sum at every hop.
+#include "algo/compressed/relayed_shots.h"
 
 #include <bit>
 
@@ -18,6 +21,7 @@
 #include "algo/window.h"
 #include "codec/cast.h"
 #include "codec/floats.h"
+#include "pattern/ring.h"
 
 namespace pycoll::algo {
 namespace {
@@ -58,13 +62,6 @@ std::vector<Range> groups_of_blocks(size_t ranks, size_t width) {
   return all;
 }
 
-Layout wires_of(const Layout& layout, const codec::Codec& codec, codec::Payloads& payloads) {
-  std::vector<size_t> bytes;
-  for (const Range& chunk : layout)
-    bytes.push_back(kernels::round_up(payloads.bytes(codec, chunk.count), kWireAlignment));
-  return layout_of(bytes);
-}
-
 // Where some neighbouring ranges of a layout lie together.
 Range span_of(const Layout& layout, Range places) {
   return {layout[places.begin].begin, layout[places.end() - 1].end() - layout[places.begin].begin};
@@ -75,13 +72,6 @@ std::vector<codec::Part> parts_in(Buffer landed, const Layout& blocks, const Lay
   std::vector<codec::Part> parts;
   for (size_t block = 0; block < count; ++block) parts.push_back({blocks[block], landed[wires[block]].span(), source});
   return parts;
-}
-
-// sum += residual, which becomes zero. It may have no elements.
-void move_residual(Buffer sum, Buffer residual) {
-  if (residual.count == 0) return;
-  kernels::add_into(sum, residual, ReduceOp::sum);
-  kernels::clear(residual);
 }
 
 // The counts of a layout from chunk `first` on, around the end.
@@ -107,25 +97,43 @@ Layout spread_layout(size_t count, size_t unit, size_t ranks) {
   return layout;
 }
 
-CirculantShots::CirculantShots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch)
+Layout wires_of(const Layout& layout, const codec::Codec& codec, codec::Payloads& payloads) {
+  std::vector<size_t> bytes;
+  for (const Range& chunk : layout)
+    bytes.push_back(kernels::round_up(payloads.bytes(codec, chunk.count), kWireAlignment));
+  return layout_of(bytes);
+}
+
+void complete_sum(Buffer sum, Range range, const Compression& how) {
+  if (sum.count == 0) return;
+  if (const Buffer residual = residual_to_add(how, range); residual.data) {
+    kernels::add_into(sum, residual, ReduceOp::sum);
+    kernels::clear(residual);
+  }
+  complete(sum, how.divisor);
+}
+
+RelayedShots::RelayedShots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch)
     : net_(net), layout_(layout), how_(how), scratch_(scratch), wires_(wires_of(layout, how.codec, how.payloads)) {}
 
-void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums) {
-  if (how_.codec.properties().is_sparse)
+void RelayedShots::reduce_scatter(ConstBuffer in, Buffer sums) {
+  if (how_.algo == Algo::ring)
+    add_along_ring(in, sums);
+  else if (how_.codec.properties().is_sparse)
     add_at_owners(in, sums);
   else
     add_on_two_levels(in, sums);
   report().decode += clock_.lap(trace::Phase::decode);
 }
 
-void CirculantShots::allreduce(ConstBuffer in, Buffer out) {
+void RelayedShots::allreduce(ConstBuffer in, Buffer out) {
   const Range own = layout_[size_t(net_.rank())];
   const Buffer sums = is_half(out.dtype) ? borrow(how_.sums, own.count, DType::f32) : out[own];
   reduce_scatter(in, sums);
   allgather(sums, out, residual_in(how_.residual, own));
 }
 
-void CirculantShots::add_on_two_levels(ConstBuffer in, Buffer sums) {
+void RelayedShots::add_on_two_levels(ConstBuffer in, Buffer sums) {
   const size_t width = chunks_of_holder(how_.codec, layout_.size());
   Layout blocks = turned(layout_, size_t(net_.rank()));
   blocks.resize(width);
@@ -134,12 +142,11 @@ void CirculantShots::add_on_two_levels(ConstBuffer in, Buffer sums) {
   for (size_t block = 0; block < width; ++block) kernels::convert_into(partial[blocks[block]], in[chunk(block)]);
   add_terms(in, partial, blocks);
   if (width > 1) add_partial_sums(partial, blocks);
-  move_residual(partial[blocks[0]], residual_to_add(how_, chunk(0)));
-  if (sums.count) complete(partial[blocks[0]], how_.divisor);
+  complete_sum(partial[blocks[0]], chunk(0), how_);
   kernels::convert_sparing_zeros(sums, partial[blocks[0]]);
 }
 
-void CirculantShots::add_terms(ConstBuffer in, Buffer partial, const Layout& blocks) {
+void RelayedShots::add_terms(ConstBuffer in, Buffer partial, const Layout& blocks) {
   const size_t rank = size_t(net_.rank()), ranks = layout_.size();
   const Layout wires = turned(wires_, rank);
   const std::vector<Range> groups = groups_of_blocks(ranks, blocks.size());
@@ -173,7 +180,7 @@ void CirculantShots::add_terms(ConstBuffer in, Buffer partial, const Layout& blo
 }
 
 // In each round a rank sends the upper half of its blocks, and keeps what that loses.
-void CirculantShots::add_partial_sums(Buffer partial, const Layout& blocks) {
+void RelayedShots::add_partial_sums(Buffer partial, const Layout& blocks) {
   const codec::Codec& codec = codec_of_partial_sums(how_.codec);
   const Layout wires = wires_of(blocks, codec, how_.payloads);
   const Buffer memory = borrow(scratch_, total_of(wires), DType::u8);
@@ -198,7 +205,7 @@ void CirculantShots::add_partial_sums(Buffer partial, const Layout& blocks) {
   }
 }
 
-void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums) {
+void RelayedShots::add_at_owners(ConstBuffer in, Buffer sums) {
   const size_t rank = size_t(net_.rank()), each = wires_[rank].count, all = total_of(wires_);
   const Range own = layout_[rank];
   Scratch held = scratch_.another();
@@ -219,11 +226,49 @@ void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums) {
     how_.payloads.sum(how_.codec, {sums, how_.divisor, in[own], codec::floats(residual_to_add(how_, own))}, payloads);
 }
 
-size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {
-  return allgather(own, out, residual, circulant_allgather);
+// Each rank keeps what its encoding of a partial sum loses.
+void RelayedShots::add_along_ring(ConstBuffer in, Buffer sums) {
+  const pattern::Ring ring{net_.rank(), net_.size()};
+  const size_t most = largest_of(wires_);
+  const Buffer memory = borrow(scratch_, 2 * most, DType::u8);
+  Scratch held = scratch_.another();
+  const Buffer partial = borrow(held, largest_of(layout_), DType::f32);
+  const auto range = [&](int round) { return layout_[size_t(ring.chunk(round))]; };
+  const auto part = [&](int round, size_t offset, int source) {
+    const Bytes payload = memory[{offset, wires_[size_t(ring.chunk(round))].count}].span();
+    return codec::Part{{0, range(round).count}, payload, source};
+  };
+  const auto own_term = [&](int round) {
+    const Buffer term = partial[{0, range(round).count}];
+    kernels::convert_into(term, in[range(round)]);
+    return term;
+  };
+  Window window(net_, 1);
+  Buffer sum = own_term(0);
+  for (int round = 0; round < ring.rounds(); ++round) {
+    const codec::Part leaving = part(round, 0, ring.rank), coming = part(round + 1, most, ring.prev());
+    how_.payloads.encode(how_.codec, sum, residual_in(how_.residual, range(round)),
+                         moment_of(how_, uint32_t(ring.rank), range(round).begin), {&leaving, 1});
+    report().sent += carried(how_, {&leaving, 1});
+    report().encode += clock_.lap(trace::Phase::encode);
+    window.exchange(ring.next(), leaving.payload, ring.prev(), coming.payload);
+    sum = own_term(round + 1);
+    window.finish();
+    report().wire += clock_.lap();
+    how_.payloads.add(how_.codec, sum, {&coming, 1});
+    report().decode += clock_.lap(trace::Phase::decode);
+  }
+  complete_sum(sum, chunk(0), how_);
+  kernels::convert_sparing_zeros(sums, sum);
 }
 
-size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual, const DenseAllgather& exchange) {
+size_t RelayedShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {
+  return allgather(own, out, residual, [&](Net& net, Buffer payloads, const Layout& layout, Scratch& scratch) {
+    allgather_payloads(net, payloads, layout, how_, scratch);
+  });
+}
+
+size_t RelayedShots::allgather(ConstBuffer own, Buffer out, Buffer residual, const DenseAllgather& exchange) {
   const size_t rank = size_t(net_.rank());
   const Buffer all = borrow(scratch_, total_of(wires_), DType::u8);
   // The stream of a chunk is one that no rank has. What an average loses is kept in units of a contribution.

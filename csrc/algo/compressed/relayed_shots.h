@@ -1,4 +1,4 @@
-// The two shots of two_shot.cc for many ranks: they take O(log P) rounds, and a bounded number of connections.
+// The two shots of two_shot.cc with few connections: on the circulant graph in O(log P) rounds, or on a ring.
 #pragma once
 #include <functional>
 
@@ -13,9 +13,15 @@ size_t carried(const Compression& how, std::span<const codec::Part> parts);
 // that all ranks pass on about as much. Rank 0 is always one of them: predictions follow it.
 Layout spread_layout(size_t count, size_t unit, size_t ranks);
 
-class CirculantShots {
+// Where the payloads of these ranges lie if they are side by side, in bytes.
+Layout wires_of(const Layout& layout, const codec::Codec& codec, codec::Payloads& payloads);
+
+// Makes the sum of all ranks' terms of `range` the result that this rank then encodes.
+void complete_sum(Buffer sum, Range range, const Compression& how);
+
+class RelayedShots {
  public:
-  CirculantShots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch);
+  RelayedShots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch);
 
   // sums = this rank's chunk of `in`, reduced. The residual is as long as `in`.
   void reduce_scatter(ConstBuffer in, Buffer sums);
@@ -33,6 +39,7 @@ class CirculantShots {
   void add_terms(ConstBuffer in, Buffer partial, const Layout& blocks);
   void add_partial_sums(Buffer partial, const Layout& blocks);
   void add_at_owners(ConstBuffer in, Buffer sums);
+  void add_along_ring(ConstBuffer in, Buffer sums);
   // Block i of a rank is chunk (rank + i) mod P.
   Range chunk(size_t block) const { return layout_[(size_t(net_.rank()) + block) % layout_.size()]; }
   codec::Report& report() { return how_.feedback.report; }
