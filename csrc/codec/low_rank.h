@@ -1,0 +1,66 @@
+// The kernels of "lowrank" for the matrices of one bucket: where each lies in the bucket's flat arrays, and the order of
+// the steps. The caller allocates all arrays, and makes the matrix products and allreduces between these calls.
+#pragma once
+#include <span>
+#include <vector>
+
+#include "core/device_stream.h"
+#include "kernels/low_rank.h"
+
+namespace pycoll::codec {
+
+class LowRankBucket {
+ public:
+  struct Shape {
+    size_t rows, columns, rank;
+    size_t first;  // element in the residual
+  };
+  // These count elements of the flat arrays.
+  struct Offsets {
+    size_t short_factor, long_factor, system, work;
+  };
+  // Of one call. A device only enqueues on the stream. `work` is the same array in all calls of one allreduce.
+  struct Context {
+    float* work;
+    Device device = {};
+    DeviceRuntime::Stream stream = nullptr;
+  };
+
+  LowRankBucket(std::vector<Shape> shapes, size_t residual_count, bool is_first_rule, float bound, uint32_t seed,
+                bool keeps_errors);
+
+  const std::vector<Shape>& shapes() const { return shapes_; }
+  size_t residual_count() const { return residual_count_; }
+  // The lengths of the flat arrays. The short factors are followed by a shift for each matrix.
+  Offsets counts() const;
+  const std::vector<Offsets>& offsets() const { return offsets_; }
+
+  // In their order. A residual may have no data. first_guesses: for each matrix null, or an array for its first guess.
+  void add_gradients(const Context& context, std::span<const ConstBuffer> gradients, Buffer residual,
+                     std::span<float* const> first_guesses);
+  void scale_short(const Context& context, float* short_factors);
+  void orthonormalize(const Context& context, float* short_factors, float* bases, float* projectors, double* systems);
+  void round_long(const Context& context, float* long_factors, float* errors, float* means);
+  void make_guesses(const Context& context, float* means, Buffer residual);
+
+ private:
+  using Matrix = kernels::low_rank::Matrix;
+  using Step = kernels::low_rank::Step;
+
+  void begin(const Context& context);
+  template <class T>
+  void place(T* Matrix::* field, T* flat, size_t Offsets::* offset);
+  void place_short(float* short_factors);
+  void place_residual(Buffer residual);
+  void run(const Context& context, Step first, Step last) const;
+  void run_on_host(Step step) const;
+
+  const std::vector<Shape> shapes_;
+  const size_t residual_count_;
+  kernels::low_rank::Bucket bucket_;
+  std::vector<Matrix> matrices_;
+  std::vector<Offsets> offsets_;
+  Offsets ends_;
+};
+
+}  // namespace pycoll::codec
