@@ -4,6 +4,7 @@
 #include <array>
 
 #include "algo/compressed/compressed.h"
+#include "algo/host_buffer.h"
 #include "algo/local.h"
 #include "algo/select.h"
 #include "core/copy.h"
@@ -36,6 +37,13 @@ bool can_be_tree(const SelectionInput& q) {
 }
 bool can_be_multilevel(const SelectionInput& q) {
   return q.has_several_leaders();
+}
+// Otherwise it has been told to use the network inside its node.
+bool has_several_nodes(const SelectionInput& q) {
+  return q.nodes > 1;
+}
+bool is_long_for_host_buffer(const SelectionInput& q) {
+  return shares_host_buffer(q.link) && !goes_through_leaders(q);
 }
 bool has_even_levels(const SelectionInput& q) {
   return q.has_levels() && q.even_nodes;
@@ -139,10 +147,11 @@ constexpr Algorithm direct_row(Kind kind, void (*run)(On)) {
       .name = "direct", .kind = kind, .run = run, .cost = direct_cost, .rounds_once = always, .applies = can_be_direct};
 }
 constexpr Algorithm nccl_row(Kind kind) {
-  return {.name = "nccl", .kind = kind, .rounds_once = always, .applies = nccl_applies};
+  return {.name = "nccl", .kind = kind, .rounds_once = always, .applies = nccl_applies, .can_overlap = never};
 }
 template <Kind kind>
-constexpr Algorithm kMpiRow{.name = "mpi", .kind = kind, .run = by_mpi<kind>, .applies = mpi_applies};
+constexpr Algorithm kMpiRow{
+    .name = "mpi", .kind = kind, .run = by_mpi<kind>, .applies = mpi_applies, .can_overlap = never};
 
 // Short calls take their own path, in comm/paths/leaders.h. Long chunks with one receiver go straight to it.
 template <Kind kind>
@@ -156,6 +165,8 @@ constexpr Algorithm multilevel_row(Algo fallback) {
           .run = run,
           .applies = can_be_multilevel,
           .fallback = fallback,
+          .can_overlap = has_several_nodes,
+          .uses_host_buffer = is_long_for_host_buffer,
           .two_levels = true};
 }
 
@@ -220,7 +231,8 @@ constexpr Algorithm kRows[] = {
     direct_row(Kind::barrier, already_done),
 
     {.name = "hierarchical", .kind = Kind::allreduce,
-     .run = [](On o) { hierarchical_allreduce(*o.levels, o.in, o.out, o.reduction, o.scratch); }, .two_levels = true},
+     .run = [](On o) { hierarchical_allreduce(*o.levels, o.in, o.out, o.reduction, o.scratch); },
+     .can_overlap = has_several_nodes, .two_levels = true},
     {.name = "hierarchical", .kind = Kind::reduce_scatter,
      .run = [](On o) { hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, o.reduction, o.scratch); },
      .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
@@ -257,6 +269,8 @@ constexpr Algorithm kSitesRow{.name = algo == Algo::hierarchical ? "hierarchical
                               .kind = kind,
                               .run = [](On o) { hierarchical_between_sites(kind, o); },
                               .rounds_once = always,
+                              .can_overlap = has_several_nodes,
+                              .uses_host_buffer = algo == Algo::multilevel ? is_long_for_host_buffer : never,
                               .two_levels = true,
                               .between_sites = true,
                               .algo = algo};

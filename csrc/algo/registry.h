@@ -54,6 +54,8 @@ struct Algorithm {
   // The precondition. Where it fails, `fallback` runs. Without a fallback, a call that names the algorithm is refused.
   Condition applies = always;
   Algo fallback = Algo::automatic;
+  // It may run on a fiber beside other calls. A host's shared buffer serves one call at a time, if the host has one.
+  Condition can_overlap = always, uses_host_buffer = never;
   bool two_levels = false;      // It works inside nodes and between them.
   bool uniform = true;          // All ranks do the same at the same time, so one rank's schedule predicts its duration.
   bool by_setting = true;       // PYCOLL_ALGO selects it.

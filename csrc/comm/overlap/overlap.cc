@@ -4,8 +4,6 @@
 #include <new>
 #include <utility>
 
-#include "algo/host_buffer.h"
-
 namespace pycoll {
 namespace {
 
@@ -37,21 +35,17 @@ size_t wire_bytes_of(const Call& call, size_t array_bytes) {
 
 }  // namespace
 
-// A barrier tells that all ranks have ended their earlier calls. A device's stream, MPI's own collectives and a host's
-// shared buffer serve one call at a time. An uneven alltoall chooses its algorithm only on its way.
+// A barrier tells that all ranks have ended their earlier calls. A device's stream serves one call at a time.
+// An uneven alltoall chooses its algorithm only on its way.
 bool Overlap::needs_turn(const Call& call) const {
   if (call.kind == Kind::none || call.kind == Kind::barrier || point_to_point(call.kind) || call.runs_alone)
     return true;
   if (!call.device.is_host() || (call.kind == Kind::alltoall && call.uneven)) return true;
   if (const codec::Feedback* feedback = call.compression.feedback; feedback && !feedback->residual.device.is_host())
     return true;
-  const bool may_share = routes_.node && algo::shares_host_buffer(planning_.order.link);
-  const bool is_one_node = planning_.nodes == 1;  // It has been told to use the network.
-  if (!planning_.has_mpi && !may_share && !is_one_node) return false;
   const algo::SelectionInput input = selection_input_of(call, planning_);
-  const Algo algo = algo::choose(input, planning_.table).algo;
-  if (is_one_node && (algo == Algo::hierarchical || algo == Algo::multilevel)) return true;
-  return algo == Algo::mpi || (may_share && algo == Algo::multilevel && !algo::goes_through_leaders(input));
+  const algo::Algorithm& row = algo::choose(input, planning_.table);
+  return !row.can_overlap(input) || (routes_.node && row.uses_host_buffer(input));
 }
 
 // Only the end of a call can lift a refusal, and a long list takes time to compare.
