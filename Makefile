@@ -60,9 +60,8 @@ help-all: ## this list
 
 # The first result comes before torch is installed, which may take longer than all the rest.
 demo: demo-build ## ring, tree and codecs compared with mpi4py; torch's calls compared with Gloo; training on real digits; out/*.png
-	@echo
-	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py
-	@.venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py --transport mpi --no-codecs
+	@for options in --transport={shm,mpi}{,\ --algo=ring,\ --algo=tree} --codecs; do \
+	  .venv/bin/pycoll run -q --launcher mpi -n 2 examples/compare_mpi.py $$options || exit; done
 	@$(MAKE) -s $(OPENMPI)/torch
 	@# Python compiles torch's modules at their first import, for which pip leaves a processor free.
 	@{ test -e $(OPENMPI)/demo || .venv/bin/python -c 'import torch._dynamo' &>/dev/null || true; } | $(MAKE) -s $(OPENMPI)/demo
