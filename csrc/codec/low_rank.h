@@ -1,5 +1,5 @@
-// The kernels of "lowrank" for the matrices of one bucket: where each lies in the bucket's flat arrays, and the order of
-// the steps. The caller allocates all arrays, and makes the matrix products and allreduces between these calls.
+// The kernels of "lowrank" for the matrices of one bucket: where each lies in the bucket's flat arrays, and the order
+// of the steps. The caller allocates all arrays, and makes the matrix products and allreduces between these calls.
 #pragma once
 #include <span>
 #include <vector>

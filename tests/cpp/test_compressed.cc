@@ -109,25 +109,25 @@ TEST("what is too small for a shared scale stays in the residual") {
 
 TEST("a NaN or an infinity anywhere is seen by every rank") {
   for (const Named& named : all_codecs())
-   for (const Algo algo : {Algo::automatic, Algo::ring, Algo::tree})
-    for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
-      if (algo == Algo::tree && named.codec->properties().allreduce == codec::Allreduce::tiles) continue;
-      Wanted wanted{named.codec, 900};
-      wanted.algo = algo;
-      wanted.input = [&](int rank) {
-        Floats x = input(rank, 900);
-        if (rank == 1) x[613] = bad;
-        return x;
-      };
-      const Result result = run(messages(3), wanted);
-      for (int rank = 0; rank < 3; ++rank) {
-        bool seen = false;
-        for (const float number : result.out[size_t(rank)]) seen |= !std::isfinite(number);
-        CHECK(seen, named.name, ": rank ", rank, " did not see ", bad);
-        for (const float number : result.residual[size_t(rank)])
-          CHECK(std::isfinite(number), named.name, ": the residual of rank ", rank, " is not finite");
+    for (const Algo algo : {Algo::automatic, Algo::ring, Algo::tree})
+      for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
+        if (algo == Algo::tree && named.codec->properties().allreduce == codec::Allreduce::tiles) continue;
+        Wanted wanted{named.codec, 900};
+        wanted.algo = algo;
+        wanted.input = [&](int rank) {
+          Floats x = input(rank, 900);
+          if (rank == 1) x[613] = bad;
+          return x;
+        };
+        const Result result = run(messages(3), wanted);
+        for (int rank = 0; rank < 3; ++rank) {
+          bool seen = false;
+          for (const float number : result.out[size_t(rank)]) seen |= !std::isfinite(number);
+          CHECK(seen, named.name, ": rank ", rank, " did not see ", bad);
+          for (const float number : result.residual[size_t(rank)])
+            CHECK(std::isfinite(number), named.name, ": the residual of rank ", rank, " is not finite");
+        }
       }
-    }
 }
 
 TEST("a sparse allreduce moves at most 6k entries a rank, wherever they lie") {

@@ -26,14 +26,15 @@ algo::Cost recorded_cost(const algo::Algorithm& row, int ranks) {
     Net net(transport, Deadline::after(60));
     Scratch in, out, scratch;
     const DryRun dry([](Task, size_t) {});
-    row.run({.net = net,
-             .in = algo::borrow(in, kind == Kind::allgather || kind == Kind::gather ? chunk : kCount, DType::f32),
-             .out = algo::borrow(out, kind == Kind::reduce_scatter || kind == Kind::scatter ? chunk : kCount, DType::f32),
-             .reduction = {ReduceOp::sum},
-             .scratch = scratch,
-             .layout = layout,
-             .received = layout,
-             .largest = chunk});
+    row.run(
+        {.net = net,
+         .in = algo::borrow(in, kind == Kind::allgather || kind == Kind::gather ? chunk : kCount, DType::f32),
+         .out = algo::borrow(out, kind == Kind::reduce_scatter || kind == Kind::scatter ? chunk : kCount, DType::f32),
+         .reduction = {ReduceOp::sum},
+         .scratch = scratch,
+         .layout = layout,
+         .received = layout,
+         .largest = chunk});
     for (const Event::Kind direction : {Event::Kind::post_send, Event::Kind::post_recv}) {
       double messages = 0, bytes = 0;
       for (const Event& event : events)
@@ -58,8 +59,9 @@ TEST("a cost has the bytes and messages of its algorithm's recorded schedule") {
       const algo::Cost cost = row.cost(input);
       if (std::isinf(cost.rounds) || (row.algo == Algo::halving && !is_power)) continue;
       const algo::Cost real = recorded_cost(row, ranks);
-      const std::string what = concat(row.name, " ", name_of(row.kind), " on ", ranks, " ranks: ", cost.messages,
-                                      " messages and ", cost.bytes, " bytes, recorded ", real.messages, " and ", real.bytes);
+      const std::string what =
+          concat(row.name, " ", name_of(row.kind), " on ", ranks, " ranks: ", cost.messages, " messages and ",
+                 cost.bytes, " bytes, recorded ", real.messages, " and ", real.bytes);
       // Where ranks differ, a cost also has the bytes that a rank waits for while others forward them, in each round.
       const bool is_even = row.uniform && (is_power || (row.algo != Algo::doubling && row.algo != Algo::dissemination));
       const double slack = is_even ? 1 : std::max(2.0, cost.rounds);

@@ -7,8 +7,8 @@
 // A compressed reduce-scatter or allgather has one dense ring inside the node for the chunks of each node, and the
 // codec's operation on the N chunks of a rail. Short chunks of many ranks are sorted by rail, and take one operation
 // inside the node for all nodes.
-#include "algo/compressed/relayed_shots.h"
 #include "algo/compressed/compressed.h"
+#include "algo/compressed/relayed_shots.h"
 #include "algo/local.h"
 #include "algo/rails.h"
 #include "algo/registry.h"

@@ -11,8 +11,8 @@
 // half of the rounds. Many ranks take those of relayed_shots.cc.
 #include <bit>
 
-#include "algo/compressed/relayed_shots.h"
 #include "algo/compressed/compressed.h"
+#include "algo/compressed/relayed_shots.h"
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
 #include "algo/window.h"
