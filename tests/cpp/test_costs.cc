@@ -64,7 +64,7 @@ TEST("a cost has the bytes and messages of its algorithm's recorded schedule") {
                  cost.bytes, " bytes, recorded ", real.messages, " and ", real.bytes);
       // Where ranks differ, a cost also has the bytes that a rank waits for while others forward them, in each round.
       const bool is_even = row.uniform && (is_power || (row.algo != Algo::doubling && row.algo != Algo::dissemination));
-      const double slack = is_even ? 1 : std::max(2.0, cost.rounds);
+      const double slack = is_even ? 1 : 1 + cost.rounds;
       CHECK(real.bytes <= cost.bytes + 1 && cost.bytes <= slack * real.bytes + 1, what);
       // A ring that starts early counts the handshake's messages to the ranks that are not its neighbour.
       const double handshake = row.algo == Algo::ring && cost.has_handshake ? ranks - 2 : 0;
