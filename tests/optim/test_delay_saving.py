@@ -3,6 +3,7 @@
 import copy
 import gc
 import io
+import pickle
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,26 @@ def test_one_rank_alone_gets_the_last_update(end):
         assert is_common(comm, weights(net)) and not before.equal(weights(net))
 
     loopback.run(3, run)
+
+
+def saved_and_loaded(net):
+    torch.save(net, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, saved_and_loaded, lambda net: pickle.loads(pickle.dumps(net))])
+@pytest.mark.parametrize("part", [lambda net: net, lambda net: net[2]], ids=["model", "layer"])
+def test_a_copy_of_the_model_has_the_last_update(duplicate, part):
+    def run(comm):
+        net = network()
+        optimizer = delayed(comm, net)
+        train(comm, net, optimizer, range(4))
+        before, copied = weights(part(net)), duplicate(part(net))
+        optimizer.close()
+        assert weights(copied).equal(weights(part(net))) and not weights(copied).equal(before)
+        assert not any(each._state_dict_pre_hooks for each in copied.modules())
+
+    loopback.run(2, run)
 
 
 def test_reading_the_model_does_not_change_the_course_of_training():

@@ -7,17 +7,15 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
-from ...runtime.torch_internals.module_hooks import add_hook, remove_hook
+from ...runtime.torch_internals.module_hooks import add_hook, add_state_hook, remove_hook, remove_state_hook
 from ..local.forward_watch import ForwardWatch, as_hook
 from .weights import TrialWeights
-
-_STATE_HOOKS = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
 
 
 class ModelWatch(ForwardWatch):
     """Gives the model the trial weights from a training pass's forward to the end of its backward pass.
 
-    on_read: a bound method, which is called before the model is evaluated, saved or loaded.
+    on_read: a bound method, which is called before the model is evaluated, saved, loaded or copied.
     """
 
     def __init__(self, weights: TrialWeights, on_read: Callable[[], None]) -> None:
@@ -44,15 +42,14 @@ class ModelWatch(ForwardWatch):
 
     def close(self) -> None:
         for module in self._modules.values():
-            for name in _STATE_HOOKS:
-                remove_hook(getattr(module, name), self._state_hook)
+            remove_state_hook(module, self._state_hook)
         super().close()
         self._modules.clear()
 
     def _adopt(self, module: torch.nn.Module) -> None:
         super()._adopt(module)
-        for name in _STATE_HOOKS if id(module) in self._modules else ():
-            add_hook(getattr(module, name), self._state_hook, is_forward_hook=False)
+        if id(module) in self._modules:
+            add_state_hook(module, self._state_hook)
 
     def _look(self, module: torch.nn.Module, *_: Any) -> None:
         if self._is_armed and not (torch.is_grad_enabled() and (module.training or self._trains_in_eval_mode)):

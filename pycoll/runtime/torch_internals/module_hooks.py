@@ -17,19 +17,30 @@ from .dynamo import not_compiled
 #: The hooks that torch calls for every module.
 GLOBAL_HOOKS = torch.nn.modules.module._global_forward_pre_hooks
 _PREFIX = "pycoll "  # torch's own keys are numbers.
+_STATE_HOOKS = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
 
 
-def add_hook(hooks: Any, hook: Callable[..., None], *, is_forward_hook: bool = True) -> None:
-    """Puts it first in GLOBAL_HOOKS or in one of a module's dicts of hooks, since other hooks may read the weights."""
-    key = f"{_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
-    hooks[key] = hook
-    hooks.move_to_end(key, last=False)
+def add_hook(hooks: Any, hook: Callable[..., None]) -> None:
+    """Puts it first in GLOBAL_HOOKS or in one of a module's dicts of forward hooks."""
+    _put_first(hooks, hook)
     if hooks is GLOBAL_HOOKS:
         _exempt_from_warning()
-        return
-    hooks.__reduce_ex__ = lambda protocol: _of_program(hooks).__reduce_ex__(protocol)
-    if is_forward_hook:
+    else:
+        hooks.__reduce_ex__ = lambda protocol: _of_program(hooks).__reduce_ex__(protocol)
         hooks.values = functools.partial(_values, hooks)
+
+
+def add_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> None:
+    """Calls it before the module's state is saved or loaded, and before the module is copied or pickled."""
+    for name in _STATE_HOOKS:
+        _put_first(hooks := getattr(module, name), hook)
+        hooks.__reduce_ex__ = functools.partial(_call_and_reduce, hooks)
+    vars(module)["_parameters"] = vars(module).pop("_parameters")  # They are then copied after the hooks.
+
+
+def remove_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> None:
+    for name in _STATE_HOOKS:
+        remove_hook(getattr(module, name), hook)
 
 
 @not_compiled
@@ -49,6 +60,20 @@ def has_gradient_hook(parameter: torch.Tensor) -> bool:
 @not_compiled
 def _of_program(hooks: Any) -> OrderedDict[Any, Any]:
     return OrderedDict(item for item in list(hooks.items()) if not str(item[0]).startswith(_PREFIX))
+
+
+def _put_first(hooks: Any, hook: Callable[..., None]) -> None:
+    """The script's own hooks may read the weights."""
+    key = f"{_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
+    hooks[key] = hook
+    hooks.move_to_end(key, last=False)
+
+
+def _call_and_reduce(hooks: Any, protocol: int) -> Any:
+    of_program = _of_program(hooks)
+    for hook in [hook for key, hook in hooks.items() if key not in of_program]:
+        hook()
+    return of_program.__reduce_ex__(protocol)
 
 
 @not_compiled
