@@ -176,6 +176,29 @@ def test_weights_that_begin_at_zero_follow_their_small_gradients():
     loopback.run(2, run)
 
 
+def test_weights_that_begin_at_zero_resume_exactly():
+    def run(comm, restarts_at):
+        weights = nn.Parameter(torch.zeros(128, 128))
+
+        def wrap():
+            return pycoll.DistributedOptimizer(torch.optim.SGD([weights], 1.0), None, comm, codec=CODEC)
+
+        optimizer, numbers = wrap(), torch.Generator().manual_seed(comm.rank)
+        for step in range(6):
+            if step == restarts_at:
+                saved = optimizer.state_dict()
+                optimizer.close()
+                optimizer = wrap()
+                optimizer.load_state_dict(saved)
+            weights.grad = torch.randn(128, 128, generator=numbers)
+            optimizer.step()
+        optimizer.close()
+        return weights.detach()
+
+    whole, *resumed = (loopback.run(2, lambda comm, at=at: run(comm, at))[0] for at in (None, 1, 3))
+    assert all(each.equal(whole) for each in resumed)
+
+
 @pytest.mark.parametrize(("codec", "is_rounded"), [("lowrank:0.5", False), ("lowrank:0.25", True)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_below_half_a_bit_vectors_take_a_byte_whatever_their_neighbours_sizes(codec, is_rounded, dtype):
