@@ -24,12 +24,13 @@ SCHEMA = "pycoll-finetune/2"
 DENSE, FP16, POWER_SGD, AUTO = "gloo", "fp16", "powersgd", "auto"
 ALONE, GLOBAL_BATCH = "alone", "alone-global"
 VIEWS, WRAPPER, DELAY = "views", "wrapper", "auto+delay"
-DILOCO_ROUND = 20  # steps, in which it averages each weight once
+DILOCO_ROUND = 10  # In so many steps it averages each weight once, as in torchft's example.
 DILOCO = f"diloco:{DILOCO_ROUND}"
 NAMES = {DENSE: "Gloo", FP16: "fp16 hook", ALONE: "one machine", GLOBAL_BATCH: "one machine, global batch"}
 NAMES |= {VIEWS: "`--codec auto` with bucket views", WRAPPER: '`DistributedOptimizer` with `"auto"`'}
 NAMES |= {DELAY: '`codec="auto", delay=1`', DILOCO: "torchft's Streaming DiLoCo"}
 SAME_LOSS = 5e-4  # relative. For distilgpt2, that is half of what the last step to the dense loss gains.
+CLOSE = 1.15  # A hook within this factor of the fastest may have lost to the machine's drift.
 Run = dict[str, Any]
 
 
@@ -178,6 +179,11 @@ class Results:
         if AUTO in methods and self.seconds(AUTO, rate) <= 1.05 * self.seconds(codec, rate):
             codec = AUTO
         return [alone, *(each for each in (DENSE, DILOCO) if each in methods), hook, codec]
+
+    def close_hooks(self, rate: str) -> list[str]:
+        """Those of torch's hooks that are the fastest on this link, or nearly."""
+        seconds = {method: self.seconds(method, rate) for method in filter(is_hook, self.methods_at(rate))}
+        return [method for method in seconds if seconds[method] <= CLOSE * min(seconds.values())]
 
     def table(self) -> str:
         """A row for each method, and a column for each rate. Several figures in a cell are those of the seeds."""

@@ -43,8 +43,8 @@ LONGER, LONGER_ALONE = 2, 2.5
 # These steps map memory, DDP rebuilds its buckets, and PowerSGD's hook sends dense gradients. "auto" also chooses.
 WARM_UP, WARM_UP_OF_AUTO = 2, 4
 HOOK_WARM_UP_RATE = "1gbit"  # On a slow link, dense steps would take most of a job.
-# Timed steps on each slower link. Those of dense gradients take minutes, and hardly vary.
-PACE_STEPS, OWN_PACE_STEPS = 3, {DENSE: 1, FP16: 1, DILOCO: DILOCO_ROUND}
+# Steps on each slower link. Those of dense gradients take minutes, and hardly vary.
+PACE_STEPS, OWN_PACE_STEPS = 3, {DENSE: 1, FP16: 1, DILOCO: 2 * DILOCO_ROUND}
 SHORT_RUN = 5  # timed steps on the fastest link, of a job that needs no curve of its own
 TURNS = 3  # of a method that --repeat times again
 FIRST_EVALUATION = 8  # The script evaluates after this step at the latest.
@@ -63,7 +63,8 @@ def slower_links(method: str, rates: list[str]) -> list[str]:
 
 def short_run(method: str, rates: list[str]) -> int:
     """The steps that time a method on these links."""
-    return warm_up_of(method) + len(slower_links(method, rates)) + (DILOCO_ROUND if method == DILOCO else SHORT_RUN)
+    on_fastest = OWN_PACE_STEPS[DILOCO] if method == DILOCO else SHORT_RUN
+    return warm_up_of(method) + len(slower_links(method, rates)) + on_fastest
 
 
 def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -> list[Run]:
@@ -75,8 +76,8 @@ def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -
         steps = [first + at for at, link in enumerate(links) if link == rate]
         if method == DELAY:  # An evaluation does the part of the next step that waits for the mean and applies it.
             steps = [step for step in steps if step not in dict(printed["losses"])]
-        if method == DILOCO:
-            steps = steps[: len(steps) - len(steps) % DILOCO_ROUND]
+        if method == DILOCO:  # Its first round ends transfers that began on the link before.
+            steps = steps[DILOCO_ROUND : len(steps) - len(steps) % DILOCO_ROUND]
         run = {"method": method, "rate": rate, "seed": seed, **printed}
         run |= {name: [printed[name][step] for step in steps] for name in ("seconds", "cpu_seconds")}
         run["bytes"] = typical(method, (printed["bytes"][step] for step in steps))
@@ -146,7 +147,8 @@ class Measurement:
         first = Results([run for run in self.results.runs if "turn" not in run])
         jobs = [(ALONE, "none")]
         for rate in self._args.repeat:
-            methods = first.contenders(rate)[-2:] + [DELAY] * (DELAY in first.methods_at(rate))
+            methods = [*first.close_hooks(rate), first.contenders(rate)[-1]]
+            methods += [DELAY] * (DELAY in first.methods_at(rate))
             jobs += [(method, rate) for method in methods]
         for turn, (method, rate) in itertools.product(range(1, TURNS), jobs):
             if not self.results.find(method=method, rate=rate, turn=turn):
