@@ -92,7 +92,7 @@ def parse() -> argparse.Namespace:
         "--methods",
         nargs="+",
         metavar="METHOD",
-        help="such as 'error_reset codec=int4' or 'dense codec=auto rate=10mbit'",
+        help="such as 'error_reset codec=int4' or 'longer codec=auto rate=10mbit'",
     )
     add("--seeds", nargs="+", type=int, default=[0, 1], metavar="SEED", help="seeds of the weights and batches")
     add("--steps", type=int, help="train for this many steps instead of each task's own number")

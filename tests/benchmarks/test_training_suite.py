@@ -41,6 +41,14 @@ def test_non_iid_tasks_have_twice_the_tolerance(task, missed, capsys):
     assert capsys.readouterr().out.count("MISSED") == missed
 
 
+@pytest.mark.parametrize(("loss", "seconds", "missed"), [(0.99, 7, 0), (1.01, 7, 1), (0.99, 9, 1)])
+def test_a_longer_run_must_reach_the_dense_loss_before_two_bits_could(loss, seconds, missed, capsys):
+    dense = {"task": "width-256", "seed": 0, "method": "dense", "loss": 1.0, "bytes": 16e7}
+    longer = {"method": "longer codec=auto rate=10mbit", "loss": loss, "seconds": seconds}
+    Report([dense, dense | {"method": "dense codec=elias:2", "bytes": 1e7}, dense | longer]).check(Targets())
+    assert capsys.readouterr().out.count("MISSED") == missed
+
+
 @pytest.mark.quick
 def test_auto_counts_the_further_steps_that_were_measured():
     report = Report(json.loads(STORED.read_text())["runs"])

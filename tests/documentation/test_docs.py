@@ -86,7 +86,9 @@ def test_make_demo(tmp_path):
     done = run_command(shell(commands.replace("$$", "$")), 410, cwd=tmp_path, env=ENV)
     # Any other line would be a warning, or a progress bar.
     assert done.returncode == 0 and re.fullmatch(r'.*trains with codec="none".*\n', done.stderr), done
-    assert re.search(r"\ndefault .*\nring .*\ntree .*\n(?s:.*)\nint8 +[\d,]+ +3\.9× +\d\.\d%\n", done.stdout), done.stdout
+    assert re.search(r"\ndefault .*\nring .*\ntree .*\n(?s:.*)\nint8 +[\d,]+ +3\.9× +\d\.\d%\n", done.stdout), (
+        done.stdout
+    )
     assert len(re.findall(r"s +\d+\.\d×", done.stdout)) == 2 * 3 * 3 + 4 * 4 and "\ntopk:0.05 " in done.stdout
     assert max(map(len, done.stdout.splitlines())) <= 110
     assert float(re.search(r"largest parameter difference: (\S+)", done.stdout)[1]) < 1e-4

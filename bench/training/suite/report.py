@@ -5,6 +5,7 @@ from collections.abc import Callable
 from statistics import mean
 from typing import Any
 
+from harness.hosts import bits
 from harness.targets import Targets
 
 from .runs import (
@@ -13,6 +14,7 @@ from .runs import (
     DENSE,
     ERROR_RESET,
     LOCAL_SGD,
+    LONGER,
     LOW_RANK,
     ONE_BIT,
     ROTATED,
@@ -68,6 +70,12 @@ class Report:
         exponent = math.log1p(self.loss(task, method) / 100) / math.log1p(self.loss(reference, SHORTER) / 100)
         return 100 * (SHORTER_SHARE**-exponent - 1)
 
+    def gain_over_two_bits(self, task: str, method: str) -> float:
+        """The seconds that the bytes of "elias:2" alone would take on the method's link, over the method's seconds."""
+        sent = mean(run["bytes"] for run, _ in self._pairs[task][AUTO_CODECS[-1]])
+        seconds = mean(run["seconds"] for run, _ in self._pairs[task][method])
+        return float(8 * sent / bits(method.partition(" rate=")[2]) / seconds)
+
     def table(self) -> str:
         return self._table(self._methods(), self._cell)
 
@@ -96,6 +104,7 @@ class Report:
         self._check_codecs_of_auto(targets)
         self._check_low_rank(targets)
         self._check_ranks(targets)
+        self._check_slow_links(targets)
         self._check_averaging(targets, ROTATED, ratio=15, average=1.5, worst=3, points=1)
         self._check_averaging(targets, ONE_BIT, ratio=28, average=2, worst=4, points=1.5)
         for task in ORDINARY_TASKS:
@@ -151,6 +160,14 @@ class Report:
             if all(method in self._pairs.get(task, ()) for task in (few, many)):
                 added = self.loss(many, method) - self.loss(few, method)
                 targets.check(f"{method}: points that {RANKS[-1]} ranks add to the transformer's loss", added, most=1.5)
+
+    def _check_slow_links(self, targets: Targets) -> None:
+        for task, methods in self._pairs.items():
+            for method in (each for each in methods if each.startswith(LONGER)):
+                targets.check(f"{task}, {method}: % above the dense loss", self.loss(task, method), most=0)
+                if " rate=" in method and AUTO_CODECS[-1] in methods:
+                    gain = self.gain_over_two_bits(task, method)
+                    targets.check(f"{task}, {method}: times as fast as two bits could be", gain, least=1)
 
     def _check_averaging(
         self, targets: Targets, method: str, *, ratio: float, average: float, worst: float, points: float

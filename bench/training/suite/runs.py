@@ -16,6 +16,7 @@ from .tasks import Task
 
 DENSE, ALONE, LOCAL_SGD, ERROR_RESET = "dense", "alone", "local", "error_reset"
 SHORTER, SHORTER_SHARE = "shorter", 0.7  # Dense training with this share of the steps shows what a step is worth.
+LONGER, LONGER_SHARE = "longer", 1.5  # A codec with this share of the steps shows that it reaches the dense loss.
 AUTO_CODECS = tuple(f"{DENSE} codec={codec}" for codec in ("int8", "int4", "elias:3", "elias:2"))
 WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
 DELAY = "delay"
@@ -33,6 +34,8 @@ def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -
     method, _, rate = method.partition(" rate=")
     if method == SHORTER:
         task, method = replace(task, steps=round(SHORTER_SHARE * task.steps)), DENSE
+    elif method.startswith(LONGER):
+        task, method = replace(task, steps=round(LONGER_SHARE * task.steps)), method.replace(LONGER, DENSE)
     task.data()  # The ranks are forks, so they share the data and the first weights.
     torch.manual_seed(seed)
     model, ranks = task.model(), 1 if method == ALONE else task.ranks
