@@ -95,9 +95,10 @@ def main():
     parser.add_argument("--codecs", action="store_true", help="show the bytes and error of codecs instead")
     args = parser.parse_args()
     if args.algo:
-        parameters = {"use_dynamic_rules": 1, **OPEN_MPI[args.algo]}
-        os.environ.update({f"OMPI_MCA_coll_tuned_{name}": str(value) for name, value in parameters.items()})
-        os.environ["OMPI_MCA_coll"] = "^han"  # That component would take the call before coll/tuned.
+        tuned = {"use_dynamic_rules": 1, **OPEN_MPI[args.algo]}
+        parameters = {f"coll_tuned_{name}": str(value) for name, value in tuned.items()}
+        parameters["coll"] = "^han"  # That component would take the call before coll/tuned.
+        os.environ.update({f"OMPI_MCA_{name}": value for name, value in parameters.items()})
     from mpi4py import MPI  # This starts MPI.
 
     with pycoll.init(transport=args.transport) as comm:

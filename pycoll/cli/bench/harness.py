@@ -38,6 +38,7 @@ import numpy as np
 
 from ...codec import parse
 from ...comm import Communicator
+from ...errors import InvalidArgument
 from .case import CHECK_CHUNK, IN_PLACE, OUT_OF_PLACE, Case, Collective, check, fill
 from .codec_check import check_compressed
 from .memory import Memory
