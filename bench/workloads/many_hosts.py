@@ -3,8 +3,8 @@
     sudo .venv/bin/python bench/run.py many_hosts --networks 8:20mbit:20ms 4x2:20mbit --methods auto ddp=elias:2 gloo
 
 A network is HOSTS[xRANKS]:RATE[:DELAY], with the delay one way. A method is a codec of DistributedOptimizer, the same
-after "ddp=" for an unchanged DDP script under PYCOLL_CODEC, "gloo" for that script without pycoll, or "gloo-powersgd"
-for Gloo with torch's PowerSGD hook of rank 4.
+before "+delay" for delay=1 with AdamW, or after "ddp=" for an unchanged DDP script under PYCOLL_CODEC. "gloo" is that
+script without pycoll, and "gloo-powersgd" is Gloo with torch's PowerSGD hook of rank 4.
 
 Two cores cannot compute for so many ranks. So each layer sleeps, as a host does beside its GPU, and returns a stored
 random gradient. Lossless compression is off, so that dense bytes are the nominal ones. Everything else is real.
@@ -14,7 +14,7 @@ All ranks must end with the same weights, close to those of exact means.
             The nominal bytes are those of the codec or of PowerSGD's factors in a ring, and of two bits for "auto".
     sent    what the first host's interface carried, over those bytes.
 
-Steps are medians of the last four. The exit code is 1 if a step of pycoll takes over --most times its bound.
+Steps are medians after the first --skip. The exit code is 1 if a step of pycoll takes over --most times its bound.
 
 {"schema": "pycoll-many-hosts/1", "environment", "settings",
 "results": [{"network", "method", "step", "bound", "sent"}]}
@@ -39,7 +39,8 @@ import pycoll
 from pycoll.base.quantities import parse_seconds
 
 PAYLOAD = 1448 / 1514  # of a full Ethernet frame
-TIMED_STEPS, GLOO_STEPS = 4, 3  # DDP makes its buckets in the first two.
+GLOO_WARM_UP = 2  # DDP makes its buckets in so many steps. One more is timed.
+DELAY = "+delay"
 POWER_SGD, POWER_SGD_RANK = "gloo-powersgd", 4
 BITS = {"auto": 2, "gloo": 32, "int8": 8.125, "int4": 4.25}  # Other codecs have them in their names.
 
@@ -91,7 +92,7 @@ def measure(network: str, method: str, args: argparse.Namespace) -> dict[str, An
     hosts, each = map(int, [*layout.split("x"), 1][:2])
     places = [host for host in range(hosts) for _ in range(each)]
     found = training.agreed(training.run(places, partial(train, method, len(places), args), 900, rate, *delay))
-    codec = method.removeprefix("ddp=")
+    codec = method.removeprefix("ddp=").removesuffix(DELAY)
     factors = {POWER_SGD: 32 * 2 * POWER_SGD_RANK / args.width}
     per_element = (BITS | factors).get(codec) or float(codec.partition(":")[2])
     nominal = args.layers * args.width * (args.width * per_element / 8 + 4) * 2 * (hosts - 1) / hosts
@@ -111,23 +112,29 @@ def train(method: str, ranks: int, args: argparse.Namespace, rank: int) -> dict[
     net = nn.Sequential(*(Layer(args.width, seconds, rank * args.layers + i) for i in range(args.layers)))
     model, optimizer = distribute(method, net)
     steps = []
-    for _ in range(GLOO_STEPS if method == "gloo" else args.steps):
+    count, skipped = (GLOO_WARM_UP + 1, GLOO_WARM_UP) if method == "gloo" else (args.steps, args.skip)
+    for _ in range(count):
         begin, before = time.monotonic(), bytes_sent()
         optimizer.zero_grad()
         model(torch.ones(1)).sum().backward()
         optimizer.step()
         steps.append((time.monotonic() - begin, bytes_sent() - before))
+    if method.endswith(DELAY):
+        optimizer.synchronize()
     dist.barrier() if dist.is_initialized() else pycoll.init().barrier()
     if rank == 0:
         exact = sum(Layer(args.width, 0, other * args.layers).gradients[0] for other in range(ranks)) / -ranks
         # Low rank sends only a part of a random gradient in so few steps.
         if (similarity := torch.cosine_similarity(net[0].weight.flatten(), exact.flatten(), 0)) < 0.5:
             raise RuntimeError(f"{method} gave an update whose cosine with the exact one is {similarity:.2f}")
-    step, sent = map(statistics.median, zip(*steps[2:][-TIMED_STEPS:], strict=True))
+    step, sent = map(statistics.median, zip(*steps[skipped:], strict=True))
     return {"step": step, "sent": sent, "weights": training.checksum(net.parameters())}
 
 
 def distribute(method: str, net: nn.Module) -> tuple[nn.Module, Any]:
+    if method.endswith(DELAY):
+        adam, codec = torch.optim.AdamW(net.parameters(), 1e-3, fused=True), method.removesuffix(DELAY)
+        return net, pycoll.DistributedOptimizer(adam, net.named_parameters(), codec=codec, delay=1)
     optimizer = torch.optim.SGD(net.parameters(), 1e-3)
     if method.startswith("ddp="):
         training.start_with_codec(method.removeprefix("ddp="))
@@ -157,6 +164,10 @@ def parse() -> argparse.Namespace:
     add("--width", type=int, default=512, help="of a square layer")
     add("--layers", type=int, default=12, help="of the model")
     add("--compute", type=float, default=0.9, help="seconds of a step, of which a third is the forward pass")
-    add("--steps", type=int, default=10, help='of a run, in whose first steps "auto" measures')
+    add("--steps", type=int, default=10, help="of a run")
+    add("--skip", type=int, default=6, help='steps that are not timed, in which "auto" measures')
     add("--most", type=float, default=1.4, help="the target for a step over its bound")
-    return parser.parse_args()
+    args = parser.parse_args()
+    if not 0 <= args.skip < args.steps:
+        parser.error(f"--skip must leave some of the {args.steps} steps")
+    return args
