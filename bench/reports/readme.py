@@ -53,6 +53,7 @@ SMALL_BATCH_TRAINING = BENCH / "results" / "finetune-small-batch.json"  # RUNS t
 README, TRAINING_PAGE = ROOT / "README.md", ROOT / "docs" / "performance" / "training.md"
 OVERVIEW = ROOT / "docs" / "performance.md"
 MANY_HOSTS, RANKS = BENCH / "results" / "many-hosts.json", BENCH / "results" / "ranks.json"
+TIE = 1.1  # The machine drifts by so much.
 TOKENS = 128  # of a sequence
 
 
@@ -132,7 +133,7 @@ def headline(results: Results) -> str:
         cells = []
         for method in alone, DENSE, DILOCO, hook, own:
             cell = f"{times[method]:,.0f} s" if method in times else "not run"
-            cell = f"**{cell}**" if times.get(method) == min(times.values()) else cell
+            cell = f"**{cell}**" if method in times and times[method] < TIE * min(times.values()) else cell
             cells.append(f"{cell} ({notes[method]})" if notes.get(method) else cell)
         if results.timed(DELAY, rate):
             cells[-1] += f"; {results.seconds(DELAY, rate):,.0f} s with `delay=1`"

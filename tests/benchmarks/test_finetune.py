@@ -92,11 +92,11 @@ def test_a_job_is_divided_among_its_links_without_its_warm_up():
 
 
 def test_diloco_is_timed_by_the_mean_of_whole_rounds_after_the_first_on_a_link():
-    seconds = [90, 91, *[5] * 10, *[1] * 9, 21, *[7] * 10, *[1] * 9, 11, 1, 1, 1]
+    seconds = [90, 91, *[5] * 20, *[1] * 19, 41, *[7] * 20, *[1] * 19, 21, 1, 1, 1]
     printed = {"seconds": seconds, "bytes": seconds, "cpu_seconds": [(each, 0) for each in seconds], "losses": DENSE}
-    results = Results([*RESULTS.runs, *runs_of(printed | {"logged": []}, "diloco:10", ["1gbit", "100mbit"], 0)])
-    assert [results.seconds("diloco:10", rate) for rate in ("1gbit", "100mbit")] == [8 * 2, 8 * 3]
-    assert "diloco:10" in results.contenders("100mbit") and "diloco:10" not in results.contenders("20mbit")
+    results = Results([*RESULTS.runs, *runs_of(printed | {"logged": []}, "diloco:20", ["1gbit", "100mbit"], 0)])
+    assert [results.seconds("diloco:20", rate) for rate in ("1gbit", "100mbit")] == [8 * 2, 8 * 3]
+    assert "diloco:20" in results.contenders("100mbit") and "diloco:20" not in results.contenders("20mbit")
     assert results.table().endswith("| torchft's Streaming DiLoCo | 0.0 | 8 |  | 24 (3.0) | 16 (2.0) |")
 
 
@@ -161,7 +161,7 @@ def test_a_tiny_model_is_measured_resumed_and_timed_anew(tmp_path):
     first, again = (run_command([sys.executable, BENCH / "run.py", "slow_link", *options], 500) for _ in range(2))
     runs = json.loads((tmp_path / "runs.json").read_text())["runs"]
     results = Results(runs)
-    assert results.methods == ["gloo", "alone", "alone-global", "auto", "fp16", "powersgd:4", "diloco:10"], first
+    assert results.methods == ["gloo", "alone", "alone-global", "auto", "fp16", "powersgd:4", "diloco:20"], first
     assert all(each["losses"][-1][1] < each["losses"][0][1] for each in runs if each["losses"])
     assert results.methods_at("2mbit") == ["alone", "alone-global", "auto", "powersgd:4"]
     (slow,) = results.timed("gloo", "5mbit")
