@@ -18,7 +18,14 @@ from training.suite.tasks import ORDINARY_TASKS as TASKS
 from training.suite.tasks import SCALED
 
 from pycoll.cli.advise import evidence
-from pycoll.training.gradients.auto.candidates import EXTRA_STEPS, HOST_FACTORS, MUON_EXTRA_STEPS
+from pycoll.training.gradients.auto.candidates import (
+    DELAY_STEPS,
+    EXTRA_STEPS,
+    FACTORED,
+    FINE_TUNING_EXTRA_STEPS,
+    HOST_FACTORS,
+    MUON_EXTRA_STEPS,
+)
 
 STORED = BENCH / "results/training-suite.json"
 
@@ -56,6 +63,15 @@ def test_auto_counts_the_further_steps_that_were_measured():
         mean = sum(report.extra_steps(task, f"dense codec={codec}") for task in TASKS) / len(TASKS)
         assert max(round(mean), 0) / 100 == extra  # Only noise lets a codec need fewer steps than exact gradients.
         assert max(round(report.extra_steps("muon", f"dense codec={codec}")), 0) / 100 == MUON_EXTRA_STEPS[codec]
+
+
+def test_auto_counts_factors_and_the_delay_as_was_measured():
+    report = Report(json.loads((BENCH / "results/few-bits.json").read_text())["runs"])
+    for codec in list(FACTORED)[1:]:
+        found = [round(report.extra_steps(task, f"dense codec={codec}")) / 100 for task in ("transformer/2", "minilm")]
+        assert found == [FACTORED[codec], FINE_TUNING_EXTRA_STEPS[codec]]
+    for hosts, extra in DELAY_STEPS.items():
+        assert round(report.extra_steps(f"transformer/{hosts}", "delay")) / 100 == extra
 
 
 def test_auto_counts_the_hosts_as_was_measured():
