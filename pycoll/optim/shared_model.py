@@ -82,7 +82,7 @@ class SharedModel:
                 yield key, memory
 
     def note_mismatch(self) -> None:
-        """The replica check has told all ranks that something may differ."""
+        """Makes the next step compare the buffers. All ranks call it."""
         self._is_due = True
 
     def end_step(self, repeat: Repeat) -> None:

@@ -1,11 +1,12 @@
 """With equal data on all ranks, a delay's trial step is the real one, so training is that of a single process."""
 
+import copy
 from contextlib import nullcontext
 
 import pytest
 
 torch = pytest.importorskip("torch")
-from support.delayed_training import loss_of, network, numbers, weights  # noqa: E402
+from support.delayed_training import delayed, is_common, loss_of, network, numbers, train, weights  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.utils import clip_grad_norm_  # noqa: E402
 
@@ -148,3 +149,19 @@ def test_equal_data_gives_the_weights_of_a_single_process(loop):
     alone = network()
     loop(alone, optimizers_for(loop, alone))
     assert all(each.equal(weights(alone)) for each in loopback.run(2, run))
+
+
+@pytest.mark.parametrize("steps", range(1, 6))
+def test_buffers_that_follow_the_weights_are_the_same_on_all_ranks(steps):
+    """Spectral norm's vectors see each rank's trial weights."""
+    first = network()
+    nn.utils.parametrizations.spectral_norm(first[0])
+
+    def run(comm):
+        net = copy.deepcopy(first)
+        optimizer = delayed(comm, net)
+        train(comm, net, optimizer, range(steps))
+        optimizer.close()
+        assert all(is_common(comm, buffer) for buffer in net.buffers())
+
+    loopback.run(2, run)

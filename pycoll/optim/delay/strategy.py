@@ -33,6 +33,7 @@ from .update import LateClip, Update
 from .weights import TrialWeights
 
 KEY, VERSION = "delay", 1  # These belong to the entry in a state dict.
+_STEPS_TO_TRIAL = 2  # After so many delayed steps at most, a pass has trial weights.
 _LISTS: dict[str, Any] = {"weights": torch.Tensor, "checksums": int}
 _LISTS |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
 
@@ -50,6 +51,7 @@ class DelayedAveraging(Strategy):
         self._present = Update()
         self._delayed: Update | None = None
         self._is_first, self._has_warned = True, False
+        self._delayed_steps = 0  # since parameters were last added
         # The script learns these of a mean in the next step.
         self._norms: list[Any] = []
         self._has_overflowed = False
@@ -65,6 +67,7 @@ class DelayedAveraging(Strategy):
         self._background.add(trained)
         self._watch.add(parameter for _, parameter in trained)
         self._watch.arm()
+        self._delayed_steps = 0
 
     # A step, in the order of the calls.
 
@@ -143,6 +146,9 @@ class DelayedAveraging(Strategy):
         else:
             update.options, self._delayed = options_of(optimizer), update
             self._predict()
+            self._delayed_steps += 1
+            if self._delayed_steps <= _STEPS_TO_TRIAL:  # A buffer that follows the weights begins to differ there.
+                self._group.model.note_mismatch()
         self._is_first = False
         return loss
 
