@@ -67,7 +67,7 @@ def compare_times(comm, mpi, algo):
     row = f"{algo or 'default':8}" + "".join(f"{duration(ours):>12}{theirs / ours:5.1f}×" for ours, theirs in times)
     title = (
         f"All-reduce of float32 on {comm.size} ranks, transport {comm.transport}: time, and speed-up\nover mpi4py "
-        f"on {vendor} {'.'.join(map(str, version))} with the same algorithm"
+        f"on {vendor} {'.'.join(map(str, version))}, which has its own default, ring and tree"
     )
     return row if algo else f"\n{title}\n{'':8}{''.join(f'{size:>18}' for size in SIZES)}\n{row}"
 

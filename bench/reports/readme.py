@@ -132,13 +132,16 @@ def headline(results: Results) -> str:
         notes |= {own: name_of(own)}
         cells = []
         for method in alone, DENSE, DILOCO, hook, own:
-            cell = f"{times[method]:,.0f} s" if method in times else "not run"
-            cell = f"**{cell}**" if method in times and times[method] < TIE * min(times.values()) else cell
+            cell = _time_cell(times[method], min(times.values())) if method in times else "not run"
             cells.append(f"{cell} ({notes[method]})" if notes.get(method) else cell)
         if results.timed(DELAY, rate):
-            cells[-1] += f"; {results.seconds(DELAY, rate):,.0f} s with `delay=1`"
+            cells[-1] += f"; {_time_cell(results.seconds(DELAY, rate), min(times.values()))} with `delay=1`"
         lines.append(f"| {rate_name(rate)} | {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def _time_cell(seconds: float, best: float) -> str:
+    return f"**{seconds:,.0f} s**" if seconds < TIE * best else f"{seconds:,.0f} s"
 
 
 def other_results() -> str:

@@ -70,8 +70,8 @@ def test_auto_counts_factors_and_the_delay_as_was_measured():
     for codec in list(FACTORED)[1:]:
         found = [round(report.extra_steps(task, f"dense codec={codec}")) / 100 for task in ("transformer/2", "minilm")]
         assert found == [FACTORED[codec], FINE_TUNING_EXTRA_STEPS[codec]]
-    for hosts, extra in DELAY_STEPS.items():
-        assert round(report.extra_steps(f"transformer/{hosts}", "delay")) / 100 == extra
+    longer = Report(json.loads((BENCH / "results/delay-longer.json").read_text())["runs"])
+    assert [round(longer.extra_steps(f"transformer/{hosts}", "delay")) / 100 for hosts in (2, 8)] == [DELAY_STEPS] * 2
 
 
 def test_auto_counts_the_hosts_as_was_measured():

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from ...codec import Codec, TopK, parse
 from ...training.gradients.auto.candidates import (
+    DELAY_STEPS,
     EXTRA_STEPS,
     FACTORED,
     NONE,
     WORTHWHILE,
     best_of,
     delay_gain,
-    delay_steps_on,
     extra_steps_on,
     factors_suit,
 )
@@ -184,7 +184,7 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
             lines.append(f"{row.name} takes {duration(row.exposed)}, but replaces the optimizer; see --methods.")
     if any(codec.is_sparse for codec in codecs.values()):
         lines.append("Top-k of raw gradients raises the loss or diverges, so it needs error_reset=True.")
-    gain = delay_gain(training.step(best), compute, best.seconds, delay_steps_on(_encoders(group)))
+    gain = delay_gain(training.step(best), compute, best.seconds, DELAY_STEPS)
     if best is in_step and not group.memory and gain:
         lines.append(
             f"DistributedOptimizer(..., delay=1) averages during the next step, and should reach a loss {gain:.1f} "

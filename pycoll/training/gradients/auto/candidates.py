@@ -26,8 +26,8 @@ FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.03, "lowrank:
 FINE_TUNING_MOVEMENT = 0.001
 #: Smaller models, and those whose typical matrix is narrower, need 40 % more steps at half a bit already.
 _LEAST_FACTORED, _LEAST_WIDTH = 1 << 20, 256
-#: The steps that delay=1 adds to fine-tuning, and to the suite's transformer by the number of hosts.
-FINE_TUNING_DELAY_STEPS, DELAY_STEPS = 0.01, {2: 0.11, 8: 0.25}
+#: The steps that delay=1 adds to fine-tuning, and to 900 steps of the suite's transformer on 2 and on 8 hosts.
+FINE_TUNING_DELAY_STEPS, DELAY_STEPS = 0.01, 0.22
 DELAY_EXTRA_COMPUTE = 0.08  # It is an allowance for the second optimizer step and the copies.
 _LEAST_DELAY_GAIN = 1.15
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
@@ -79,19 +79,10 @@ def factors_suit(shapes: Sequence[tuple[int, int]]) -> bool:
 
 def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool = False) -> Mapping[str, float]:
     """A host's ranks add their gradients before they encode, so only hosts count. More than 32 count as 32."""
-    factor = _on_hosts(hosts, HOST_FACTORS)
+    factor = float(np.interp(math.log2(hosts), np.log2(list(HOST_FACTORS)), list(HOST_FACTORS.values())))
     few = MUON_EXTRA_STEPS if has_muon else FINE_TUNING_EXTRA_STEPS if is_fine_tuning else EXTRA_STEPS | FACTORED
     growing = {codec: few["elias:2"] if codec in FACTORED else few[codec] * codec.startswith("elias") for codec in few}
     return {codec: extra + (factor - 1) * growing[codec] for codec, extra in few.items()}
-
-
-def delay_steps_on(hosts: int, *, is_fine_tuning: bool = False) -> float:
-    """The share of further steps that delay=1 costs."""
-    return FINE_TUNING_DELAY_STEPS if is_fine_tuning else _on_hosts(hosts, DELAY_STEPS)
-
-
-def _on_hosts(hosts: int, measured: Mapping[int, float]) -> float:
-    return float(np.interp(math.log2(hosts), np.log2(list(measured)), list(measured.values())))
 
 
 def delay_gain(step: float, compute: float, exchange: float, delay_steps: float) -> float:

@@ -11,15 +11,16 @@ from ....comm.channel import Channel
 from ....comm.encoding import encoders_of
 from ..fragments import FRAGMENTS, codec_of_fragment
 from .candidates import (
+    DELAY_STEPS,
     EXTRA_STEPS,
     FACTORED,
+    FINE_TUNING_DELAY_STEPS,
     FINE_TUNING_MOVEMENT,
     NONE,
     RESETTING,
     Choice,
     best_of,
     cost_of,
-    delay_steps_on,
     extra_steps_on,
 )
 from .factor_costs import FactorCosts
@@ -93,7 +94,7 @@ def shared_step(
     is_fine_tuning = movement < FINE_TUNING_MOVEMENT
     extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon), is_fine_tuning=is_fine_tuning)
     by_codec = _candidates(codecs, predicted, extra_steps)
-    delay_steps = delay_steps_on(encoders_of(comm), is_fine_tuning=is_fine_tuning)
+    delay_steps = FINE_TUNING_DELAY_STEPS if is_fine_tuning else DELAY_STEPS
     return Step(seconds, fastest, compute, -least, outside, by_codec, extra_steps, exchange, delay_steps)
 
 
