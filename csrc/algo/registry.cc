@@ -197,7 +197,8 @@ constexpr Algorithm kRows[] = {
     {.name = "doubling", .kind = Kind::barrier, .run = already_done, .cost = doubling_cost,
      .applies = uses_doubling_handshake, .fallback = Algo::dissemination, .by_setting = false},
 
-    {"halving", Kind::allreduce, allreduce_by<halving_allreduce>, halving_cost, nullptr, never, has_no_payloads},
+    {.name = "halving", .kind = Kind::allreduce, .run = allreduce_by<halving_allreduce>, .cost = halving_cost,
+     .applies = has_no_payloads},
 
     {.name = "circulant", .kind = Kind::allreduce, .run = allreduce_by_circulant, .cost = circulant_cost,
      .rounds_once = has_many_ranks},
