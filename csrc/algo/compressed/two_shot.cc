@@ -56,6 +56,16 @@ size_t lag_to_fill(LinkSpeed link, size_t bytes) {
   return std::min(size_t(std::min(in_flight, kMostBytesInLag)) / bytes, kMostLag);
 }
 
+// The connections to several peers together overflow a slow link's queue. So only as many exchanges of `bytes` are
+// under way as the link carries in one and a half round trips and in the time of a short queue.
+size_t window_for(const Net& net, size_t bytes) {
+  constexpr double kRoundTrips = 1.5, kQueueSeconds = 2e-3;
+  const LinkSpeed link = net.speed();
+  if (net.size() <= 2 || (link.is_lower_bound && link.learned == 0)) return kWindow;
+  const double carried = link.best_rate() * (kRoundTrips * link.round_trip + kQueueSeconds);
+  return std::min(1 + size_t(carried) / std::max<size_t>(bytes, 1), kWindow);
+}
+
 // One operation. Its segments pass through a pipeline, so the memory that it takes does not grow with the array.
 //
 // All ranks post the same exchanges in the same order. Ranks with several threads only encode further ahead of those,
@@ -254,7 +264,7 @@ class TwoShot {
   Buffer out_, own_, own_residual_;  // own_ is the result of this rank's chunk.
   Bytes memory_;
   // With room for all exchanges between the two shots of a segment, its result waits for no later terms.
-  Window window_{net_, has_slow_hosts_ ? 2 * width_ * (lag_ + 1) : on_host_ ? kWindow : width_};
+  Window window_{net_, has_slow_hosts_ ? 2 * width_ * (lag_ + 1) : on_host_ ? window_for(net_, most_) : width_};
   std::vector<size_t> terms_end_, results_end_;  // By segment, the exchanges begun at the end of each shot.
   size_t encoded_terms_ = 0, own_elements_ = 0;
   std::vector<codec::Part> parts_;
