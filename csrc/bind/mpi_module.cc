@@ -69,12 +69,11 @@ MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> s
 
 // Collective over the link.
 void probe(MpiLink& link, const std::vector<int>& probers, double seconds) {
-  if (link.is_fast.has_value()) return;
+  if (link.network.has_value()) return;
   const ProbeResult found = probe_network(link.comm(), probers, [=](MPI_Request request, bool is_idle) {
     complete(request, "the bandwidth probe", seconds, is_idle);
   });
-  link.is_fast = found.network != MpiNetwork::slow;
-  link.has_low_latency = found.network == MpiNetwork::low_latency;
+  link.network = int(found.network);
   link.rate = found.rate;
 }
 
@@ -207,9 +206,8 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def_property_readonly("size", &MpiLink::size)
       .def_property_readonly("claims_devices", [](const MpiLink&) { return funneled(claims_devices); })
       .def_property_readonly("survives_deaths", [](const MpiLink&) { return funneled(survives_deaths); })
-      .def_readwrite("is_fast", &MpiLink::is_fast)
+      .def_readwrite("network", &MpiLink::network)
       .def_readwrite("rate", &MpiLink::rate)
-      .def_readwrite("has_low_latency", &MpiLink::has_low_latency)
       .def_property_readonly("has_threads", &MpiLink::has_threads)
       .def("follow_contexts", [](const MpiLink&) { MpiLink::follow_contexts(); })
       .def("forbid_threads", &MpiLink::forbid_threads)

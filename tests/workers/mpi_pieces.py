@@ -37,10 +37,9 @@ def check_lengths(comm):
 
 
 world = pycoll.init(transport="mpi")
-assert world.allgather_object(launcher._link.is_fast) in ([True] * world.size, [False] * world.size)
+assert len(set(world.allgather_object(launcher._link.network))) == 1
 sums = []
-for network in ((False, False), (True, False), (True, True)):
-    launcher._link.is_fast, launcher._link.has_low_latency = network
+for launcher._link.network in range(4):  # Each MpiNetwork.
     with world.dup() as comm:
         check_lengths(comm)
         zeros = np.zeros(3 * LONG // 4, np.float32)  # They are compressed where that is on.

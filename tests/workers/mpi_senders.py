@@ -14,7 +14,7 @@ case = CASES.add
 
 def on_each_network():
     link = comm._roster.link
-    for link.is_fast, link.has_low_latency in ((False, False), (True, False), (True, True)):
+    for link.network in range(4):  # Each MpiNetwork.
         with comm.dup() as twin:
             yield twin
 
@@ -28,7 +28,9 @@ def a_slow_receiver_does_not_fill_its_memory():
     """Its waits in MPI would take in all that the sender offers."""
     from mpi4py import MPI
 
-    for twin, (count, length) in zip(on_each_network(), ((60, 3 << 20), (4000, 50_000), (60, 3 << 20)), strict=True):
+    for twin, (count, length) in zip(
+        on_each_network(), ((60, 3 << 20), (4000, 50_000), (60, 3 << 20), (20, 9 << 20)), strict=True
+    ):
         x = np.random.default_rng(0).integers(256, size=length, dtype=np.uint8)
         before = peak_mib()
         if RANK == 0:

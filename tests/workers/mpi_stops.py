@@ -28,7 +28,7 @@ class Trial:
         self.count = int(2 ** draw.uniform(15, 21)) // size * size
         self.victim, self.stopper = draw.sample(range(size), 2)
         self.root, self.delay = draw.randrange(size), draw.uniform(0.005, 0.03)
-        self.network = draw.choice([(False, False), (True, False), (True, True)])
+        self.network = draw.randrange(4)  # an MpiNetwork
         self.wait, self.frees = draw.random() < 0.7, draw.random() < 0.2
         by_mpi = self.kind not in ("sendrecv", "send") and draw.random() < 0.15
         others = [None, "ring", "tree", "pairwise", "doubling"] if self.kind == "allreduce" else [None]
@@ -67,7 +67,7 @@ class Trial:
 
 def run(world, pids, trial, how):
     link = world._roster.link
-    link.is_fast, link.has_low_latency = trial.network
+    link.network = trial.network
     is_victim = world.rank == trial.victim
     others, comm = world.split(None if is_victim else 0), world.dup()
     arrays = [np.zeros(trial.count, np.float32), np.zeros(trial.count, np.float32)]

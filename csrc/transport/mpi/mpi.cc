@@ -37,6 +37,8 @@ constexpr Tuning kTunings[] = {
     {{kLongPiece, 2, kLeastLongSegment}, 5 * kEagerPiece, kLongPiece, 2 * kLongPiece, 5},
     // A handshake costs less than a copy. One piece arrives while the other is copied, and both stay in the cache.
     {{512 << 10, 2, kLeastLongSegment}, 32 << 10, 512 << 10, 1 << 20, 200},
+    // Eager pieces need no confirmation, and a few of them stay in the cache between their two copies.
+    {{kLongPiece, 2, kLeastLongSegment}, SIZE_MAX, kLongPiece, 4 * kEagerPiece, 5},
 };
 constexpr uint32_t kPostsPerCollection = 64;  // between two looks at abandoned requests
 // A shorter sleep takes about as long as the timer's slack. The longest bounds the harm of a rate that was probed too
@@ -74,6 +76,8 @@ MpiTransport::MpiTransport(MpiLink& link, int rank, std::vector<Member> members,
       mode_(mode),
       peers_(link, rank, std::move(members), std::move(addresses), std::move(node)),
       queues_(2 * (kAllTraffics - 1 + tags()) * size_t(size())) {
+  // Only long pieces are sent without a copy.
+  if (mode_.all_zero_copy && mode_.network == MpiNetwork::fast_eager) mode_.network = MpiNetwork::fast;
   // MPI may fetch a short send only when its receive is posted, which can be long after the sender has left.
   peers_.set_coming([this](int peer) {
     const auto& queue = queues_[index_of(peer, Traffic::p2p, Direction::receive)];
@@ -111,7 +115,7 @@ MpiQueue::Limits MpiTransport::limits_of(Traffic traffic) const {
   const size_t piece = mode_.all_zero_copy && is_tuned ? kZeroCopyPiece : tuning.piece;
   if (traffic == Traffic::collective) return {tuning.eager, 0, piece, tuning.window};
   // Whether a user's send waits for its receive must not depend on a measurement.
-  return {std::max(tuning.eager, kEagerPiece), kBuffered, piece, tuning.window};
+  return {std::clamp(tuning.eager, kEagerPiece, kBuffered), kBuffered, piece, tuning.window};
 }
 
 MpiQueue& MpiTransport::queue_of(int peer, Traffic traffic, Direction direction) {

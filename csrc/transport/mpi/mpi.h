@@ -74,7 +74,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
 
   const Birth birth_;
   MpiLink& link_;
-  const Mode mode_;
+  Mode mode_;
   RemotePeers peers_;
   const std::shared_ptr<Compressor> compression_ = std::make_shared<Compressor>();
   std::vector<std::unique_ptr<MpiQueue>> queues_;  // made on first use

@@ -51,8 +51,7 @@ class MpiLink final : public Link {
   MpiTags& tags() { return tags_; }
 
   // What probe_network() has found, once a group of all ranks has needed it.
-  std::optional<bool> is_fast;
-  bool has_low_latency = false;
+  std::optional<int> network;  // an MpiNetwork
   double rate = HUGE_VAL;
 
   uint32_t new_inbox() override;

@@ -45,7 +45,7 @@ class Probe {
  private:
   MpiNetwork measure() {
     const MpiNetwork found = by_short_turns();
-    if (found == MpiNetwork::low_latency || !is_busy_ || (found == MpiNetwork::fast && result_.rate >= kFastRate))
+    if (found == MpiNetwork::low_latency || !is_busy_ || (found != MpiNetwork::slow && result_.rate >= kFastRate))
       return found;
     // Short turns have timed the scheduler. What a long one achieves under load is still far below the link's rate.
     result_.rate = 0;
@@ -66,7 +66,8 @@ class Probe {
       eager = std::min(eager, exchange(kLongProbe, MpiQueue::kEagerPiece));
       whole = std::min(whole, exchange(kLongProbe, kLongProbe));
     }
-    return eager > kLeastGain * whole || result_.rate >= kFastRate ? MpiNetwork::fast : MpiNetwork::slow;
+    if (eager > kLeastGain * whole) return MpiNetwork::fast;
+    return result_.rate >= kFastRate ? MpiNetwork::fast_eager : MpiNetwork::slow;
   }
 
   // The first attempts also connect, map memory and open the congestion window. A very slow one is not repeated often.

@@ -9,8 +9,9 @@ namespace pycoll {
 
 enum class MpiNetwork {
   slow,         // The link limits it.
-  fast,         // The processors limit it, or the link is too fast for lossless compression.
+  fast,         // The processors limit it, and long pieces cost them less than eager ones.
   low_latency,  // Messages take microseconds, as in shared memory and with RDMA.
+  fast_eager,   // It is too fast for lossless compression, and eager pieces cost no more than long ones.
 };
 
 struct ProbeResult {

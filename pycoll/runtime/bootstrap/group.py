@@ -32,6 +32,7 @@ from .segment import SharedSegment
 from .site_link import site_link
 from .tcp_link import Processes, boot_id, is_encrypted, join, known_links, network_namespace
 
+SLOW_NETWORK = 0  # It is MpiNetwork::slow.
 _MOST_OVERFLOW = 1 << 30  # bytes of a rank's messages that wait in shared memory for busy neighbours
 _FAST_MPI = 400e6  # From so many bytes a second on, only MPI's own probe can tell which protocol is the fastest.
 _BOOT_ID = re.compile(r" [0-9a-f]{8}-[0-9a-f-]{27} ")  # in a node_key(), unless it is hidden
@@ -151,7 +152,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
             is_here = peer.node == peers[rendezvous.rank].node
             link.introduce(process.mpi_rank, process.pid if is_here else 0, process.started)
         if transport == "mpi" and settings.speed and settings.speed.rate < _FAST_MPI:
-            link.is_fast, link.rate = False, settings.speed.rate
+            link.network, link.rate = SLOW_NETWORK, settings.speed.rate
         elif transport == "mpi" and rendezvous.size == link.size:
             # A host's link is measured by one of its ranks.
             probers = list({peer.node: peer.mpi_rank for peer in peers}.values())
@@ -253,7 +254,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     if link and transport == "tcp":
         measured = round(site_link.round_trip if roster.outer_speed else link.round_trip, 6)
     else:
-        measured = link and link.is_fast and 1 + link.has_low_latency  # the number of a MpiNetwork
+        measured = link and link.network
     note = [address, measured, f"{sum(1 << core for core in own_cores):x}", "" if rank else secrets.token_hex(4)]
     note += [settings.mpi_zero_copy, site_link.known_speed(settings.speed) if roster.outer_speed and not rank else None]
     try:

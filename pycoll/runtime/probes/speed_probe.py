@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from ..bootstrap.group import Group
+from ..bootstrap.group import SLOW_NETWORK, Group
 from ..environment.link_speed import FASTEST, LinkSpeed
 from .pair_probe import Effort, Link, probe
 
@@ -36,7 +36,7 @@ def probe_pair(group: Group) -> LinkSpeed:
     roster, (first, second) = group.roster, group.pair_to_probe
     assert group.world is not None
     is_mpi = group.world.name == "mpi"
-    if is_mpi and roster.link and roster.link.is_fast:
+    if is_mpi and roster.link and roster.link.network not in (None, SLOW_NETWORK):
         return LinkSpeed.rounded(roster.link.rate, 0)
     if group.round_trip > _FARTHEST:
         return LinkSpeed.rounded(0, group.round_trip)
