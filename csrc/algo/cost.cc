@@ -2,14 +2,13 @@
 
 #include <algorithm>
 #include <bit>
+#include <utility>
 
 #include "algo/handshake.h"
-#include "pattern/many_ranks.h"
+#include "algo/select.h"
 
 namespace pycoll::algo {
 namespace {
-
-using pattern::are_many;
 
 // These four are fitted to the timings of bench/run.py algorithms, which tests/comm/test_costs.py replays. They are the
 // overhead of a round, that of a message, and the length of a queue. The part of a burst that does not fit the queue
@@ -48,12 +47,16 @@ double scaled(double seconds, LinkSpeed link) {
   return seconds * std::min(1.0, kFittedRate / link.rate);
 }
 
+Cost with_handshake(Cost cost, int ranks) {
+  if (std::exchange(cost.has_handshake, true)) return cost;
+  const bool is_all_pairs = ranks <= kMaxAllPairsRanks;
+  cost.rounds += is_all_pairs ? 1 : ceil_log2(ranks);
+  cost.messages += is_all_pairs ? ranks - 1 : ceil_log2(ranks);
+  return cost;
+}
+
 double seconds_on(LinkSpeed link, int ranks, Cost cost) {
-  if (!cost.has_handshake) {
-    const bool is_all_pairs = ranks <= kMaxAllPairsRanks;
-    cost.rounds += is_all_pairs ? 1 : ceil_log2(ranks);
-    cost.messages += is_all_pairs ? ranks - 1 : ceil_log2(ranks);
-  }
+  cost = with_handshake(cost, ranks);
   const double queue = !is_far(link)         ? scaled(kQueueSeconds, link) * link.rate
                        : link.is_lower_bound ? kMaxBytesPerPeer * (ranks - 1)
                                              : kQueueTrips * link.round_trip * link.rate;
@@ -133,7 +136,7 @@ Cost doubling_cost(const SelectionInput& q) {
 Cost halving_cost(const SelectionInput& q) {
   if (!q.has_levels()) return kNeverDefault;
   const double rounds = 2 * (floor_log2(q.ranks) + folds(q.ranks));
-  return {rounds, rounds - folds(q.ranks), 2 * widened(q) * others(q) / q.largest_node};
+  return {rounds, rounds - folds(q.ranks), 2 * widened(q) * others(q) / q.largest_node, widened(q) / 2};
 }
 
 Cost circulant_cost(const SelectionInput& q) {
@@ -161,6 +164,16 @@ Cost dissemination_cost(const SelectionInput& q) {
   if (whole(q) > double(kMostRelayed) * q.ranks) return kNeverDefault;
   const double hops = ceil_log2(q.ranks), rounds = hops * (q.is_alltoallv ? 2 : 1);
   return {rounds, rounds, hops * whole(q) / 2, whole(q) / 2};
+}
+
+// The hosts take their cheapest algorithm, as if each were one rank. Shared memory counts as free.
+Cost multilevel_cost(const SelectionInput& q) {
+  if (!q.has_levels() || !suits_multilevel(q)) return kNeverDefault;
+  SelectionInput hosts = q;
+  hosts.ranks = q.nodes, hosts.largest_node = 1;
+  Cost cost = with_handshake(cheapest_row(hosts, hosts.kind == Kind::barrier)->cost(hosts), hosts.ranks);
+  cost.bytes /= q.largest_node;
+  return cost;
 }
 
 // Tiles keep every rank's entries either way. A codec that selects from the whole array has to agree on owners first.

@@ -26,6 +26,7 @@ Cost circulant_cost(const SelectionInput& input);
 Cost pairwise_cost(const SelectionInput& input);
 Cost direct_cost(const SelectionInput& input);
 Cost dissemination_cost(const SelectionInput& input);
+Cost multilevel_cost(const SelectionInput& input);
 
 // Whether an allreduce with a codec is faster in one shot than in two. With `in_handshake`, one shot would travel
 // while the ranks compare their calls. If it `is_hidden`, round trips cost nothing.

@@ -163,6 +163,7 @@ constexpr Algorithm multilevel_row(Algo fallback) {
   return {.name = "multilevel",
           .kind = kind,
           .run = run,
+          .cost = multilevel_cost,
           .applies = can_be_multilevel,
           .fallback = fallback,
           .can_overlap = has_several_nodes,

@@ -27,34 +27,14 @@ bool has_one_receiver(Kind kind) {
   return kind == Kind::gather || kind == Kind::scatter || kind == Kind::alltoall;
 }
 
-// Many ranks pass short chunks on, because a connection to each peer would cost more than the further bytes.
-bool suits_multilevel(const SelectionInput& q) {
-  if (!q.shares_links() || q.is_invariant) return false;
-  if (!has_one_receiver(q.kind) || !are_many(q.nodes)) return true;
-  return q.is_alltoallv ? q.largest_chunk == 0 : goes_through_leaders(q);
-}
-
 // With one rank on each host, the other algorithms would send these sums as float32.
 bool needs_16_bit_sums(const SelectionInput& q) {
   return q.nodes > 2 && q.bytes >= kShortBytes && sums_in_16_bits(q) && (q.kind == Kind::reduce || are_many(q.ranks));
 }
 
-// The first of equally cheap rows wins, except over direct, which copies less.
-Algo cheapest(const SelectionInput& q, bool may_be_direct) {
-  Algo best = Algo::automatic;
-  double least = HUGE_VAL;
-  for (const Algorithm& row : algorithms()) {
-    const bool is_direct = row.algo == Algo::direct;
-    if (row.kind != q.kind || !row.cost || (is_direct && !may_be_direct) || !row.applies(q)) continue;
-    const double seconds = seconds_of(row.cost(q), q);
-    if (seconds < least || (seconds == least && is_direct)) best = row.algo, least = seconds;
-  }
-  return best;
-}
-
 Algo by_default(const SelectionInput& q) {
   if (q.medium == Medium::shared) return Algo::direct;
-  return suits_multilevel(q) || needs_16_bit_sums(q) ? Algo::multilevel : cheapest(q, false);
+  return needs_16_bit_sums(q) ? Algo::multilevel : cheapest_row(q, false)->algo;
 }
 
 // Halves have not been widened for NCCL, so its substitute has to round once too.
@@ -98,7 +78,7 @@ bool prefers_one_shot(const SelectionInput& q) {
   if (q.codec) return one_shot_pays(*q.codec, q.count(), q.ranks, q.link, true, q.is_hidden);
   if (q.is_hidden && q.ranks > 2 && q.link.round_trip >= kHighRoundTrip) return false;
   if (needs_16_bit_sums(q) && q.link.round_trip < kHighRoundTrip) return false;
-  return q.ranks == 1 || cheapest(q, true) == Algo::direct;
+  return q.ranks == 1 || cheapest_row(q, true)->algo == Algo::direct;
 }
 
 // In the order of precedence.
@@ -166,6 +146,26 @@ const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {
 }
 
 }  // namespace
+
+// Many ranks pass short chunks on, because a connection to each peer would cost more than the further bytes.
+bool suits_multilevel(const SelectionInput& q) {
+  if (!q.shares_links() || q.is_invariant) return false;
+  if (!has_one_receiver(q.kind) || !are_many(q.nodes)) return true;
+  return q.is_alltoallv ? q.largest_chunk == 0 : goes_through_leaders(q);
+}
+
+// The first of equally cheap rows wins, except over direct, which copies less.
+const Algorithm* cheapest_row(const SelectionInput& q, bool may_be_direct) {
+  const Algorithm* best = nullptr;
+  double least = HUGE_VAL;
+  for (const Algorithm& row : algorithms()) {
+    const bool is_direct = row.algo == Algo::direct;
+    if (row.kind != q.kind || !row.cost || (is_direct && !may_be_direct) || !row.applies(q)) continue;
+    const double seconds = seconds_of(row.cost(q), q);
+    if (seconds < least || (seconds == least && is_direct)) best = &row, least = seconds;
+  }
+  return best;
+}
 
 bool uses_doubling_handshake(const SelectionInput& q) {
   return q.ranks > kMaxAllPairsRanks && q.medium == Medium::messages && !q.on_device;

@@ -12,6 +12,10 @@ namespace pycoll::algo {
 using pattern::are_many;
 using pattern::kFewRanks;
 
+// Of the rows that apply and have a cost. Every kind of call has one.
+const Algorithm* cheapest_row(const SelectionInput& input, bool may_be_direct);
+// Whether ranks share links, and "multilevel" may be the default.
+bool suits_multilevel(const SelectionInput& input);
 // Whether ranks compare their calls by recursive doubling, which completes a barrier or a short allreduce.
 bool uses_doubling_handshake(const SelectionInput& input);
 // Whether an alltoall of this size saves more in messages on rails than it loses in copies.

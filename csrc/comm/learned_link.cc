@@ -64,13 +64,13 @@ double agree_on_rate(Net& net, const RateMeter& meter, const std::vector<int>& s
 
 Plan plan_by_rate(const Call& call, const Planning& planning, double learned) {
   Plan first = plan_of(call, planning);
-  if (learned == 0 || first.encoded || !first.algorithm->cost) return first;
+  if (learned == 0 || first.encoded || !first.algorithm->cost || first.algorithm->two_levels) return first;
   Planning later = planning;
   later.order.link.rate = learned;
   Plan other = plan_of(call, later);
   const bool has_order = reduces(call.kind) && is_floating(call.in.dtype);
   const bool keeps_bits = !has_order || (adds_in_rank_order(first) && adds_in_rank_order(other));
-  return keeps_bits && other.algorithm->cost ? other : first;
+  return keeps_bits && other.algorithm->cost && !other.algorithm->two_levels ? other : first;
 }
 
 }  // namespace pycoll
