@@ -85,6 +85,7 @@ MODULES = {
     "task_pool": "other_systems.task_pool",
     "codec_cuda": "gpu.codec_cuda",
     "staging": "gpu.mock_staging",
+    "sweep": "sweep.main",
     "readme": "reports.readme",
     "remeasure": "reports.remeasure",
 }

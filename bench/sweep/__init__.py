@@ -1,0 +1,1 @@
+"""Every feature through each interface, beside its closest peer or a bound."""
