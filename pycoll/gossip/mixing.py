@@ -105,10 +105,15 @@ class Gossip:
         message = self._message(values)
         self._sent = message
         with self._error_context():
-            for source, weight in sources:
+            # In calls of their own, two neighbours' long arrays may travel one after the other.
+            for peer, (source, weight) in zip(peers, sources, strict=False):
+                place = np.empty_like(message)
+                self._sending.append(self._comm.sendrecv(message, peer, place, source, wait=False))
+                self._receiving.append((weight, place, self._sending[-1]))
+            for source, weight in sources[len(peers) :]:
                 place = np.empty_like(message)
                 self._receiving.append((weight, place, self._comm.recv(place, source, wait=False)))
-            for peer in peers:
+            for peer in peers[len(sources) :]:
                 self._sending.append(self._comm.send(message, peer, wait=False))
         self._messages += len(self._sending)
         self._wire_bytes += len(self._sending) * (message.nbytes + _HEADER)
@@ -262,9 +267,12 @@ class Gossip:
     def _of_arrays(self, message: np.ndarray, own: float) -> np.ndarray:
         mixed = message * message.dtype.type(own)
         for weight, received, _ in self._receiving:
-            mixed += received * received.dtype.type(weight)
+            received *= received.dtype.type(weight)
+            mixed += received
         if not self.push_sum:
-            return (mixed - message) * message.dtype.type(self.gamma)
+            mixed -= message
+            mixed *= message.dtype.type(self.gamma)
+            return mixed
         before = message[:-1] / message[-1]
         self.weight = float(mixed[-1])
         return mixed[:-1] / mixed[-1] - before
