@@ -35,7 +35,7 @@ def allreduce(comm: Communicator, size: int) -> Iterator[tuple[Act, Act]]:
     def act(result: torch.Tensor, group: Any) -> Act:
         return lambda: dist.all_reduce(result.copy_(x), group=group)
 
-    own, theirs = map(act, results, groups())
+    own, theirs = map(act, results, groups(), strict=True)
     yield own, theirs
     require(torch.allclose(*results, atol=1e-5), "the sum")
 

@@ -4,9 +4,8 @@ import importlib
 import json
 import sys
 
-from sweep.features import measure
-
 import pycoll
+from sweep.features import measure
 
 
 def main() -> None:

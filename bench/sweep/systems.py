@@ -135,7 +135,7 @@ WORDS, CHECKPOINT = (7_000, 700_000, 7_000_000), "torch's distributed checkpoint
 FEATURES = [
     feature("saving a snapshot", CHECKPOINT, "parameters", models.SIZES, partial(snapshots, loads=False)),
     feature("loading a snapshot", CHECKPOINT, "parameters", models.SIZES, partial(snapshots, loads=True)),
-    feature("a federation's round", "the same as a plain loop", "clients", (3, 30, 300), rounds),
+    feature("a federation's round", "a plain loop on both ranks", "clients", (3, 30, 300), rounds),
     feature("MapReduce with `Words`", "`Counter` on each rank", "words", WORDS, partial(words, mapreduce.Words())),
     feature("MapReduce with a function", "`Counter` on each rank", "words", WORDS, partial(words, pairs_of)),
     feature("`TaskPool.submit`", "`ProcessPoolExecutor`", "tasks", (30, 3_000, 30_000), tasks),
