@@ -24,7 +24,7 @@ from support.waiting import DEADLINE, until
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 
 SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
-PAGE = (ROOT / "docs" / "launching.md").read_text()
+PAGE = (ROOT / "docs" / "reference" / "launching.md").read_text()
 TABLE = PAGE.partition("| launcher | command |")[2].partition("\n\n")[0]
 COMMANDS = dict(re.findall(r"^\| ([^|]+) \| `([^`]+)` \|", TABLE, re.MULTILINE))
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.cold
 
 def rows():
     """Yields the section, the name, the conditions and the switch of each name in the tables."""
-    for section in (ROOT / "docs/process.md").read_text().split("\n## "):
+    for section in (ROOT / "docs/reference/process.md").read_text().split("\n## "):
         for names, start, off in re.findall(r"^\| (`[^|]+)\|([^|]+)\|([^|]+)\|[^|]+\|$", section, re.MULTILINE):
             conditions = set(start.replace("`", "").strip().split(" and "))
             for name in re.findall(r"`(.+?)`", names):

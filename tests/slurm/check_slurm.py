@@ -14,7 +14,7 @@ from support.slurm import LOGIN, running_slurm
 from support.snippets import ROOT
 from support.waiting import DEADLINE, until
 
-PAGE = (ROOT / "docs" / "platforms.md").read_text()
+PAGE = (ROOT / "docs" / "reference" / "launching.md").read_text()
 ROWS = re.findall(r"^\| `(-N[^`]+)` \| `([^`]+)` \| (\w+) \|$", PAGE.replace(r"\|", "|"), re.MULTILINE)
 MPICH = ROOT / ".venv-mpich" / "bin"
 WITHOUT_MPI = "python without_mpi.py run"

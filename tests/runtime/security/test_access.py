@@ -25,7 +25,7 @@ from pycoll.runtime.environment import rank_state
 from pycoll.runtime.security.key import Key, split_address
 
 WORKER = str(Path(__file__).parents[2] / "workers" / "listening.py")
-PAGE = (Path(__file__).parents[3] / "docs" / "security.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "security.md").read_text()
 RUN = [sys.executable, "-m", "pycoll.cli", "run", "--quiet"]
 
 

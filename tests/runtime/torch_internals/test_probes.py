@@ -100,7 +100,7 @@ def test_a_probe_fails_only_if_torch_changes(name):
 
     in_fork(unchanged)
     in_fork(changed)
-    assert f"| {name} |" in (Path(__file__).parents[3] / "docs/torch-patches.md").read_text()
+    assert f"\n| {name} |" in (Path(__file__).parents[3] / "docs/reference/process.md").read_text()
 
 
 def end_profile():
