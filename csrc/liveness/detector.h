@@ -3,6 +3,19 @@
 //
 // Silence, resets and refusals can all come from the network, so they lead only to states that a reply undoes. A peer
 // has ended only if it says so, if its host shows it, or if a rank that has such proof reports it.
+//
+//   the socket ends with     and new connections               the peer becomes
+//   a FIN                    are refused at its own address    dead; detached after an outage of kMayBeExcluded
+//   a FIN                    fail otherwise, as behind a NAT   unreachable after kAfterClose without a reply
+//   a FIN, through a proxy   fail                              the same; after kAfterProxyClose if they time out
+//   a reset, or never was    fail                              suspected
+//
+// A connection counts as proxied if its ends see different source ports. A rank whose FINs are lost, as in a reboot,
+// is only suspected. A device that forges a FIN, keeps source ports and then refuses connections looks like a death.
+//
+// Neighbours on different hosts ping each other. A ping from a peer is no reply, so both ends notice a one-way outage.
+// The data of the job can delay heartbeats for seconds, as in the queue of a modem. So a peer is not suspected within
+// several of the longest recent round trips, nor while data move and its host has not yet acknowledged the ping.
 #pragma once
 #include <cstdlib>
 #include <utility>

@@ -1,4 +1,18 @@
-// What the failure detector says of a peer. docs/failure-detection.md has the state diagram.
+// The state that the failure detector keeps for each peer.
+//
+//                first use                    connected
+//    unmet ----------------> reconnecting ---------------> alive <--- joining
+//                                 |   ^   <---------------  |  ^
+//                                 |   |    socket broken    |  |
+//                        no reply |   | reply      no reply |  | reply
+//                                 v   |                     v  |
+//                               +--------------------------------+
+//                               |  suspected ------> unreachable |
+//                               |              FIN               |
+//                               +--------------------------------+
+//
+// The final states can follow any other. An operation waits for a suspected peer until a timeout, and fails at once
+// for one that is unreachable or in a final state. For the quorum, only `left` and `dead` count as dead.
 #pragma once
 #include <cstdint>
 

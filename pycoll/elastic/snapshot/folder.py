@@ -168,7 +168,10 @@ class Folder:
 
 
 def _take_lock(folder: Path, is_new: bool) -> IO[bytes] | None:
-    """The locked file of an unfinished snapshot; None if a live process has it."""
+    """The locked file of an unfinished snapshot; None if a live process has it.
+
+    On a file system without locks, a folder counts as abandoned once it has been unchanged for _ABANDONED_SECONDS.
+    """
     changed = folder.stat().st_mtime
     lock = (folder / _LOCK).open("ab")
     try:

@@ -2,6 +2,9 @@
 
 Every rank announces what it knows of its own host, and then finds for each other rank where to call first. Names are
 resolved by those who call them, since a host's own name may lead elsewhere on that host, as to 127.0.1.1 on Debian.
+
+A rank is called at its PYCOLL_ADDRESS or PYCOLL_INTERFACE, or else at the address by which it reached the rendezvous.
+If only one of two hosts has such a variable, it calls the other over that network too.
 """
 
 import time

@@ -57,7 +57,8 @@ class Dialer:
 def is_exempt(host: str, port: int, no_proxy: str) -> bool:
     """Whether the list has *, the host, a domain above it, or its network. An entry with a port is for that alone.
 
-    urllib knows no networks, and takes "2.3" for a domain above 10.1.2.3.
+    urllib knows no networks, and takes "2.3" for a domain above 10.1.2.3. Beyond the forms of curl, this accepts
+    host:port, *.corp.example, 10.*, netmasks, semicolons and * within a list.
     """
     for entry in re.findall(r"[^\s,;]+", no_proxy.lower()):
         with_port = re.fullmatch(r"(\[.*\]|[^:]*):(\d+)", entry)

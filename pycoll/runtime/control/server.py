@@ -2,6 +2,9 @@
 
 Until it has proven itself, a caller has a descriptor, a few seconds, and less than a hundred bytes of buffer, or in
 TLS what OpenSSL needs for a handshake.
+
+By default each service has its own port, so it is open only while needed and can have its own key. The data port is
+not served here but in C++, because it must accept while another thread holds the GIL.
 """
 
 import errno

@@ -2,6 +2,10 @@
 
 A task can do so only once: a second attempt may hang, under any MPI. Scripts fork to run trials or retries in turn, so
 a fork leaves a file, by which later processes of its task know to do without MPI.
+
+The child needs PMIx or must be a fork, torchrun must have no --max-restarts, and the parent must not have loaded MPI.
+PYCOLL_TRANSPORT=mpi skips these checks. A fork under `pycoll run` gets no MPI with --ulfm off or --transport tcp, or
+if MPICH spans several hosts.
 """
 
 import os

@@ -1,4 +1,16 @@
-"""Which roles and parties may do what."""
+"""Which roles and parties may do what.
+
+Unknown keys and roles are refused. These forms are accepted with a warning, and read so that a slip admits nobody:
+
+    a repeated key                  every "deny" counts; of other keys, the last one
+    , ; or | in a denied name       each part is denied too, in any case
+    other signs of lists or globs   they are part of the name; "party:Acme%2C Inc." avoids the warning
+    spaces or invisibles around it  they are part of the name, but "deny" also matches the name without them
+    more than 64 characters         the whole name matches nobody
+
+With "exact_names": true, names are neither percent-decoded nor split. With false, "deny" matches names and their words
+in any case.
+"""
 
 import json
 import re

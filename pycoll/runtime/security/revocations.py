@@ -3,6 +3,15 @@
 The guard cannot ask OpenSSL, since it has a peer's certificate without its chain. So it follows OpenSSL's rules: a list
 belongs to the key that has signed it, and the latest date wins. Where OpenSSL picks one of several lists by their order
 or by the clock, all of them count here, so that a revocation is never lost.
+
+    equal dates                    the higher CRL number wins; without numbers, both lists count
+    expired, or dated in future    it counts, but does not replace a list that is valid now
+    a delta list                   it adds to the full list, and removeFromCRL lifts an entry
+    a CA with two keys             each key's list covers its certificates, and the other's while that has no list
+    an unknown CA, or indirect     it causes a warning, and covers only its signer's certificates
+
+A file with a wrong signature, an unknown critical extension, or only lists of unrelated CAs is refused. In a running
+process it then counts as unreadable.
 """
 
 import hashlib
