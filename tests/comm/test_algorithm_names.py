@@ -13,7 +13,7 @@ from pycoll.codec import parse
 
 
 def test_the_manual_lists_the_rows_of_the_registry():
-    page = (Path(__file__).parents[2] / "docs" / "algorithms.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "algorithms.md").read_text()
     rows = re.findall(r"^\| \[`(\w+)`\]\S* \| (.*?) \|", page, re.MULTILINE)
     every = _core.KINDS[1 : _core.KINDS.index("barrier") + 1]
     listed = {(name, kind) for name, kinds in rows for kind in (every if kinds == "all" else kinds.split(", "))}

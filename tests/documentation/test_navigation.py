@@ -50,7 +50,7 @@ def test_the_api_page_lists_the_public_names():
 
 def test_the_tables_of_calls_match_the_signatures():
     """The calls in the table of shapes and in that for mpi4py's users; test_docs.py runs the example of each."""
-    table = (DOCS / "collectives.md").read_text().partition("\n## An example")[0]
+    table = (DOCS / "reference" / "collectives.md").read_text().partition("\n## Arrays")[0]
     shapes = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
     calls = re.findall(r"`(\w+\(.*?\))`", " ".join(shapes))
     calls += re.findall(r"`comm\.(\w+\(.*?\))`", (DOCS / "coming-from.md").read_text())
