@@ -1,5 +1,7 @@
 // A host with a slow uplink or downlink is a site by itself, a lone host. Its link carries the least if it owns no
-// chunk of an allreduce: it then sends its array once, and receives the result once.
+// chunk of an allreduce: it then sends its array once, and receives the result once. In an allgather, and with tiles,
+// it sends its part once to each other site, which passes it on. Short payloads on a distant link may go straight to
+// all ranks instead, where that takes less time.
 #pragma once
 #include <span>
 #include <vector>

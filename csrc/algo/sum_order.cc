@@ -25,7 +25,8 @@ constexpr size_t kMaxStarBytes = 256 << 10, kMinChainChunk = 2 << 20;
 // all copies together have at most this many bytes.
 constexpr size_t kMaxLeaderCopies = 256 << 10;
 // Invariant and named sums go through leaders up to this many bytes on hosts of any size. So do all calls where ranks
-// share cores, since each of the pipeline's barriers then takes a switch to every rank.
+// share cores, since each of the pipeline's barriers then takes a switch to every rank. Above four ranks on a
+// host, a sum that names "multilevel" can therefore differ in its last bits from the default.
 constexpr size_t kAlwaysForLeaders = 64 << 10;
 // This many bytes of 16-bit floats fit one packet even as float32.
 constexpr size_t kAlwaysWidened = 512;

@@ -1,5 +1,5 @@
 // Makes a process's idle groups give back the buffers of their long calls. It has no thread: each long call looks at
-// the other groups.
+// the other groups. A host's shared buffer stays if the process has pinned or locked memory, as with RDMA.
 #pragma once
 #include <cstddef>
 #include <functional>

@@ -77,7 +77,8 @@ class Int4(Codec):
 class Int2(Codec):
     """Two bits per element, its sign and which of its block's two magnitudes it has: 0.28 bytes per element.
 
-    Each magnitude is the mean of those that it stands for. Like Sign, it needs error feedback.
+    A block's magnitudes are split into two classes at their root mean square, and each class decodes to its mean. Like
+    Sign, it needs error feedback.
     block: a power of two, 32 to 4096.
     """
 
@@ -180,7 +181,8 @@ class TileTopK(Codec):
     """Sends the largest elements of each tile, as SparseLoCo does (Sarfi et al., arXiv 2508.15706).
 
     An entry takes the bits of its value, and at most 2 + log2(1 / ratio) for its position. Zeros are never sent. An
-    allreduce keeps every rank's entries.
+    allreduce keeps every rank's entries, and sends dense sums if those are smaller, as from 116 ranks at 3 %. A shorter
+    last tile sends proportionally fewer entries, but at least one.
 
     ratio: fraction of a tile's elements, above 0 and at most 1, or a schedule (pycoll.Warmup); or k: their number.
     tile: consecutive elements that are encoded together; a power of two, 64 to 4096.

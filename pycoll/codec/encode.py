@@ -37,7 +37,9 @@ def encode(
     If x is on a CUDA device, all other arrays must be on that device, as is the result. The bytes are the same as on
     the CPU. The kernels are enqueued on the current stream of torch or CuPy, or on the one that the array's interface
     names; only TopK(exact=False) waits for the stream, to get the byte count. Without a `wire`, arrays from libraries
-    other than torch and CuPy are rejected.
+    other than torch and CuPy are rejected. There, `wire` must be aligned to 4 bytes, and TopK and RandomK accept fewer
+    than 2^31 elements. A call that does not wait can be captured in a CUDA graph, whose replays reuse the random
+    numbers of the captured step. One that waits raises DeviceError during a capture.
 
     Raises InvalidArgument, and DeviceError if there are no CUDA kernels or no device.
     """
@@ -66,7 +68,7 @@ def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     such an array on a CUDA device, otherwise NumPy). add: adds to `out`.
 
     With CUDA, both arrays must be on the device. Decoding runs on the stream that encode() would use, and waits for
-    that stream so that `wire` is validated before anything is written.
+    that stream so that `wire` is validated before anything is written. So a CUDA graph cannot capture it.
 
     Raises TransportError if the wire is truncated, corrupted, or holds a different number of elements; InvalidArgument;
     DeviceError.

@@ -29,7 +29,11 @@ class Feedback(_core.Feedback):
 
     `residual` may be read and changed between operations. `report` describes the last operation: seconds of
     processor time in encode and decode (on a CUDA device: the host's), seconds on the wire, wire bytes sent, elements
-    `sent` by this rank and `kept` in the result.
+    `sent` by this rank and `kept` in the result, and `dense_payloads`, the sparse chunks that were smaller dense.
+
+    With CUDA arrays, the host does not wait for these counts. Within one machine, TopK then reports upper bounds as
+    `sent` and `kept`, and 0 as `dense_payloads`. TileTopK reports the world size times `sent` as `kept`. On any device,
+    its `kept` is the length of the array if it has switched to dense sums.
     """
 
     def __init__(self, like: Any = None, *, residual: Any = None, dtype: str = "fp32") -> None:

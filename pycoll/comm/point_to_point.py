@@ -63,5 +63,9 @@ class PointToPoint(_core.Communicator):
     def sendrecv(
         self, x: Any, to: int, out: Array, source: int, *, timeout: float | None = None, wait: bool = True
     ) -> Array | Work:
-        """Sends `x` to rank `to` and receives into `out` from rank `source`, both at once."""
+        """Sends `x` to rank `to` and receives into `out` from rank `source`, both at once.
+
+        With separate send and recv calls over a network, two ranks' arrays of more than 8 MiB may travel one after the
+        other.
+        """
         return self._call("sendrecv", x, out, out, wait, root=to, source=source, timeout=timeout)

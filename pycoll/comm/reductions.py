@@ -86,7 +86,8 @@ class Reductions(_core.Communicator):
         step: the operation number used to seed random numbers, the same on all ranks; default: the communicator's
         counter.
 
-        Returns the array with the result, or the Work. float16 and bfloat16 are summed in float32 and rounded once.
+        Returns the array with the result, or the Work. float16 and bfloat16 are summed in float32 and rounded once,
+        but "multilevel" rounds at each host that adds to a sum, and an invariant sum at each addition.
         Raises InvalidArgument, MismatchError (ranks called different operations), PeerFailed, Timeout, TransportError.
         """
         _check_factor("allreduce", op, factor)

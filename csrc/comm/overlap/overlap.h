@@ -2,6 +2,9 @@
 //
 // Each has a tag of its own, so its messages meet only those of the same call on other ranks, whether those overlap it
 // or not. So each rank decides for itself which calls overlap.
+//
+// The oldest call goes first. To a distant peer, TCP sends a later call's data only while no older call has any
+// waiting. On any link, overlap_window() limits the bytes of the later calls.
 #pragma once
 #include <deque>
 #include <memory>

@@ -4,6 +4,9 @@
 // follows when the receiver clears it or grants more credit. Half of the budget is divided into equal windows. The
 // other half is lent to the senders that need more. A rank that waits reads from all its peers, and lends beyond the
 // budget if it gets nowhere, since what it waits for may be behind a blocked send.
+//
+// A rank counts as waiting while it waits or polls in any pycoll call, on any thread or communicator. Receiving a
+// message that has blocked its sender restarts that clock.
 #include <cmath>
 
 #include "comm/p2p/p2p.h"

@@ -1,4 +1,8 @@
-"""The flat arrays that error reset exchanges, and the foreach operations between them and the weights."""
+"""The flat arrays that error reset exchanges, and the foreach operations between them and the weights.
+
+The number of operations in a step grows with the number of dtypes and of elements, but not of tensors. On a GPU, torch
+still launches several kernels for a long list, and one for each non-contiguous tensor, such as a channels_last filter.
+"""
 
 from collections.abc import Collection
 from typing import NamedTuple

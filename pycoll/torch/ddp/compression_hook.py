@@ -5,7 +5,8 @@
     model.register_comm_hook(state, pycoll.torch.compress_hook)
 
 The process group may be of any backend. Gradients travel over a communicator of pycoll's own, between the same ranks;
-but a GPU's gradients in a group of NCCL or the like travel by that, as payloads which the GPU makes.
+but a GPU's gradients in a group of NCCL or the like travel by that, as payloads which the GPU makes. The
+first bucket's device decides between the two.
 """
 
 # No postponed annotations: DDP compares those of the hook with its own types.
@@ -261,5 +262,9 @@ def compress_hook(state: HookState, bucket: dist.GradBucket) -> torch.futures.Fu
     """A hook for DistributedDataParallel.register_comm_hook(): averages gradients over ranks, compressed.
 
     Residuals are kept per parameter on this rank, even when DDP rebuilds its buckets, and are added in the next step.
+    During that rebuild they pass through host memory, so a GPU never holds two copies.
+
+    Under a GradScaler, with a codec that rolls its residual back, the last bucket waits for all others. An overflow
+    then sets all gradients of that pass to NaN. A step that an optimizer took before that pass is kept.
     """
     return state._start(bucket)

@@ -263,7 +263,9 @@ def compress_fsdp(
     the last ``fully_shard``, on all ranks.
 
     The process groups may be of any backend: shards travel over communicators of pycoll's own. Vectors and small
-    parameters travel as they are. Sharded parameters, which the optimizer steps, are never rounded.
+    parameters travel as they are. Sharded parameters, which the optimizer steps, are never rounded. No two parameters
+    share a quantization scale. The second all-gather of reshard_after_forward=NUMBER is not compressed, so that both
+    passes see the same weights. Under a GradScaler, sparse codecs and Sign block the host to read the loss scale.
 
     Args:
         model: a module that ``fully_shard`` was applied to, or one that contains such modules.

@@ -1,4 +1,8 @@
-"""A quantizer's mean by a process group's own collectives, in slices that bound the memory of its payloads."""
+"""A quantizer's mean by a process group's own collectives, in slices that bound the memory of its payloads.
+
+One slice is encoded while another is sent. A slice takes two collectives, one with Elias on two ranks, or four with
+several GPUs per machine. Sums are divided before they are rounded, so float16 overflows no sooner than in plain DDP.
+"""
 
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence

@@ -33,13 +33,17 @@ def broadcast_weights(weights: Any, root: int = 0, *, comm: Any = None, key: str
 
     The root keeps one copy in host memory until the communicator is closed, and sends the differences from it. Digests
     check the result. A receiver that is new, missed a version or changed its weights gets everything that it lacks.
+    Tensors that change get a new version, so autograd refuses graphs of their former values; BatchNorm's running_mean
+    and running_var do not.
 
     Args:
         weights: a torch module, or a mapping of names to torch tensors or NumPy arrays, such as a state dict. Names,
             shapes and dtypes must be the same on all ranks. Nothing else may use a receiver's weights during the call.
-        root: the sender's rank in `comm`.
+            Entries that are None are skipped.
+        root: the sender's rank in `comm`. When it changes, the former root frees its copy.
         comm: a communicator, or a process group of the pycoll backend. Default: ``pycoll.init()``, with the ranks and
-            the timeout of torch's present default group.
+            the timeout of torch's present default group. A timeout that the program or PYCOLL_TIMEOUT has given pycoll
+            takes precedence.
         key: names the root's copy. Without it, models with the same names, shapes and dtypes share one copy, which
             gives the right result but saves no bytes.
 

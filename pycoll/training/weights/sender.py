@@ -1,4 +1,8 @@
-"""The root's copy of the weights that it sent last, and the patches from there to the current ones."""
+"""The root's copy of the weights that it sent last, and the patches from there to the current ones.
+
+A patch has the gaps between changed elements and their differences, in exponential Golomb codes. A block gets none, and
+travels in full, if three quarters of it have changed or the patch would exceed half of its size.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
