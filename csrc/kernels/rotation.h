@@ -1,6 +1,7 @@
 // The arithmetic with which optimizers rotate gradients before they encode them. Every rank computes its rotations
 // and undoes them by itself, so the order of all operations is fixed, which no BLAS promises. Identical bits on every
-// instruction set and on CUDA.
+// instruction set and on CUDA. It multiplies and adds separately, since processors without fused multiply-add would
+// emulate that slowly.
 #pragma once
 #include <cstddef>
 #include <cstdint>

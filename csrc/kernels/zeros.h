@@ -2,6 +2,9 @@
 //
 // Zero means that all bits are 0, so results have the same bits with and without this shortcut. Memory that was never
 // written takes no room, and reading it touches only the system's one page of zeros.
+//
+// The blocks are found by reading them. A hook does not know which rows of an embedding were used, and a list of them
+// would have to follow every front end and checkpoint.
 #pragma once
 #include <algorithm>
 

@@ -1,4 +1,13 @@
-"""What must hold between a script's runs on Gloo, with pycoll in Gloo's place, and under the option."""
+"""What must hold between a script's runs on Gloo, with pycoll in Gloo's place, and under the option.
+
+- A script that ends on Gloo ends in the other two runs.
+- Gradients, weights and buffers that are equal across ranks on Gloo are equal there too.
+- Without the option, gradients are Gloo's up to the order of sums, and so bitwise identical on two ranks.
+- The option keeps them within the codec's error. For "lowrank", that only bounds their norm and direction.
+- They are bitwise identical where pycoll says that the model stays as it is.
+
+The learning rate is 0, so that all runs have the same weights, and "auto" is shown a simulated slow link.
+"""
 
 from itertools import combinations
 

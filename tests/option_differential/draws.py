@@ -1,4 +1,7 @@
-"""What a script is drawn from. The tables have torch's names, so that they can be compared with its signatures."""
+"""What a script is drawn from. The tables have torch's names, so that they can be compared with its signatures.
+
+A test fails for an argument or method of DDP, Join or fully_shard that is neither drawn nor listed with a reason.
+"""
 
 import random
 from types import SimpleNamespace

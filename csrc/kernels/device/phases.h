@@ -3,7 +3,9 @@
 // Blocks draw the parts of all phases by ticket, in order, and a part begins when the phases before it are complete. So
 // a block waits only for tickets that running blocks have drawn before its own. Unlike a barrier of the grid, this
 // needs no two blocks to be resident together: the device may be full of other work. A part costs two atomic
-// operations.
+// operations. Waiting blocks occupy their multiprocessors while they poll.
+//
+// Parts are counted with atom.acq_rel.gpu. A phase is published with st.release.gpu, and read with ld.acquire.gpu.
 #pragma once
 #include "kernels/device/compact.h"
 

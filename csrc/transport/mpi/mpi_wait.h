@@ -1,4 +1,5 @@
-// How a rank waits for MPI, which offers no sleep that a message ends.
+// How a rank waits for MPI, which offers no sleep that a message ends. It yields to the kernel's network threads, since
+// a sleeping rank would wait for a scheduler tick.
 #pragma once
 #include <sched.h>
 

@@ -220,6 +220,8 @@ std::unique_ptr<ShmTransport::Queue> ShmTransport::make_queue(int peer, Traffic 
 }
 
 // All pairs get equal rings of what lies behind the host's buffer. Pages that are never written cost nothing.
+// One large ring for all messages would fall out of the caches, and a copy in the sender's own memory would be lost at
+// its exit.
 Bytes ShmTransport::overflow_ring(int from, int to) const {
   const size_t first = layout_.bytes + kHostBufferBytes, others = layout_.ranks - 1;
   if (from == to || segment_->bytes() <= first) return {};

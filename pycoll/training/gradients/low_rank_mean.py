@@ -1,4 +1,12 @@
-"""Means of gradients by PowerSGD with a budget of bits, whose two all-reduces overlap the backward pass."""
+"""Means of gradients by PowerSGD with a budget of bits, whose two all-reduces overlap the backward pass.
+
+The products between the two run in the hooks of later buckets, so they need no thread. A hook never waits, since
+another rank may start its buckets only in step(). Ranks therefore start the second all-reduces at different points, on
+the communicator of overlap.py.
+
+An embedding table stays within the budget, since falling back to two bits would multiply its bytes. Only a matrix with
+zero weights falls back: all ranks see those without a message, whereas their gradients' zeros differ.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,4 +1,8 @@
-"""Means of gradients that are rotated before they are encoded. The ranks learn the rotations from those means."""
+"""Means of gradients that are rotated before they are encoded. The ranks learn the rotations from those means.
+
+Rotations belong to the reducer and not to the codec, because they need shapes and weights, and change no payload. Their
+state is one sketch for each matrix. Its checksum travels in the call's `step`, which ranks compare anyway.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace

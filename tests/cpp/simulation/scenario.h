@@ -1,4 +1,6 @@
-// A job and its faults, drawn from a seed.
+// A job and its faults, drawn from a seed. Cuts are one-way or two-way, and drop or reject. Some jobs have a NAT,
+// packet loss or no UDP. Most have at most 7 ranks, so half of all use the sparse connections and gossip of large jobs
+// from 5 ranks on.
 #pragma once
 #include "network.h"
 

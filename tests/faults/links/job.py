@@ -1,4 +1,9 @@
-"""What each rank does on a network, and the rules that must hold."""
+"""What each rank does on a network, and the rules that must hold.
+
+- No call fails, no rank is excluded, all results are right, and all ranks end with the same weights.
+- Data take the network by which the ranks have met.
+- The default all-reduce takes at most 1.5 times as long as the fastest named algorithm.
+"""
 
 import json
 import time

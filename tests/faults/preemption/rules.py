@@ -1,4 +1,11 @@
-"""What must hold of the logs of a life's launches."""
+"""What must hold of the logs of a life's launches.
+
+- A restart loads the newest good snapshot that was complete, bit for bit, if it survives the machines that were lost.
+- The launcher ends soon after the job, with the right exit code, and leaves no rank behind.
+- At each step, all ranks have the same weights, momentum, schedule and step count.
+- A replacement serves metrics at its predecessor's port.
+- No counter falls, and the audit log repeats no membership change or snapshot.
+"""
 
 import json
 from collections import Counter, defaultdict

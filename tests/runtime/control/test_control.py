@@ -140,7 +140,7 @@ def test_only_requests_of_the_table_are_taken(echo, request_, body):
 
 
 def test_the_table_is_documented():
-    page = (Path(__file__).parents[3] / "docs" / "wire.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "internals" / "wire.md").read_text()
     for service, requests in REQUESTS.items():
         for name, request in requests.items():
             row = service, f"`{name}`", request.body or "–", f"{request.most_bytes:,}", request.reply

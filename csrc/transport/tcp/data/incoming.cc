@@ -58,6 +58,7 @@ void Incoming::read(Stream& stream) {
   }
   const bool was_deferred = std::exchange(stream.is_deferred, false);
   if (!stream.connection) return;
+  // The mark never includes later frames, since those may be compressed, or may wait for this rank's answer.
   if (in_background() && !stream.held_up)
     stream.is_deferred = stream.connection->defer_wakeup(stream.within ? stream.rest.size() : 0);
   else if (was_deferred)

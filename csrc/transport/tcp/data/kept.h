@@ -1,5 +1,6 @@
 // The chunks that a connection to a far peer has taken and that may not have arrived. Where a packet is lost, the
 // connection may need several round trips to notice and to send it again; another one can bring the chunk meanwhile.
+// A chunk is duplicated only once later ones have arrived, since duplicating it at once is slower under packet loss.
 #pragma once
 #include <cstdint>
 #include <deque>

@@ -1,4 +1,5 @@
-// The ways to one rank's port, and what came of trying them.
+// The ways to one rank's port, and what came of trying them. Like the state machines of liveness/, it has no clock, but
+// it needs socket addresses.
 #pragma once
 #include <map>
 #include <optional>

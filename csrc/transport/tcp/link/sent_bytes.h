@@ -1,5 +1,7 @@
 // What a connection may have to send again. Long parts stay in their sender's memory until it wants that back. By then
 // most of them have arrived, and are never copied. Offsets count from the stream's beginning.
+// Acknowledgements of pycoll's own, in place of the kernel's, would cost a copy of every byte. Short messages are
+// copied whole, and so is all traffic on high-latency links or through a shared port.
 #pragma once
 #include <deque>
 #include <functional>

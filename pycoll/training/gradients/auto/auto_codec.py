@@ -1,4 +1,8 @@
-"""codec="auto": when it measures and decides, how it checks a choice, and what it tells the user."""
+"""codec="auto": when it measures and decides, how it checks a choice, and what it tells the user.
+
+Models share a choice only within a process group, because only the collectives of one group have the same order on all
+ranks. Their common step ends when one of them begins its next pass.
+"""
 
 import math
 import time
