@@ -1,6 +1,7 @@
 // What the devices of a node's ranks have in common for their operations: of each rank a part that the others read and
 // write where it is. It is the device's own memory, or pinned memory of the host where some device does not reach
-// another's.
+// another's. In pinned memory, a rank's own chunk of an array stays on its device, so that two GPUs each write and read
+// the array once. A rank then pins 17 MiB for each GPU of its node.
 #pragma once
 #include <map>
 #include <memory>

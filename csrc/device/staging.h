@@ -1,7 +1,7 @@
 // Messages of a device's memory over any transport. They are cut in segments, which go device -> pinned host memory ->
 // transport -> pinned host memory -> device. Several are under way at once, so that copies in both directions and the
 // transport work at the same time. A CUDA-aware MPI gets segments in device memory instead, and never the arrays
-// themselves, since it cannot cancel a transfer after a failure.
+// themselves, since it cannot cancel a transfer after a failure. Segments that it has at that time stay allocated.
 //
 // Its memory is the device's, always. A receive is complete when its copies are enqueued and the operation's stream
 // waits for them: what is enqueued there next finds the data.

@@ -2,6 +2,7 @@
 //
 // A launch can block in the driver until a waiting kernel ends, and the CUDA calls of other threads with it. So the
 // thread that ends such waits makes no CUDA call then, but NCCL's abort. A second thread queries the device.
+// Kernels also time out by themselves, even in a graph.
 #pragma once
 #include <condition_variable>
 #include <mutex>

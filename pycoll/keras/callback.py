@@ -1,4 +1,9 @@
-"""The callback that makes all ranks see the same model and the same metrics."""
+"""The callback that makes all ranks see the same model and the same metrics.
+
+Its aim is the result of one process, and it reports what it cannot reproduce. Keras tells a callback neither the batch
+size, nor the other callbacks, nor what evaluate() returns. So this module wraps the model's train_step and two methods
+of CallbackList.
+"""
 
 import functools
 import time

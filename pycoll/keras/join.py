@@ -1,7 +1,9 @@
 """Lets ranks with fewer batches, or one that stops, finish an epoch with the others, as torch's Join does.
 
 Every step begins with one short message, in which each rank gives its batch size. A rank that has left its loop gives
-0, and takes the step with zero gradients. The epoch is over when all give 0.
+0, and takes the step with zero gradients. The epoch is over when all give 0. The ranks cannot count their
+batches in advance, since a generator has no length and any callback may stop. After an epoch with such idle steps, they
+broadcast the weights and optimizer state that differ in their last bits.
 """
 
 from collections.abc import Callable

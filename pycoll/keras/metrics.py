@@ -39,7 +39,10 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
 
 
 def overwriting(held: Any) -> list[Any]:
-    """Those that assign and never add, such as a maximum or a last value. Keras declares their variables sums, too."""
+    """Those that assign and never add, such as a maximum or a last value. Keras declares their variables sums, too.
+
+    It reads the bytecode of update_state, because a call with made-up data could have side effects.
+    """
     metrics = [each for each in keras.tree.flatten(held) if isinstance(each, keras.Metric)]
     found = [inner for metric in metrics for inner in overwriting(getattr(metric, "metrics", []))]
     for metric in metrics:

@@ -56,7 +56,10 @@ class Replicas:
             raise
 
     def all_evaluate(self) -> bool:
-        """Whether all ranks begin an evaluation. Programs also evaluate on one rank, even after the others' exit."""
+        """Whether all ranks begin an evaluation. Programs also evaluate on one rank, even after the others' exit.
+
+        A timeout ends a communicator, so the ranks ask on a second one.
+        """
         seconds = min(_EVALUATION_TIMEOUT, self.comm.timeout / 4)
         try:
             for _ in range(2):  # Only the second one fails on a rank that comes just after the others' timeout.

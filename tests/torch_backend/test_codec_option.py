@@ -137,7 +137,7 @@ def test_fsdp_keeps_exact_weights_and_no_residual(codec):
     ids=["hsdp", "fsdp"],
 )
 def test_the_manuals_recipe_saves_the_trained_model(tmp_path, monkeypatch, mesh, dtype, lines):
-    (recipe,) = (block for block in blocks_of(ROOT / "docs" / "codec-option.md") if "full_state_dict" in block.code)
+    (recipe,) = (block for block in blocks_of(ROOT / "docs/reference/torch.md") if "full_state_dict" in block.code)
     monkeypatch.chdir(tmp_path)
 
     def body(rank):

@@ -27,7 +27,7 @@ SECONDS = 60
 
 
 def test_each_difference_is_documented():
-    page = " ".join((TESTS.parent / "docs" / "torch.md").read_text().split())
+    page = " ".join((TESTS.parent / "docs" / "reference" / "torch.md").read_text().split())
     assert [difference.phrase for difference in Difference if difference.phrase not in page] == []
 
 

@@ -2,6 +2,10 @@
 
 Now and then the ranks compare what came in one round, in a message of 8 bytes a parameter beside the gradients. The
 result depends on no clock, so a run that resumes from the saved entry changes its buckets in the same steps.
+
+The first order is the reverse of the optimizer's parameters, and add_param_group() restarts the count of rounds. With a
+codec, or on more than two ranks, results depend on the order, so state dicts store it. A step that resumes with another
+order than the first sends its gradients after the backward pass.
 """
 
 from collections.abc import Callable, Sequence

@@ -2,6 +2,9 @@
 
 The global generators are only read, because other threads draw from them too. If a step may have drawn, the ranks
 compare their results, and take rank 0's if they differ.
+
+A step that draws nothing costs a 4-byte all-reduce in the background, and with on_failure="continue" two barriers. A
+comparison waits for a GPU. Steps with a closure, and optimizers with `own_options`, are not compared.
 """
 
 import pickle
