@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from pycoll import __version__, errors
@@ -62,19 +61,9 @@ def _reference(api: str) -> Iterator[str]:
 
 def _append_directives(_app: Any, page: str, source: list[str]) -> None:
     """A code host would show directives as raw text, so the pages get them only while the site is built."""
-    if generate := {"docs/index": _toctrees, "docs/api": _reference}.get(page):
+    if generate := {"docs/index": _toctrees, "docs/reference/api": _reference}.get(page):
         source[0] = "\n\n".join([source[0], *generate(source[0])]) + "\n"
-
-
-def _add_readme_sections(_app: Any, page: str, source: list[str]) -> None:
-    """The site has no README, so its front page gets that file's program, results and limits."""
-    if page == root_doc:
-        readme = Path(__file__).parents[1].joinpath("README.md").read_text()
-        sections = readme[readme.index("\n## A whole program") : readme.index("\n## Documentation")]
-        sections = re.sub(r"\]\((?!https:|#)", "](../", sections).replace("](../docs/", "](")
-        source[0] = source[0].replace("\n## ", f"{sections}\n## ", 1)
 
 
 def setup(app: Any) -> None:
     app.connect("source-read", _append_directives)
-    app.connect("source-read", _add_readme_sections)  # These come second, since they are no groups of the sidebar.

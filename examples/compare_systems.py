@@ -5,7 +5,7 @@
     python examples/compare_systems.py --link 100mbit --plot    # 4 hosts on links of 100 Mbit/s; as root
 
 It starts its own ranks, or runs on those of `pycoll run`. A step's computation is the network's own and a sleep, so
-that two cores are enough for all. docs/choosing.md says which system is for what. The table has, for each system:
+that two cores are enough for all. The table has, for each system:
 
     to 95 %        seconds until the test accuracy first was that high
     seconds        from the first step until all ranks have the same model; samples/s is of all ranks in that time
@@ -15,6 +15,19 @@ that two cores are enough for all. docs/choosing.md says which system is for wha
                    over the ranks that train. What goes on beside the computation is not in it; waiting for a slow
                    rank is.
     efficiency     samples/s, of what that many ranks would do if all were as fast as one alone (the first line)
+
+For P ranks, a model of S bytes, and H steps between synchronizations, the systems differ as follows. Bytes are
+uncompressed, except for SparseLoCo. With a parameter server, every rank is also a server.
+
+    system            a rank waits for          sends per step     suited to
+    all-reduce        all ranks                 2S(P-1)/P          equally fast ranks
+    server, sync      all ranks                 2S(P-1)/P          sparse updates of embeddings
+    server, bounded   ranks k steps behind      2S(P-1)/P          occasional stragglers
+    server, async     no worker                 2S(P-1)/P          persistent stragglers
+    gossip            its neighbours            S per neighbour    networks without a fast backbone
+    local SGD         all, every H steps        2S(P-1)/(PH)       slow links
+    SparseLoCo        all, every H steps        S(P-1)/(60H)       language models on slow links
+    federated         the server, every round   S per round        private data, unreliable clients
 """
 
 import argparse

@@ -6,6 +6,15 @@ Trains the same network with several methods: plain FedAvg and what helps it aga
 while 30 % of the clients drop out, and differential privacy, whose price is high where clients are few. Rank 0 is the
 server, the others host the clients; one rank is both. Secure aggregation needs the package cryptography, the account of
 privacy dp-accounting; both are in requirements/demo.txt.
+
+Flower's parts have these counterparts in pycoll.federated. Clients must run Linux, and be on the server's list.
+
+    NumPyClient.fit                 train() of your Clients, or TorchClients or KerasClients
+    NumPyClient.evaluate            evaluate(), with Method(evaluate_every=1)
+    a strategy, such as FedAdam     Method(optimizer=FedAdam())
+    on_fit_config_fn; ending early  Federation.run(config=...) and Federation.stop()
+    secure aggregation, privacy     Method(secure=..., privacy=...)
+    a SuperLink and SuperNodes      `pycoll federate serve` and `join`; each client runs the script
 """
 
 import argparse

@@ -14,7 +14,16 @@ adds up the ranks' results.
 The saved model is a table for `numpy.loadtxt`: a row for each feature, and the intercepts last. It applies to the raw
 features: the scores are `x @ w[:-1] + w[-1]`. Two classes have one column, and a positive score means the larger label.
 More have a column each, and the highest score wins. The first line, a comment, lists the labels.
-docs/examples.md describes the forms of input, and the table of a model with very many features.
+A table of more than 2^28 numbers has only the rows of the features in use, each with its column's number first.
+
+Spark averages the loss, so for n samples --l2 is about n times its regParam, at elasticNetParam=0. With
+--no-standardize, --l2 is 1 / C of scikit-learn's LogisticRegression.
+
+In a libsvm file, only the features in use take memory. A saved model remembers whether indices count from 0 or 1.
+In a CSV file, commas, semicolons, tabs or | separate numeric features, and decimal commas need semicolons. A title, a
+header, a row of units, trailing separators and pandas's index are skipped. Labels are numbers or text, and a file for
+--model needs their column too. --predictions and --probabilities write a line for each sample, in the order of the
+files' names and lines.
 """
 
 import argparse

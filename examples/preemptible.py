@@ -3,7 +3,16 @@
     PYCOLL_METRICS=:9500 pycoll run --hosts a:2,b:2,c:2 --elastic 2:6 examples/preemptible.py
 
 Snapshots go to each machine's own disk. A rank that gets SIGTERM has all ranks save, and then leaves. Run the same
-command again until it exits with 0. docs/tutorials/preemption.md explains each part.
+command again until it exits with 0. docs/guide/failures.md explains each part.
+
+    what happens             what the job does                                          what is lost
+    a rank dies or hangs     continues, and replaces it if its host has a rank left     its residuals
+    a machine gets SIGTERM   saves, and continues without that machine                  its residuals
+    a machine vanishes       continues if the others have a quorum                      its residuals
+    all get SIGTERM          saves and exits; the next run may lack one of the hosts    nothing
+    all ranks crash          exits with their code; the next run loads the snapshot     the steps since then
+
+Each host serves metrics at ports 9500 and 9501. A replacement takes its predecessor's port.
 """
 
 import argparse

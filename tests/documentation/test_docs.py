@@ -1,4 +1,4 @@
-"""The code in README and docs/ runs: see snippets.py. tests/newcomer follows the first tutorial."""
+"""The code in README and docs/ runs: see snippets.py. tests/newcomer follows the guide's first page."""
 
 import importlib
 import os
@@ -22,17 +22,32 @@ from pycoll.runtime.control.sockets import free_port
 
 BLOCKS = all_blocks()
 PLAIN = [block for block in BLOCKS if not block.remark]
-MACHINES = FIRST.with_name("several-machines.md")
-# Both create keys and an audit log, so they run in one folder, where their files must not collide.
-SECURE, FEDERATED = FIRST.with_name("secure.md"), FIRST.with_name("federated.md")
-PAGES = sorted({block.page for block in PLAIN if block.language == "sh"} - {FIRST, MACHINES, SECURE})
+GUIDE_FILES = [block for block in BLOCKS if block.file and block.page.parent == FIRST.parent]
+PAGES = sorted({block.page for block in PLAIN if block.language == "sh"})
+ON_HOSTS = [block for block in BLOCKS if block.remark == "run on hosts"]
+# Stand-ins for the programs by which a reader reaches other machines.
+REMOTE = {
+    "ssh": f'exec "{LAUNCHER}" "$@"',
+    "scp": 'to=${!#}; tar -c "${@:1:$#-1}" | ssh "${to%%:*}" tar -x -C "${to#*:}"',
+}
 ENV = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+
+def name_of(page):
+    return str(page.relative_to(ROOT).with_suffix("")).removeprefix("docs/")
+
+
+def check_output(said):
+    print(said)
+    assert "RuntimeWarning" not in said
+    assert all(int(found) > 30 for found in re.findall(r"accuracy (\d+)%", said))  # guessing gives 10
 
 
 def test_no_block_is_overlooked():
     for block in BLOCKS:
         assert re.fullmatch(r"python|sh|text|cpp|json|yaml", block.language), block
-        remarks = r"|(not run|run with|run in parts): .+|from \S+|run (by the newcomer|in a kernel|on a device)"
+        remarks = r"|(not run|run with|run in parts): .+|from \S+"
+        remarks += r"|run (by the newcomer|in a kernel|on a device|on hosts)"
         assert re.fullmatch(remarks, block.remark), block
 
 
@@ -70,7 +85,7 @@ def test_shortened_measurement(block, tmp_path):
     env = ENV | AS_ROOT | {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"}
     for line in block.code.splitlines():
         code, output = line.partition("#")[0] + block.remark.removeprefix("run with:"), ""
-        if block.page.stem == "check":  # on a busy machine it rightly finds a slow rank
+        if re.search(r" check\b", code):  # on a busy machine it rightly finds a slow rank
             code, output = f"{code} || test $? = 1", "compute ... GFLOP/s"
         assert "Traceback" not in follow([block._replace(code=code, output=output)], tmp_path, env)
 
@@ -129,24 +144,38 @@ def test_fragments_for_gpus():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_page(page, tmp_path):
-    files = [block for block in blocks_of(FIRST) if block.file]
-    pages = [SECURE, page] if page == FEDERATED else [page]
-    said = follow([*files, *(block for each in pages for block in PLAIN if block.page == each)], tmp_path, ENV)
-    print(said)
-    assert "RuntimeWarning" not in said
-    assert all(int(found) > 30 for found in re.findall(r"accuracy (\d+)%", said))  # guessing gives 10
+    check_output(follow([*GUIDE_FILES, *(block for block in PLAIN if block.page == page)], tmp_path, ENV))
+
+
+def test_the_guides_files_have_different_names():
+    """A reader keeps them in one folder."""
+    assert len({block.file for block in GUIDE_FILES}) == len(GUIDE_FILES)
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 @pytest.mark.slow
-def test_several_machines(tmp_path):
-    (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec "{LAUNCHER}" "$@"\n')
-    (tmp_path / "ssh").chmod(0o755)
-    with Hosts(2, "1gbit") as hosts:
-        env = ENV | {"PATH": f"{tmp_path}:{ENV['PATH']}"}
-        follow(blocks_of(MACHINES), tmp_path, env, lambda code: hosts.on(0, shell(code.replace("node", hosts.group))))
+@pytest.mark.parametrize("page", sorted({block.page for block in ON_HOSTS}), ids=name_of)
+def test_several_machines(page, tmp_path):
+    """Each host has its own working folder. A second network stands for the VPN, and node2 has a slow uplink."""
+    for name, script in REMOTE.items():
+        (tmp_path / name).write_text(f"#!/usr/bin/env bash\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    follow(GUIDE_FILES, tmp_path, ENV)
+    with Hosts(3, "200mbit,200mbit") as hosts:
+
+        def on_first_host(code):
+            code = re.sub(r"\bnode(?=\d)", hosts.group, code).replace("10.8.0.", "10.231.1.").replace("wg0", "eth1")
+            return hosts.on(0, shell(f"cd $TMPDIR/job\n{code}"))
+
+        uplink = "tc qdisc replace dev eth0 root handle 1: tbf rate 20mbit burst 16kb latency 100ms"
+        check_command(hosts.on(2, uplink.split()))
+        check_command(hosts.on(0, shell(f"mkdir $TMPDIR/job; cp {tmp_path}/*.py $TMPDIR/job")))
+        blocks = [
+            block._replace(output=block.output.replace("node", hosts.group)) for block in ON_HOSTS if block.page == page
+        ]
+        check_output(follow(blocks, tmp_path, ENV | {"PATH": f"{tmp_path}:{ENV['PATH']}"}, on_first_host))
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
@@ -183,6 +212,6 @@ def test_a_release_has_absolute_links(tmp_path):
     assert run_command([*tool, "v0.0.0", tmp_path]).returncode == 1
     check_command([*tool, f"v{__version__}", tmp_path])
     links = re.findall(r"\]\(([^)]+)\)", (tmp_path / "README.md").read_text())
-    assert f"https://example.org/r/raw/v{__version__}/docs/images/many-hosts.png" in links
+    assert f"https://example.org/r/raw/v{__version__}/docs/images/slow-link.png" in links
     assert all(link.startswith("https://") for link in links)
     assert '[project.urls]\nSource = "https://example.org/r"' in (tmp_path / "pyproject.toml").read_text()

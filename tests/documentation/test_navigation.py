@@ -15,6 +15,7 @@ from support.snippets import ROOT
 import pycoll
 
 DOCS = ROOT / "docs"
+API = DOCS / "reference" / "api.md"
 PAGES = set(DOCS.rglob("*.md"))
 QUESTIONS = Path(__file__).with_name("questions.txt").read_text().splitlines()[1:]
 
@@ -29,18 +30,20 @@ def test_every_page_is_within_two_links_of_the_readme():
     assert PAGES - linked_from(index) == {index}
 
 
-def test_the_performance_page_links_every_benchmark_page():
-    assert set(DOCS.glob("performance/*.md")) <= linked_from(DOCS / "performance.md")
+def test_the_index_links_each_page_once():
+    """conf.py builds the site's sidebar from these links."""
+    links = re.findall(r"\]\(([^)#:]+\.md)", (DOCS / "index.md").read_text())
+    assert sorted(links) == sorted(set(links))
 
 
 @pytest.mark.parametrize("term", [line.split(" | ")[1] for line in QUESTIONS])
 def test_a_search_finds_the_usual_term(term):
-    guides = PAGES - {DOCS / "index.md", DOCS / "glossary.md"}  # A mention in these two answers no question.
+    guides = PAGES - {DOCS / "index.md", DOCS / "reference" / "glossary.md"}  # A mention there answers no question.
     assert any(term.lower() in page.read_text().lower() for page in guides)
 
 
 def test_the_api_page_lists_the_public_names():
-    page = (DOCS / "api.md").read_text()
+    page = API.read_text()
     assert [name for name in dir(pycoll) if not re.search(rf"`(pycoll\.)?{name}\b", page)] == ["__version__"]
     for name in re.findall(r"`(pycoll\.\w+)(?:\(\))?`", page):
         pkgutil.resolve_name(name)
@@ -49,11 +52,11 @@ def test_the_api_page_lists_the_public_names():
 
 
 def test_the_tables_of_calls_match_the_signatures():
-    """The calls in the table of shapes and in that for mpi4py's users; test_docs.py runs the example of each."""
+    """The calls in the reference's table of shapes, and in the guide's tables for users of other libraries."""
     table = (DOCS / "reference" / "collectives.md").read_text().partition("\n## Arrays")[0]
     shapes = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
     calls = re.findall(r"`(\w+\(.*?\))`", " ".join(shapes))
-    calls += re.findall(r"`comm\.(\w+\(.*?\))`", (DOCS / "coming-from.md").read_text())
+    calls += re.findall(r"`comm\.(\w+\(.*?\))`", (DOCS / "guide" / "collectives.md").read_text())
     assert len(calls) > 30
     for text in calls:
         call = ast.parse(text, mode="eval").body
@@ -77,4 +80,4 @@ def signatures():
 def test_the_api_page_has_the_signatures():
     pytest.importorskip("torch")
     wanted = "\n".join(signatures())
-    assert f"```text\n{wanted}\n```" in (DOCS / "api.md").read_text(), f"docs/api.md needs this block:\n{wanted}"
+    assert f"```text\n{wanted}\n```" in API.read_text(), f"{API.relative_to(ROOT)} needs this block:\n{wanted}"

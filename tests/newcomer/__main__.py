@@ -1,5 +1,5 @@
-"""A newcomer with a fresh environment installs a wheel and follows the first tutorial, takes the doctor's advice,
-and looks at the site: python -m newcomer FOLDER_OF_WHEELS
+"""A newcomer with a fresh environment installs a wheel and follows the guide's first page, takes the doctor's
+advice, and looks at the site: python -m newcomer FOLDER_OF_WHEELS
 """
 
 import json
@@ -34,7 +34,8 @@ class Newcomer:
         return {check["name"]: check for check in json.loads(self.types("pycoll doctor --json"))}
 
     def installs(self) -> None:
-        (block,) = (each for each in blocks_of(ROOT / "docs" / "install.md") if each.remark == "run by the newcomer")
+        page = ROOT / "docs" / "reference" / "installation.md"
+        (block,) = (each for each in blocks_of(page) if each.remark == "run by the newcomer")
         assert "allreduce: 4 ranks, transport shm" in follow([block], self.folder, self.env)
         self.advice = self.asks_doctor()
         assert self.advice["torch"]["status"] == "warn", self.advice
@@ -50,7 +51,8 @@ class Newcomer:
         assert b"pycoll is not installed" in bare.stderr, bare
 
     def trains(self) -> None:
-        said = follow(blocks_of(FIRST), self.folder, self.env)
+        blocks = [block for block in blocks_of(FIRST) if block.remark in ("", "run by the newcomer")]
+        said = follow(blocks, self.folder, self.env)
         epochs = re.findall(r"epoch (\d) on (\d) ranks: accuracy (\d+)%", said)
         assert [epoch + ranks for epoch, ranks, _ in epochs] == ["14", "24", "34", "42", "52"], said
         assert all(int(accuracy) >= 85 for _, _, accuracy in epochs[2:]), said
@@ -65,9 +67,9 @@ class Newcomer:
 
     def reads(self) -> None:
         site = ROOT / "out" / "site" / self.types("pycoll --version").split()[1]
-        assert 'href="tutorials/first-ranks.html"' in (site / "docs" / "index.html").read_text()
+        assert 'href="guide/start.html"' in (site / "docs" / "index.html").read_text()
         assert "reduce_scatter" in (site / "searchindex.js").read_text()
-        reference = (site / "docs" / "api.html").read_text()
+        reference = (site / "docs" / "reference" / "api.html").read_text()
         names = self.types("python -c 'import pycoll; print(*dir(pycoll))'").split()
         missing = [name for name in names if not re.search(rf'id="pycoll\.(codec\.)?{name}\b', reference)]
         assert missing == ["__version__"], missing

@@ -4,6 +4,7 @@ A block of Python whose first line is "# NAME.py" is a file to save; any other i
 of sh is typed. A block of text right behind it has lines that must be among what it prints, where "..." is anything.
 A comment before a block says that it is run elsewhere, or why not at all: <!-- not run: REASON -->.
 <!-- run with: OPTIONS --> adds options to each command, to shorten a measurement. C++ is quoted from compiled sources.
+<!-- run on hosts --> is typed on the first of three emulated hosts, which share no disk.
 """
 
 import re
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
-FIRST = ROOT / "docs" / "tutorials" / "first-ranks.md"
+FIRST = ROOT / "docs" / "guide" / "start.md"
 _BLOCK = re.compile(r"^(?:<!-- (.*) -->\n)?```(.*)\n((?s:.*?))^```\n(?:```text\n((?s:.*?))^```\n)?", re.MULTILINE)
 
 
