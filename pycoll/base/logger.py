@@ -63,6 +63,7 @@ def _add_origin(record: logging.LogRecord) -> bool:
     given = (int(os.environ[name]) for name in _RANKS if os.environ.get(name, "").isdecimal())
     record.rank = next(given, 0) if _rank is None else _rank
     record.generation, record.host = _generation, socket.gethostname()
+    record.origin = f"rank {vars(record)['rank']}" + (f" generation {_generation}" if _generation else "")
     return True
 
 
@@ -88,9 +89,7 @@ class _Handler(logging.Handler):
             self.handleError(record)
 
 
-_TEXT = logging.Formatter(
-    "pycoll rank %(rank)s generation %(generation)s on %(host)s %(asctime)s %(levelname)s: %(message)s"
-)
+_TEXT = logging.Formatter("pycoll %(origin)s on %(host)s %(asctime)s %(levelname)s: %(message)s")
 _handler = _Handler()
 _handler.setFormatter(_TEXT)
 log.addFilter(_add_origin)

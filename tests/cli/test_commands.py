@@ -173,7 +173,7 @@ def test_log_lines():
 
     debug, head = (
         lines("debug"),
-        rf"pycoll rank (\d) generation 0 on {re.escape(socket.gethostname())} [-\d]+ [:\d,]+ (DEBUG|INFO): ",
+        rf"pycoll rank (\d) on {re.escape(socket.gethostname())} [-\d]+ [:\d,]+ (DEBUG|INFO): ",
     )
     assert {re.match(head, line)[1] for line in debug} == {"0", "1"} and len(debug) > len(lines("info"))
     own = lines("info", "import logging, pycoll; logging.basicConfig(format='mine %(rank)s'); pycoll.init()")

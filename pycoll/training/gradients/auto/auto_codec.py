@@ -20,7 +20,7 @@ from .candidates import AVERAGING, CHOICES, EXACT_WORTH, FACTORED, FACTORING, NO
 from .contents import Contents
 from .factor_costs import FactorCosts, FactorWatch
 from .link_probe import LinkEstimate, Workload, probe
-from .messages import advice_to_delay, cause_of, duration
+from .messages import advice_to_delay, cause_of, duration, explanation_of
 from .step_model import Step, choose, first_step_needs_factors, shared_step, unseen_step
 from .step_timer import StepTimer
 
@@ -337,7 +337,8 @@ class AutoCodec(Codec):
         """Logs a new choice on rank 0, as a warning, since only those show by default."""
         if choice != self._announced and rank == 0:
             rounding = " and stochastic rounding" * (self._is_stochastic and choice != CHOICES[0])
-            log.warning('%s: codec="auto" trains with %s%s, since %s', self.who, choice, rounding, cause)
+            reason = cause + explanation_of(choice)
+            log.warning('%s: codec="auto" trains with %s%s, since %s', self.who, choice, rounding, reason)
         self._announced = choice
 
     # Checkpoints.

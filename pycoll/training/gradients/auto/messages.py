@@ -22,6 +22,13 @@ def cause_of(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
     return f"a step takes about {chosen} with this codec, compared with {duration(dense)} without compression"
 
 
+def explanation_of(choice: Choice) -> str:
+    """Returns a clause on what the codec sends, or "" if its name says that."""
+    family, _, bits = choice.codec.partition(":")
+    sends = {"elias": "quantized gradients", "lowrank": "low-rank factors of the gradients"}.get(family)
+    return f"; {choice.codec} sends {sends}, at {bits} bits per element" if sends else ""
+
+
 def advice_to_delay(step: Step) -> str:
     """ "" unless a delay would reach a loss clearly sooner."""
     if not (gain := delay_gain(step.seconds, step.compute, step.exchange, step.delay_steps)):
