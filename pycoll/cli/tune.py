@@ -90,7 +90,12 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("--factor", type=int, default=4, help="ratio between consecutive sizes (default 4)")
     add("--seconds", type=values.duration, default=0.1, help="duration of each measurement (default 0.1)")
     add("--device", type=str.lower, choices=("cpu", "cuda"), default="cpu", help="device of the arrays (default cpu)")
-    add("--output", type=Path, default=tuned_path(), help="file to write (default %(default)s)")
+    add(
+        "--output",
+        type=Path,
+        default=tuned_path(),
+        help="file to write (default: PYCOLL_TUNED, else pycoll/tuned.json in XDG_CONFIG_HOME or ~/.config)",
+    )
     parser.set_defaults(main=main)
 
 

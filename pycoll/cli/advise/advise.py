@@ -4,7 +4,7 @@
     mpirun -n 4 pycoll advise --from train.py:make_model --compute 0.15 --verify
     pycoll advise --ranks 8,64,...,65536 --bandwidth 100Gbit --latency 20us --compute 0.5 --plot scale.png
 
-docs/advise.md describes the measurements, the model and its accuracy.
+docs/advise.md explains the output and the limits of the predictions.
 """
 
 import argparse
@@ -52,17 +52,23 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     what.add_argument(
         "--from", dest="model", metavar="FILE.py:FUNCTION", help="returns a torch model or (model, optimizer)"
     )
-    add("--codecs", default=CODECS, metavar="A,B", help=f"codecs to compare (default {CODECS})")
-    add("--methods", metavar="A,B", help="local methods to compare, or none; default: all, but none with --codecs")
-    add("--optimizer", metavar="NAME", help="adamw, sgd, muon, ...: selects the quality benchmark (default adamw)")
+    add("--codecs", default=CODECS, metavar="A,B", help=f"codecs to compare (default {CODECS.replace(',', ', ')})")
+    add("--methods", metavar="A,B", help="local methods such as diloco, or none (default: all; none with --codecs)")
+    add("--optimizer", metavar="NAME", help="selects the quality benchmark (default: that of --from, or adamw)")
     add("--compute", type=values.duration, default=0.0, metavar="S", help="compute time per step, in seconds")
     add("--ranks", type=groups.rank_counts, metavar="P", help="world size, or a list such as 8,64,...,65536")
     add("--ranks-per-node", type=int, metavar="N", help="ranks that share a node and its link (default 1)")
-    add("--bandwidth", type=values.rate, metavar="B", help="bandwidth per node in bytes/s, or such as 10Gbit")
+    add("--bandwidth", type=values.rate, metavar="B", help="per node and direction, in bytes/s or such as 10Gbit")
     add("--latency", type=values.duration, metavar="S", help="one-way latency in seconds, or such as 50us")
     add("--seconds", type=values.duration, default=0.3, help="duration of each measurement (default 0.3)")
-    add("--verify", action="store_true", help="also run each codec, to check the predictions")
-    add("--json", type=Path, metavar="FILE", help="also write the results to this file")
+    add("--verify", action="store_true", help="also run each codec, but no local method, to check the predictions")
+    add(
+        "--json",
+        type=Path,
+        metavar="FILE",
+        help="also write the results to FILE: `local_rows` has the local methods, `scaling` the world sizes, "
+        "and a row's `price` is its quality loss in per cent",
+    )
     add("--plot", type=Path, metavar="FILE", help="plot a list of --ranks as .png, .svg or .pdf; needs matplotlib")
     parser.set_defaults(main=main)
 

@@ -1,7 +1,19 @@
 """What an allreduce costs, before it is run: seconds and bytes from a link, the speed of kernels, and an array.
 
 The core chooses the algorithm, and records what rank 0 would send, receive and compute in it (csrc/predict).
-Nothing here communicates.
+Nothing here communicates. The schedule is timed as if all ranks ran it at once:
+
+- Kernels run at their measured speed while messages travel. Sends queue on the node's link, and a receive completes one
+  latency after its send. A rank's concurrent messages are sent in turn.
+- Ranks of a tree have different roles, so all are simulated, and larger jobs are extrapolated linearly in log P. Nodes
+  of more than 64 ranks get no prediction for a tree, and break-even points use circulant.
+- With a compute time, buckets become ready evenly over the last two thirds of the step, and share the link on a spare
+  core. Between hosts their latencies overlap.
+- With a slow host, rank 0 is on that host, and has the link that was measured between the sites.
+- Top-k entries are assumed to be evenly spread, and independent between ranks.
+
+A traffic shaper's bursts and MPI's segment sizes are ignored. `bench/run.py predictions` compares the model with
+measurements, and `make simgrid` with a simulator.
 """
 
 import math

@@ -1,4 +1,7 @@
-"""What a step costs where ranks agree only every so many steps: a round's cost, divided among them."""
+"""Predicts a step of a local method: the cost of a round, divided among its steps.
+
+SparseLoCo's orthogonalization is omitted.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace

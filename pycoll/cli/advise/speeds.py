@@ -1,4 +1,10 @@
-"""Measures what `pycoll advise` predicts with: the link and the kernels, all ranks at work at once."""
+"""Measures the link and the kernels for `pycoll advise`.
+
+All ranks measure at once, because they may share cores and links. Each figure is the median of five batches on the
+slowest rank. Ring and pairwise all-gathers grow until one exceeds --seconds. Bandwidth comes from the differences
+between their sizes, and latency from the smallest. Inside a node, a message counts as two memory copies unless a
+measured node has several ranks. On a single node, dense all-reduces are measured directly.
+"""
 
 import math
 import statistics

@@ -76,23 +76,25 @@ def root(text: str) -> int | str:
 
 def add_to(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(is_nccl_tests=False, short_n=None)
-    group = parser.add_argument_group("options of nccl-tests", "With any of these, -n is the number of iterations.")
+    group = parser.add_argument_group(
+        "options of nccl-tests", "These make -n count calls, and 32 MiB the default size."
+    )
 
     def add(*names: str, metavar: str = "N", **more: Any) -> None:
         group.add_argument(*names, action=_Own, metavar=metavar, **{"type": values.count, **more})
 
     types = [TYPE_NAMES.get(dtype, dtype) for dtype in _DTYPES]
-    add("-g", "--ngpus", help="without a launcher, start N times -t ranks, if that is above 1")
-    add("-t", "--nthreads", help="see -g")
-    add("-i", "--stepbytes", type=size, metavar="SIZE", help="increment between sizes, unless -f is given (1M)")
+    add("-g", "--ngpus", help="without a launcher, start N times -t ranks, at least 2; under one, both must be 1")
+    add("-t", "--nthreads", help="multiplies -g")
+    add("-i", "--stepbytes", type=size, metavar="SIZE", help="increment between sizes without -f (default: 1M)")
     add("-d", "--datatype", type=str.lower, choices=[*types, ALL], metavar="TYPE", help=f"{', '.join(types)} or all")
     add("-o", dest="op", type=str.lower, choices=[*_OPS, ALL], metavar="OP", help=f"{', '.join(_OPS)} or all")
-    add("--iters", help="calls per size (20)")
+    add("--iters", help="calls per size (default: 20)")
     add("-m", "--agg_iters", help="multiplies the calls per size")
-    add("-w", "--warmup_iters", dest="warmup", help="as --warmup")
-    add("-c", "--check", help="0 is --no-check")
+    add("-w", "--warmup_iters", dest="warmup", help="the same as --warmup")
+    add("-c", "--check", help="0 means --no-check")
     add("-N", "--run_cycles", help="measure everything N times")
-    add("-R", "--local_register", help="above 0 is --symmetric")
+    add("-R", "--local_register", help="1 or more means --symmetric")
     add("-T", "--timeout", type=values.deadline, metavar="S", help="timeout of each operation")
     for name, (short, _, _) in _WITHOUT_EFFECT.items():
         add(short, f"--{name}", help="accepted, without effect")

@@ -68,7 +68,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
         help="message sizes in bytes: MIN:MAX (doubling), MIN:MAX:FACTOR, or a list such as 8,1K,1M "
         "(default: 8:64M, and 8:4M for latency and bandwidth)",
     )
-    add("-b", "--minbytes", type=nccl_tests.size, metavar="SIZE", help="first size, instead of --sizes")
+    add("-b", "--minbytes", type=nccl_tests.size, metavar="SIZE", help="first size, instead of --sizes; 1KB is 1024")
     add("-e", "--maxbytes", type=nccl_tests.size, metavar="SIZE", help="largest size, instead of --sizes")
     add("-f", "--stepfactor", type=values.count, metavar="FACTOR", help="factor between those sizes (default: 2)")
     add("-r", "--root", type=nccl_tests.root, help="root of broadcast, reduce, gather and scatter, or all (default: 0)")
@@ -78,10 +78,8 @@ def add_to(parser: argparse.ArgumentParser) -> None:
         help="whether input and output share memory (default: in-place for broadcast and an uncompressed allreduce)",
     )
     add("--window", type=int, help="messages in flight in the bandwidth test (default: 64)")
-    add(
-        "--device", choices=("cpu", "cuda"), default="cpu", help="where the arrays are; cuda needs torch (default: cpu)"
-    )
-    add("--codec", help="compress allreduce, reduce_scatter or allgather, for example with int8 or elias:2")
+    add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda uses torch, one GPU per rank (default: cpu)")
+    add("--codec", help="compress allreduce, reduce_scatter or allgather, as with int8 or elias:2; not PowerSGD")
     add("--dtype", choices=DTYPES, default="float32", help="element type (default: %(default)s)")
     add("--op", choices=(*OPS, nccl_tests.ALL), default="sum", help="reduction operator (default: sum)")
     add("--algo", type=str.lower, help="force an algorithm, for example ring")

@@ -3,7 +3,8 @@
     pycoll run -n 4 -m pycoll.cli check
     mpirun -n 4 pycoll check --json figures.json
 
-The exit code is 1 if there is an outlier, else 0. docs/check.md describes the measurements and thresholds.
+The exit code is 0 without an outlier, 1 with one, and 2 if the check could not start.
+docs/check.md describes the measurements and thresholds.
 """
 
 import argparse
@@ -60,10 +61,10 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add(
         "--seconds",
         type=values.duration,
-        default=0.3,
+        default=0.3,  # This exceeds a cgroup's scheduling period, so throttling always shows.
         help="time per measurement; less if there are many links, more on slow or distant ones (default: 0.3)",
     )
-    add("--json", type=Path, metavar="FILE", help="write all measurements to FILE")
+    add("--json", type=Path, metavar="FILE", help="write the findings and measurements to FILE, in bytes and seconds")
     parser.set_defaults(main=main)
 
 

@@ -14,7 +14,7 @@ from .preflight import Expected
 def add_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("-n", "-np", "--ranks", type=int, help="number of ranks (default: one per host slot, or 2 on this machine)")
-    host_options.add_to(parser, "where")
+    host_options.add_to(parser, "hosts to run on")
     add(
         "--launcher",
         type=str.lower,

@@ -245,7 +245,7 @@ def test_tensorboard(tmp_path):
 
 
 def test_every_metric_is_documented():
-    text = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
+    text = (Path(__file__).parents[3] / "docs" / "reference" / "tracing.md").read_text()
     assert not [name for name in METRICS if f"`{name}`" not in text]
 
 
