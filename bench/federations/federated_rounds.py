@@ -8,6 +8,9 @@ slow-training, the same two with an epoch of SGD on Fashion-MNIST; many, 25 to 2
 one client and 2.05 GiB, which needs 20 GB of memory. The server has a host of its own, and all use TLS. A time is the
 median of the rounds after the first, and each round's result is checked. The exit code is 1 if a target is missed.
 
+Flower keeps its state in memory, and its SuperExec polls every 0.25 s instead of every second. Its node authentication,
+client evaluation, telemetry and installations are off. Its memory is summed over SuperLink, SuperExec and ServerApp.
+
 JSON: {"schema": "pycoll-federated-rounds/1", "environment", "results": [{"case", "library", "clients", "parameters",
 "seconds", "rounds", "peak MiB", "with spooled files"}]}. Training adds "test loss", and SuperLink adds "phases".
 """

@@ -1,4 +1,4 @@
-"""Measures every figure of the README, and writes its tables and plots. Needs root and an idle machine.
+"""Measures the README's figures, and writes the manual's tables and plots. Needs root and an idle machine.
 
     sudo make bench-readme
 
@@ -9,20 +9,23 @@ go to bench/results/readme. An interrupted run resumes from out/readme, unless t
 import json
 import re
 import shutil
+import statistics
 import subprocess
 import sys
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from collectives import defaults
 from collectives.everyday.plan import PEERS
-from collectives.everyday.results import comparisons_of, faults_of
+from collectives.everyday.results import Score, comparisons_of, faults_of
 from harness import BENCH, ROOT, machine
 from harness.command import fail, parser_of
 from harness.document import write
 from harness.hosts import bits, require_hosts
+from sweep import report as sweep
 from training.finetune import report, steps
-from training.finetune.results import DELAY, DENSE, DILOCO, GLOBAL_BATCH, Results, name_of, rate_name
+from training.finetune.results import AUTO, DENSE, DILOCO, Results, is_alone, megabytes, name_of, rate_name
 from training.finetune.runs import TURNS
 from training.suite.report import Report
 from training.suite.tasks import ORDINARY_TASKS
@@ -43,16 +46,20 @@ RUNS = {
     "fsdp": "apps --settings 2x4 --workloads fsdp_step",
     "ddp": "apps --settings hosts --workloads ddp_step",
 }
+STEPS = {
+    "fsdp": ("an FSDP2 step with little compute", "2 hosts of 4 ranks, 100 Mbit/s"),
+    "ddp": ("a DDP step", "2 hosts, 1 Gbit/s"),
+}
 CALLS = {
-    "shm2": ("All calls in shared memory", "2 ranks"),
-    "2x4-mpi": ("All calls over MPI", "2 hosts of 4 ranks, 200 Mbit/s"),
-    "10gbit": ("All calls over MPI", "2 hosts, 10 Gbit/s"),
+    "shm2": "2 ranks in shared memory",
+    "mpi": "2 ranks over MPI on loopback",
+    "10gbit": "2 hosts over MPI, 10 Gbit/s",
+    "2x4-mpi": "2 hosts of 4 ranks over MPI, 200 Mbit/s",
 }
 SUITE = BENCH / "results" / "training-suite.json"
 SMALL_BATCH_TRAINING = BENCH / "results" / "finetune-small-batch.json"  # RUNS times only its steps.
 README, TRAINING_PAGE = ROOT / "README.md", ROOT / "docs" / "performance" / "training.md"
-OVERVIEW = ROOT / "docs" / "performance.md"
-MANY_HOSTS, RANKS = BENCH / "results" / "many-hosts.json", BENCH / "results" / "ranks.json"
+COLLECTIVES_PAGE = TRAINING_PAGE.with_name("collectives.md")
 TIE = 1.1  # The machine drifts by so much.
 TOKENS = 128  # of a sequence
 
@@ -96,7 +103,8 @@ def keep_only_medians(file: Path) -> None:
 
 
 def stored(name: str) -> dict[str, Any]:
-    return dict(json.loads((RESULTS / f"{name}.json").read_text()))
+    folder = RESULTS if name in RUNS else index.RESULTS
+    return dict(json.loads((folder / f"{name}.json").read_text()))
 
 
 def finetuning(name: str = "finetune") -> Results:
@@ -108,12 +116,16 @@ def tables() -> dict[tuple[Path, str], str]:
     return {
         (README, "headline"): headline(finetuning()),
         (README, "other results"): other_results(),
-        (TRAINING_PAGE, "times"): finetuning().table(),
-        (TRAINING_PAGE, "steps"): steps.table(finetuning(), ["20mbit"]),
+        (TRAINING_PAGE, "times"): times(finetuning()),
         (TRAINING_PAGE, "steps of the small batch"): steps.table(finetuning("small-batch")),
-        (OVERVIEW, "conditions"): conditions(),
-        (TRAINING_PAGE.with_name("hosts.md"), "many hosts"): scaling.table(json.loads(MANY_HOSTS.read_text())),
-        (ROOT / "docs" / "algorithms.md", "defaults"): defaults.table(),
+        (TRAINING_PAGE, "whole steps"): whole_steps(),
+        (TRAINING_PAGE, "many hosts"): scaling.table(stored("many-hosts")),
+        (TRAINING_PAGE, "many hosts with a delay"): scaling.table(stored("many-hosts-delay"), with_bound=False),
+        (COLLECTIVES_PAGE, "conditions"): conditions(),
+        (COLLECTIVES_PAGE, "sweep"): sweep.table(stored("sweep")["results"]),
+        (COLLECTIVES_PAGE, "calls"): calls(),
+        (COLLECTIVES_PAGE, "MPI bound"): mpi_bound(),
+        (ROOT / "docs" / "reference" / "algorithms.md", "defaults"): defaults.table(),
         (index.RESULTS / "README.md", "index"): index.table(),
     }
 
@@ -123,43 +135,86 @@ def marked(name: str) -> re.Pattern[str]:
     return re.compile(rf"(?<=<!-- bench/run\.py readme writes: {name} -->\n).+(\n.+)*")
 
 
+def markdown(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (headings, ["---"] * len(headings), *rows))
+
+
 def headline(results: Results) -> str:
-    lines = ["| link | one machine | Gloo | torchft's DiLoCo | torch's best hook | pycoll |", "| --- " * 6 + "|"]
+    """The time to the dense loss on each link. The best time and its ties are bold."""
+    rows = []
     for rate in results.rates:
-        alone, *_, hook, own = ran = results.contenders(rate)
-        times = {method: results.seconds(method, rate) for method in ran}
-        notes = {alone: "global batch" * (alone == GLOBAL_BATCH), hook: name_of(hook).replace(" hook", "")}
-        notes |= {own: name_of(own)}
-        cells = []
-        for method in alone, DENSE, DILOCO, hook, own:
-            cell = _time_cell(times[method], min(times.values())) if method in times else "not run"
-            cells.append(f"{cell} ({notes[method]})" if notes.get(method) else cell)
-        if results.timed(DELAY, rate):
-            cells[-1] += f"; {_time_cell(results.seconds(DELAY, rate), min(times.values()))} with `delay=1`"
-        lines.append(f"| {rate_name(rate)} | {' | '.join(cells)} |")
-    return "\n".join(lines)
+        alone, *_, hook, _ = results.contenders(rate)
+        columns = alone, DENSE, DILOCO, hook, AUTO
+        seconds = {method: results.seconds(method, rate) for method in columns if results.timed(method, rate)}
+        best = min(seconds.values())
+        cells = (_time_cell(seconds[method], best) if method in seconds else "not run" for method in columns)
+        rows.append([rate_name(rate), *cells])
+    return markdown(["link", "one machine", "Gloo", "torchft's DiLoCo", "torch's best hook", name_of(AUTO)], rows)
 
 
 def _time_cell(seconds: float, best: float) -> str:
     return f"**{seconds:,.0f} s**" if seconds < TIE * best else f"{seconds:,.0f} s"
 
 
+def times(results: Results) -> str:
+    """Every method on every link, with the first seed."""
+    cases = [("", method) for method in filter(is_alone, results.methods)]
+    cases += [(rate, method) for rate in results.rates for method in results.methods_at(rate) if not is_alone(method)]
+    rows = []
+    for rate, method in cases:
+        course, runs = results.course(method, rate, results.seeds[0]), results.timed(method, rate)
+        sent, peak = (statistics.median(run[name] for run in runs) for name in ("bytes", "peak_mib"))
+        figures = f"{course.seconds:,.0f}", f"{course.steps:.0f}", f"{course.pace:.1f}", megabytes(sent), f"{peak:,.0f}"
+        rows.append([rate and rate_name(rate), name_of(method), *figures])
+    return markdown(["link", "method", "seconds", "steps", "seconds a step", "MB a step", "peak MiB"], rows)
+
+
+def step_speedup(name: str) -> float:
+    return next(iter(cells_by_setting(stored(name)["results"]).values()))[0].ratio("gloo", "pycoll")
+
+
+def whole_steps() -> str:
+    rows = [
+        [f"[{what}](../../bench/results/readme/{name}.json)", where, f"{step_speedup(name):.2f}"]
+        for name, (what, where) in STEPS.items()
+    ]
+    return markdown(["what", "where", "speedup over Gloo"], rows)
+
+
+def scores(setting: str) -> dict[str, Score]:
+    """Maps each peer's name to pycoll's speedups over it."""
+    comparisons = comparisons_of(stored("calls")["results"])
+    return {PEERS[each.peer]: each.scores()[0] for each in comparisons if each.setting == setting}
+
+
+def calls() -> str:
+    rows = [
+        [where, peer, f"{score.mean:.2f}", f"{score.worst.value:.2f}", score.worst.name]
+        for setting, where in CALLS.items()
+        for peer, score in scores(setting).items()
+    ]
+    return markdown(["where", "compared with", "geometric mean", "worst speedup", "worst call"], rows)
+
+
 def other_results() -> str:
-    found, rows = {name: stored(name) for name in RUNS}, []
-    for name, what, where in (
-        ("fsdp", "An FSDP2 step with little compute", "2 hosts of 4 ranks, 100 Mbit/s"),
-        ("ddp", "An uncompressed DDP step", "2 hosts, 1 Gbit/s"),
-    ):
-        cell = next(iter(cells_by_setting(found[name]["results"]).values()))[0]
-        rows.append((name, what, where, "Gloo", f"**{cell.ratio('gloo', 'pycoll'):.2f}×**"))
-    comparisons = comparisons_of(found["calls"]["results"])
-    for setting, (what, where) in CALLS.items():
-        scores = {each.peer: each.scores()[0] for each in comparisons if each.setting == setting}
-        peer, score = min(scores.items(), key=lambda pair: pair[1].mean)
-        rows.append(("calls", what, where, PEERS[peer], f"**{score.mean:.2f}×**; worst call {score.worst.value:.2f}×"))
-    lines = ["| what | where | closest peer | pycoll |", "| --- | --- | --- | --- |"]
-    lines += [f"| [{what}](bench/results/readme/{name}.json) | {' | '.join(cells)} |" for name, what, *cells in rows]
-    return "\n".join(lines)
+    rows = [[what, where, "Gloo", f"{step_speedup(name):.2f}×", ""] for name, (what, where) in STEPS.items()]
+    for setting, where in CALLS.items():
+        peer, score = min(scores(setting).items(), key=lambda pair: pair[1].mean)
+        rows.append(["all calls", where, peer, f"{score.mean:.2f}×", f"{score.worst.value:.2f}×"])
+    return markdown(["what", "where", "closest peer", "speedup", "worst call"], rows)
+
+
+def mpi_bound() -> str:
+    """The file has the output of several runs, each after a comment with its command."""
+    rows = []
+    for run in re.split(r"^# ", (index.RESULTS / "mpi-bound.txt").read_text(), flags=re.MULTILINE)[1:]:
+        means = re.findall(r"geometric mean: pycoll (\S+), bound (\S+)", run)[0]
+        columns = zip(*re.findall(r"us +pycoll +(\S+) +bound +(\S+)", run), strict=True)
+        worst = (min(column, key=float) for column in columns)
+        network = "TCP" if "btl tcp" in run else "shared memory"
+        rows.append([network, "on" if "ZERO_COPY=1" in run else "off", *means, *worst])
+    figures = (f"{what}: {program}" for what in ("geometric mean", "worst call") for program in ("pycoll", "bare"))
+    return markdown(["Open MPI's network", "zero copy", *figures], rows)
 
 
 def two_bit_losses() -> dict[str, float]:
@@ -169,16 +224,12 @@ def two_bit_losses() -> dict[str, float]:
 
 
 def conditions() -> str:
-    found = {name: stored(name) for name in RUNS}
-    place = found["calls"]["environment"]
-    builds = found["finetune"]["environment"]["torch"], *(found[name]["versions"]["torch"] for name in ("fsdp", "ddp"))
-    torch = " or ".join(dict.fromkeys(build.partition("+")[0] for build in builds))
-    mpi = re.findall(r"\d+\.\d+\.\d+", found["calls"]["versions"]["openmpi"])
-    commits = list(dict.fromkeys(document["environment"]["commit"][:7] for document in found.values()))
+    document = stored("calls")
+    versions = document["versions"]
+    mpich = versions["mpich"].partition(", ")[2]
     return (
-        f"The README's tables were measured at commit{'s' * (len(commits) > 1)} {', '.join(commits)} "
-        f"on {place['cores']} cores of an {place['machine']}, "
-        f"with torch {torch}, mpi4py {mpi[0]} and Open MPI {mpi[1]}."
+        f"The processor is an {document['environment']['machine']}. "
+        f"The peers of the calls are {versions['openmpi']}, {mpich} and the Gloo of {versions['gloo'].split('+')[0]}."
     )
 
 
@@ -201,6 +252,4 @@ def main() -> None:
     names = "finetune", "small-batch"
     batches = {TOKENS * stored(name)["settings"]["sequences"]: finetuning(name) for name in names}
     report.plot_gains(batches, dict(zip(batches, break_evens(), strict=True)), IMAGES / "second-machine.png")
-    losses = Report(json.loads(RANKS.read_text())["runs"])
-    scaling.plot(json.loads(MANY_HOSTS.read_text()), losses, IMAGES / "many-hosts.png")
     print(headline(finetuning()), other_results(), sep="\n\n")

@@ -13,6 +13,12 @@ measured. The table has, for each contestant:
     KB a step         sent by a host's interface, mean over ranks, headers and acknowledgements included
     ms a step         median; compute is a step without communication on all ranks at once, rest what comes on top
 
+A full run takes almost an hour. DDP and pycoll both use one bucket, and the schedule was tuned for dense training. The
+steps to the target vary by a fifth between seeds, so a difference of one evaluation is not significant. Local methods
+are timed up to each synchronization, and their figures per step are medians over rounds. DiLoCo's learning rate and the
+length of a round were tuned on seeds 10 and 11, but one measured seed also influenced the choice of 10 steps. Gloo's
+PowerSGD starts at the third step, the earliest that torch allows.
+
 --json FILE keeps every run and is read again: what it has already is not run again, so that a long measurement can be
 made in parts (--rates, --seeds, --contestants). {"schema": "pycoll-time-to-accuracy/1", "environment", "settings",
 "runs": [{"contestant", "seed", "rate", "hosts", "time", "commit", "parameters", "ranks_agree", "compute_seconds",

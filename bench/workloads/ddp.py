@@ -7,6 +7,7 @@ Every contestant trains a copy of one model (a transformer encoder of 25 million
 the same processes, in turn. A step is zero_grad, forward, backward and SGD; all ranks enter it through a barrier, and
 its time is the slowest rank's. "Communication" is a contestant's step less that of DDP whose hook hands each bucket
 back at once (ddp_hooks.py): what it adds to the work of DDP itself. The difference is taken in every round.
+It is noisy where all cores are busy. `rounds_ms` in the JSON file has the step of every round.
 
 Gradients of the first step are compared with the float64 mean of what the ranks computed, within rounding; after the
 last step all contestants must have the same weights on all ranks: bit for bit, where two ranks add two numbers.

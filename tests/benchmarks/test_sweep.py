@@ -24,4 +24,4 @@ def test_a_wrong_result_ends_the_measurement():
 
 def test_the_table_has_the_peers_time_over_pycolls_for_each_size():
     rows = [row_of("a sum", "Gloo", "bytes", size, 2.0, peer, place="here") for size, peer in ((30, 1.0), (7200, 5.0))]
-    assert report.table(rows).splitlines()[-1] == "| a sum | here | Gloo | 30, 7.2 k bytes | 0.50, 2.50 |"
+    assert report.table(rows).splitlines()[-1] == "| a sum | here | Gloo | 30, 7.2 k bytes | 0.50 | 2.50 |  |"

@@ -5,8 +5,8 @@ bench-readme: $(addprefix $(OPENMPI)/,build demo frameworks jargon torchft) ## e
 
 SYSTEMS ?= survivors survivors-mpi survivors-ulfm survivors-server hosts-survivors hosts-survivors-8 \
   outages endurance newcomer newcomer-busy continuation-cost continuation-cost-long-steps parameter-server snapshots \
-  secure secure-aggregation trace-cost top-cost clocks culprits scale shared-core sum-order weights \
-  lossless lossless-4-hosts lossless-fast lossless-coders keras-steps jax-collectives mapreduce \
+  secure secure-aggregation trace-cost top-cost scale sum-order weights \
+  lossless lossless-fast keras-steps jax-collectives mapreduce \
   federated-codecs federated-sizes federated-lora federated-accuracy predictions-simgrid predictions-simgrid-64
 bench-systems: $(addprefix $(OPENMPI)/,build demo test frameworks proxy) $(addsuffix /.stamps/setup,.venv-keras .venv-spark .venvs/flower) ## the manual's figures of recovery, security, tracing, scale and the other systems, on a clean commit; root, 20 GB, 80 minutes; SYSTEMS="secure scale" for some
 	.venv/bin/python bench/run.py remeasure $(SYSTEMS)

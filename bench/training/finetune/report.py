@@ -23,11 +23,16 @@ def plot(links: Mapping[str, Results], path: Path) -> None:
     """The loss against time, with a panel for each rate and the first seed's runs."""
     from matplotlib.figure import Figure
 
-    figure = Figure((4 * len(links), 3.8), dpi=110, layout="constrained")
-    panels = figure.subplots(1, len(links), sharey=True, squeeze=False)[0]
+    columns = min(len(links), 2)
+    rows = math.ceil(len(links) / columns)
+    figure = Figure((5 * columns, 3.5 * rows), dpi=110, layout="constrained")
+    grid = figure.subplots(rows, columns, sharey=True, squeeze=False)
+    panels = list(grid.flat)
+    if len(panels) > len(links):
+        panels.pop().remove()
     for axes, (rate, results) in zip(panels, links.items(), strict=True):
         seed = results.seeds[0]
-        axes.axhline(results.dense_loss(seed), color="black", linewidth=0.8, linestyle=":", label="the dense loss")
+        axes.axhline(results.dense_loss(seed), color="black", linewidth=0.8, linestyle=":", label="uncompressed loss")
         ends = []
         for method in results.contenders(rate) + [DELAY] * (DELAY in results.methods_at(rate)):
             course, colour = results.course(method, rate, seed), colour_of(method)
@@ -42,9 +47,10 @@ def plot(links: Mapping[str, Results], path: Path) -> None:
         # The slowest curve would otherwise squeeze the others into a corner.
         last = min(max(ends), 1.5 * sorted(ends)[-2])
         axes.set(title=f"Two hosts at {rate_name(rate)}", xlabel="seconds of training", xlim=(0, 1.03 * last))
-        axes.legend(fontsize=8, loc="upper right")
+        axes.legend(fontsize=9, loc="upper center", bbox_to_anchor=(0.5, -0.22), ncols=2, frameon=False)
         axes.grid(alpha=0.3)
-    panels[0].set_ylabel("held-out loss")
+    for axes in grid[:, 0]:
+        axes.set_ylabel("held-out loss")
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path)
 
