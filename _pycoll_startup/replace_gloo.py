@@ -130,13 +130,13 @@ def _check_other_backends(asked: str, names: set[str], *, is_first: bool) -> Non
     """A job that encrypts may use the backends that it names, and is told what they leave in plaintext."""
     plain = sorted(names & {"gloo", "mpi", *_ACCELERATED})
     if wants_encryption() and set(plain) - {"gloo"}:
-        who = " and ".join("Gloo" if name == "gloo" else name.upper() for name in plain)
+        caller = " and ".join("Gloo" if name == "gloo" else name.upper() for name in plain)
         by_mpi = os.environ.keys() & _OF_MPI and not secured_by()
         if asked == c10d.Backend.UNDEFINED and not by_mpi:
             remedy = f'pass backend="pycoll" to init_process_group() to encrypt it, or "{plain[-1]}" to accept that'
-            _refuse(who, "torch chooses that for this machine's accelerator", remedy)
+            _refuse(caller, "torch chooses that for this machine's accelerator", remedy)
         if is_first:
-            _say(f'the traffic of {who} is not encrypted; that of the backend "pycoll" would be')
+            _say(f'the traffic of {caller} is not encrypted; that of the backend "pycoll" would be')
     elif "gloo" in names:
         reason = f'it is "{asked}", whose other backend needs a group of torch\'s own class'
         _stay_on_gloo(_Obstacle(reason, 'new_group(backend="gloo") would run over pycoll'), is_first=is_first)
@@ -201,11 +201,11 @@ def _gloo_has_tls() -> bool:
     return os.environ.get("GLOO_DEVICE_TRANSPORT", "").strip().upper() == "TCP_TLS"
 
 
-def _refuse(who: str, reason: str, remedy: str) -> NoReturn:
+def _refuse(caller: str, reason: str, remedy: str) -> NoReturn:
     from pycoll.errors import InvalidArgument
 
     job = "secure job" if secured_by() else "job"
-    raise InvalidArgument(f"{who} would carry a process group of this {job} in plaintext, since {reason}; {remedy}")
+    raise InvalidArgument(f"{caller} would carry a process group of this {job} in plaintext, since {reason}; {remedy}")
 
 
 def _is_asked_for() -> bool:

@@ -16,8 +16,8 @@ P = ParamSpec("P")
 THREAD_LIMITS = "wanted a higher `ulimit -u`, pids.max of the cgroup, or `ulimit -v`"
 
 
-def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
-    """A thread that runs `work`, named `who`. A daemon: a program that ends with an exception does not wait for it.
+def start_thread(caller: str, work: Callable[[], object]) -> threading.Thread:
+    """A thread that runs `work`, named `caller`. A daemon: a program that ends with an exception does not wait for it.
 
     It has the caller's CUDA device in torch, so that its tensors make no context on device 0, which may be another
     rank's. Raises TransportError where the system gives no thread.
@@ -31,11 +31,11 @@ def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
                 cuda.set_device(device)
         work()
 
-    thread = threading.Thread(target=run, name=who, daemon=True)
+    thread = threading.Thread(target=run, name=caller, daemon=True)
     try:
         thread.start()
     except RuntimeError as error:
-        raise TransportError(f"{who} could not start its thread: {error}; {THREAD_LIMITS}") from error
+        raise TransportError(f"{caller} could not start its thread: {error}; {THREAD_LIMITS}") from error
     return thread
 
 

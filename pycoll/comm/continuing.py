@@ -242,8 +242,8 @@ def _arrays(arguments: dict[str, Any]) -> list[Any]:
 
 
 def _unfinished(name: str, error: Error, left: int) -> PeerFailed:
-    who = (error.rank, error.host, error.operation) if isinstance(error, PeerFailed) else ()
-    return PeerFailed(f"{error}; the remaining {counted(left, 'rank')} can call {name} again", *who)
+    failed = (error.rank, error.host, error.operation) if isinstance(error, PeerFailed) else ()
+    return PeerFailed(f"{error}; the remaining {counted(left, 'rank')} can call {name} again", *failed)
 
 
 def _changed(name: str, arguments: dict[str, Any]) -> list[Any]:

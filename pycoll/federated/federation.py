@@ -70,6 +70,16 @@ class Federation:
     it once to those who have others, and saves it. With "local", they belong to each model. With "average", they travel
     and change like all weights. The default is "shared", or "local" for clients with `optimizer` or without `loss`.
     Only with "average" may they be trained or unfrozen later.
+
+    With "shared" or "local", noise, codecs and the server's rule leave frozen weights unchanged. The arrays of a custom
+    Aggregate or server optimizer have them, but not with "local". Shared ones that the program writes to `parameters`
+    between runs are sent once. If the program trains them in the model, or changes them on only some clients, the next
+    round restores them. After any other change, such as loading a base model late, it warns and takes the new ones.
+
+    What is exchanged is settled at construction and when a checkpoint is loaded, so load one with other frozen weights
+    between runs. Frozen weights travel in every round if they did in that checkpoint, or if the ranks freeze different
+    weights or differ in local ones. A warning gives the reason. To stop this traffic, assign the result everywhere and
+    construct a new Federation, whose privacy ledger starts empty.
     """
 
     def __init__(
@@ -142,7 +152,8 @@ class Federation:
     def parameters(self) -> np.ndarray:
         """The last round's result, in the form of the clients' parameters(). After run(), all ranks have it.
 
-        The next round starts from what the server's program assigns or writes to it.
+        The next round starts from what the server's program assigns or writes to it, and the server's optimizer keeps
+        its momentum. It keeps its frozen weights when the model's change, so assign() undoes local fine-tuning.
         """
         return self._global.shown()
 
@@ -183,7 +194,10 @@ class Federation:
         """Trains for `rounds` more rounds. Collective. Returns the reports on the server; other ranks get none.
 
         on_round: called by the server after each round, when `parameters` holds that round's result. An exception in
-        it, or in a client's training, ends the run on all ranks.
+        it, or in a client's training, ends the run on all ranks. If it sets the clients' lr, epochs, batch or proximal,
+        the value is sent as if it were in `config`. Setting another of their attributes raises InvalidArgument if they
+        train in other processes. With a downlink codec, it sees the metrics of the quantized model, but the last report
+        of a run is of the exact one.
 
         config: plain values that the server sends with each round, or a function of the round's number that returns
         them. "lr", "epochs", "batch" and "proximal" set those of the built-in clients; their configure() gets others.
@@ -207,8 +221,8 @@ class Federation:
     def stop(self) -> None:
         """Ends run() after the present round, with that round's result. Call it on the server, as in `on_round`."""
         if not self.is_server:
-            who = "a party" if self._client else f"rank {self._rank}"
-            raise InvalidArgument(f"Federation.stop: {who} is not the server, wanted a call there, as in on_round")
+            name = "a party" if self._client else f"rank {self._rank}"
+            raise InvalidArgument(f"Federation.stop: {name} is not the server, wanted a call there, as in on_round")
         self._is_stopping = True
 
     def _run(self, rounds: int, on_round: Callable[[Report], Any] | None) -> list[Report]:
@@ -282,6 +296,7 @@ class Federation:
         """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round. With
         error feedback each rank loads its own, or warns (RuntimeWarning) that its clients' residuals are lost.
         The state's privacy ledger is merged with this federation's, so an older checkpoint gives no budget back.
+        The model needs the state's tensors by name, and the same other parameters, which may have been unfrozen since.
 
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another model.
         """

@@ -77,20 +77,20 @@ def _sorted(parts: Partition) -> Partition:
     return [np.sort(part) for part in parts]
 
 
-def _labels(who: str, labels: Any) -> np.ndarray:
+def _labels(caller: str, labels: Any) -> np.ndarray:
     labels = np.asarray(labels)
     if labels.ndim != 1:
-        raise InvalidArgument(f"{who}: labels have shape {list(labels.shape)}, wanted one label a sample")
+        raise InvalidArgument(f"{caller}: labels have shape {list(labels.shape)}, wanted one label a sample")
     return labels
 
 
-def _check_alpha(who: str, alpha: float, clients: int) -> None:
+def _check_alpha(caller: str, alpha: float, clients: int) -> None:
     if not 0 < alpha * clients < np.inf:  # what is drawn is divided by its sum
-        raise InvalidArgument(f"{who}: alpha is {alpha!r}, wanted a finite number above 0; iid() for even parts")
+        raise InvalidArgument(f"{caller}: alpha is {alpha!r}, wanted a finite number above 0; iid() for even parts")
 
 
-def _at_least(who: str, clients: int, count: int, least: int = 1) -> None:
+def _at_least(caller: str, clients: int, count: int, least: int = 1) -> None:
     if clients < 1 or least < 0 or count < clients * least:
         raise InvalidArgument(
-            f"{who}: got {count} samples for {clients} clients, wanted at least {least} for each of 1 or more"
+            f"{caller}: got {count} samples for {clients} clients, wanted at least {least} for each of 1 or more"
         )

@@ -27,15 +27,15 @@ class Steering:
     def message(self, config: Config | Callable[[int], Config] | None, round: int) -> bytes:
         """Empty if there is nothing to send. Raises InvalidArgument."""
         given = config(round) if callable(config) else {} if config is None else config
-        who = f"Federation.run: in round {round}, config"
+        caller = f"Federation.run: in round {round}, config"
         if not isinstance(given, Mapping):
-            raise InvalidArgument(f"{who} is {given!r}, wanted a dict of plain values")
+            raise InvalidArgument(f"{caller} is {given!r}, wanted a dict of plain values")
         values = {name: getattr(self._clients, name) for name in self._changed} | dict(given)
         values = {name: _unboxed(value) for name, value in values.items()}
-        _check(who, self._clients, values)
+        _check(caller, self._clients, values)
         message = json.dumps(values).encode() if values else b""
         if len(message) > MOST_BYTES:
-            raise InvalidArgument(f"{who} has {len(message)} bytes as JSON, wanted at most {MOST_BYTES}")
+            raise InvalidArgument(f"{caller} has {len(message)} bytes as JSON, wanted at most {MOST_BYTES}")
         return message
 
     @contextmanager
@@ -62,17 +62,17 @@ def configure(clients: Any, message: bytes) -> None:
 
     Raises InvalidArgument.
     """
-    who = "Federation.run: the server's config"
+    caller = "Federation.run: the server's config"
     try:
         values = parse_json(message.decode())
     except ValueError:
         values = None
     if not isinstance(values, dict):
-        raise InvalidArgument(f"{who} is not a JSON object, wanted a dict of plain values")
-    _check(who, clients, values)
+        raise InvalidArgument(f"{caller} is not a JSON object, wanted a dict of plain values")
+    _check(caller, clients, values)
     if not hasattr(clients, "configure") and (names := sorted(values.keys() - _settings_of(clients))):
         raise InvalidArgument(
-            f"{who} has {names[0]!r:.80}, wanted a method configure(config) in {type(clients).__name__}, which takes "
+            f"{caller} has {names[0]!r:.80}, wanted a method configure(config) in {type(clients).__name__}, which takes "
             f"{', '.join(_settings_of(clients)) or 'nothing'} without one"
         )
     for name in values.keys() & _settings_of(clients):
@@ -90,14 +90,14 @@ def _unboxed(value: Any) -> Any:
     return value.item() if isinstance(value, np.generic) else value
 
 
-def _check(who: str, clients: Any, values: Config) -> None:
+def _check(caller: str, clients: Any, values: Config) -> None:
     for name, value in values.items():
         is_finite = not isinstance(value, float) or math.isfinite(value)
         if not (isinstance(name, str) and isinstance(value, _PLAIN) and is_finite):
             raise InvalidArgument(
-                f"{who} has {name!r:.80}: {value!r:.80}, wanted a string with a finite number, string, bool or None"
+                f"{caller} has {name!r:.80}: {value!r:.80}, wanted a string with a finite number, string, bool or None"
             )
         if name in _settings_of(clients) and name in ("epochs", "batch"):
-            check_whole(who, name, value, int(name == "batch"))
+            check_whole(caller, name, value, int(name == "batch"))
         elif name in _settings_of(clients):
-            check_number(who, name, value, least=0)
+            check_number(caller, name, value, least=0)

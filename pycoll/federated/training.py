@@ -66,9 +66,11 @@ class Training:
         with layout.buffers.of_client(layout.model, len(clients) if client is None else client):
             yield
         if changed := [name for name, now in layout.checksums(restored).items() if before.get(name, now) != now]:
-            who = "the server's evaluation" if client is None else f"client {client}"
+            trainer = "the server's evaluation" if client is None else f"client {client}"
             how = HOW_TO_AVERAGE if changed[0] in layout.frozen else "let it require a gradient to exchange it"
-            raise InvalidArgument(f"Federation.run: {who} has changed frozen {changed[0]!r}, wanted it constant; {how}")
+            raise InvalidArgument(
+                f"Federation.run: {trainer} has changed frozen {changed[0]!r}, wanted it constant; {how}"
+            )
 
     def _given(self, parameters: np.ndarray) -> np.ndarray:
         """It has the frozen weights only if the client may use them, since they can be large."""

@@ -159,7 +159,10 @@ class Gossip:
         return self._sent is not None or self._correction is not None
 
     def stats(self) -> dict[str, int]:
-        """``comm.stats``, plus this rank's exchanges and sent messages; wire_bytes includes the message headers."""
+        """``comm.stats``, plus this rank's exchanges and sent messages; wire_bytes includes the message headers.
+
+        The all-reduces of average() and consensus_distance() are not part of wire_bytes.
+        """
         return {
             **self._comm.stats(),
             "exchanges": self.step,
@@ -170,9 +173,9 @@ class Gossip:
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state, which differs between ranks. Waits for a pending exchange."""
         self._receive()
-        who = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size}
+        owner = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size}
         own = {"step": self.step, "weight": self.weight, "arrays": self._state, "pending": self._correction}
-        return _with_arrays({**who, **own})
+        return _with_arrays({**owner, **own})
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """The states of all ranks, on rank `root`; None on the others. Collective."""
@@ -194,8 +197,10 @@ class Gossip:
             if not isinstance(states := state["states"], (list, tuple)) or not states:
                 raise saved.wrong("states", "a list with a state for each rank")
             saved = Entries("Gossip", states[rank % len(states)], rank).versioned()
-        if (who := (saved.whole("rank"), saved.whole("ranks", 1))) != (rank, size):
-            raise InvalidArgument(f"Gossip: a state of rank {who[0]} of {who[1]} was given to rank {rank} of {size}")
+        if (owner := (saved.whole("rank"), saved.whole("ranks", 1))) != (rank, size):
+            raise InvalidArgument(
+                f"Gossip: a state of rank {owner[0]} of {owner[1]} was given to rank {rank} of {size}"
+            )
         kept, arrays = saved.part("arrays"), {}
         if kept.state:
             known = kept.array("known")

@@ -53,9 +53,9 @@ class GradientAveraging(Strategy):
         if self._buckets.is_averaged:
             return
         self._builder.begin_round()
-        self._parameters.check_frozen(group.who)
+        self._parameters.check_frozen(group.caller)
         if self._buckets:
-            self._parameters.check_added(group.who, group.comm.rank)
+            self._parameters.check_added(group.caller, group.comm.rank)
         for bucket in self._buckets:
             bucket.check_untouched()
         self._finish_round()

@@ -39,13 +39,13 @@ class DataParallelOptimizer(OptimizerWrapper):
         on_failure: str,
     ) -> dict[str, object]:
         """Checks and keeps the arguments that both kinds have. Returns what must be the same on all ranks."""
-        who = type(self).__name__
-        check_name(who, "on_failure", on_failure, ("raise", "continue"))
+        caller = type(self).__name__
+        check_name(caller, "on_failure", on_failure, ("raise", "continue"))
         self.goes_on = on_failure == "continue"
         check_optimizer(optimizer, DataParallelOptimizer)
         self.optimizer = optimizer
         patch_torch()
-        self._bucket_bytes = check_whole(who, "bucket_bytes", bucket_bytes, 1)
+        self._bucket_bytes = check_whole(caller, "bucket_bytes", bucket_bytes, 1)
         self._parameters = ParameterSet(optimizer, named_parameters)
         return {
             "on_failure": on_failure,

@@ -130,22 +130,22 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         error_reset: bool = False,
         delay: int = 0,
     ) -> None:
-        who, comm = type(self).__name__, init() if comm is None else comm
-        with agreement(comm, who) as facts:
-            check_flag(who, "error_reset", error_reset)
-            how, always_resets, reset_codec = optimizer_codec(who, codec, error_reset=error_reset)
+        caller, comm = type(self).__name__, init() if comm is None else comm
+        with agreement(comm, caller) as facts:
+            check_flag(caller, "error_reset", error_reset)
+            how, always_resets, reset_codec = optimizer_codec(caller, codec, error_reset=error_reset)
             facts["codec"] = f"{'auto' if is_auto(codec) else compression_of(codec)}{' with error_reset' * error_reset}"
-            facts["delay"] = check_whole(who, "delay", delay, 0, 1)
+            facts["delay"] = check_whole(caller, "delay", delay, 0, 1)
             if on_failure != "continue":  # Otherwise ranks of other hosts may join.
                 how = drop_auto_in_shared_memory(how, comm)
             self._compression = how
             facts.update(self._take(optimizer, named_parameters, bucket_bytes, on_failure))
             if always_resets and (cause := obstacle(optimizer, self._parameters.named())):
-                raise InvalidArgument(f"{who}: error_reset cannot be used, since {cause}")
+                raise InvalidArgument(f"{caller}: error_reset cannot be used, since {cause}")
             if how and how.momentum:
                 check_no_momentum(optimizer)
             if delay and (cause := obstacle_to_delay(optimizer, how, error_reset=error_reset, continues=self.goes_on)):
-                raise InvalidArgument(f"{who}: delay=1 cannot be used, since {cause}")
+                raise InvalidArgument(f"{caller}: delay=1 cannot be used, since {cause}")
         super().__init__(comm, Reducer(how), on_members)
         group, parameters = self._group, self._parameters
         copies = CopiedParameters(parameters) if delay and comm.size > 1 else None
@@ -174,8 +174,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         if self._builder:
             self._builder.after_choice()
         if how and not auto:
-            warn_if_idle(who, how, self._buckets.parameters())
-            warn_if_sparse(who, comm.rank, how, self._buckets.parameters())
+            warn_if_idle(caller, how, self._buckets.parameters())
+            warn_if_sparse(caller, comm.rank, how, self._buckets.parameters())
 
     # A step, which the strategy carries out.
 

@@ -84,8 +84,8 @@ class ErrorResetStrategy(Strategy):
         group, reset = self._group, self.reset
         group.bypass.begin_step()
         group.check_open()
-        self._parameters.check_frozen(group.who)
-        self._parameters.check_added(group.who, group.comm.rank)
+        self._parameters.check_frozen(group.caller)
+        self._parameters.check_added(group.caller, group.comm.rank)
         reset.begin_step(has_closure=has_closure)
 
         def exchange() -> None:

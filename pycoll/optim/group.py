@@ -34,14 +34,14 @@ class Group:
         recovery: StepRecovery | None,
         regroup: Callable[[Communicator], None],
     ) -> None:
-        self.who, self.comm, self.recovery = type(owner).__name__, comm, recovery
+        self.caller, self.comm, self.recovery = type(owner).__name__, comm, recovery
         # Dropping the last reference to an optimizer closes it.
         self._owner, self._regroup = weakref.proxy(owner), weakref.WeakMethod(regroup)
-        self.model = SharedModel(self.who, shares_statistics=True)
+        self.model = SharedModel(self.caller, shares_statistics=True)
         self._checksums = Checksums()
         self.doubt_weights()  # A script may load them on one rank before the first step.
-        self._options = OptionWatch(self.who, comm, owner.optimizer, self._checksums)
-        self.bypass = BypassWatch(self.who, [p for _, p in named if p.requires_grad and comm.size > 1])
+        self._options = OptionWatch(self.caller, comm, owner.optimizer, self._checksums)
+        self.bypass = BypassWatch(self.caller, [p for _, p in named if p.requires_grad and comm.size > 1])
         self.after_round: Callable[[], None] | None = None
         self._is_closed = False
         if comm.size == 1:
@@ -61,7 +61,7 @@ class Group:
     def check_open(self) -> None:
         """Raises Error after close()."""
         if self._is_closed:
-            raise Error(f"{self.who} was closed; step with the optimizer that it wrapped, or build another")
+            raise Error(f"{self.caller} was closed; step with the optimizer that it wrapped, or build another")
 
     def run_round(self, average: Callable[[], object], undo: Callable[[], object]) -> None:
         """Runs the collectives of one round, again if a rank is lost. `average` calls after_launches()."""
@@ -109,7 +109,7 @@ class Group:
         if self._checksums.may_differ and self.are_replicas:
             self._checksums.discard()
             self.model.note_mismatch()
-            if self.repeat(lambda: equalize(self.who, self.comm, trained)):
+            if self.repeat(lambda: equalize(self.caller, self.comm, trained)):
                 self._checksums.note_repair()
 
     def end_step(self, trained: list[Named]) -> None:

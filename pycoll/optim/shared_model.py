@@ -39,9 +39,9 @@ class SharedModel:
     shares_statistics: the owner posts `statistics` in each step. Otherwise a rank keeps its own while it trains them.
     """
 
-    def __init__(self, who: str, *, shares_statistics: bool = False) -> None:
+    def __init__(self, caller: str, *, shares_statistics: bool = False) -> None:
         self._shares_statistics = shares_statistics
-        self._who, self._checks = who, on_divergence() != "off"
+        self._caller, self._checks = caller, on_divergence() != "off"
         self._entries: dict[str, Entry] = {}
         self._layers: dict[str, Layer] = {}
         self._meshes: list[object] = []
@@ -178,7 +178,7 @@ class SharedModel:
                     f"in the model's {IGNORED} if each rank has its own"
                 )
                 names = [self._entries[key].name for key in parted]
-                raise divergence(self._who, comm, names, [each[parted[0]][0] for each in every], advice)
+                raise divergence(self._caller, comm, names, [each[parted[0]][0] for each in every], advice)
 
         repeat(work)
 

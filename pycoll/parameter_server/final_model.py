@@ -76,7 +76,7 @@ class FinalModel:
 
     def _await_end(self, call: str, timeout: float, limit: float) -> tuple[dict[int, Reply], Timeout | None]:
         """Without updates it gives up before the servers do, since the workers may be waiting for this rank."""
-        who, pause, versions, has_said = f"{call}: rank {self._client.rank}", _POLL_SECONDS[0], None, False
+        caller, pause, versions, has_said = f"{call}: rank {self._client.rank}", _POLL_SECONDS[0], None, False
         begin = updated = time.monotonic()
         while True:
             replies = self._ask({server: Request(final=[]) for server in self._client.servers})
@@ -88,16 +88,16 @@ class FinalModel:
                 updated = now
             if (is_idle := now - updated > timeout / 2) or now - begin > limit:
                 return replies, Timeout(
-                    f"{who} has waited {now - begin:.0f} s for workers {workers}, "
+                    f"{caller} has waited {now - begin:.0f} s for workers {workers}, "
                     f"{'which neither push nor close' if is_idle else 'whose later updates its model would lack'}; "
                     "close(wait=True) waits for as long as updates come, and close(wait=False) takes the model as it is"
                 )
             if not has_said and now - begin > _QUIET_SECONDS:
                 has_said, what = True, f"for workers {workers} to close, to get the final model"
                 if math.isinf(limit):
-                    log.info("%s waits %s", who, what)
+                    log.info("%s waits %s", caller, what)
                 else:
-                    log.warning("%s waits up to %.0f s %s; close(wait=False) does not wait", who, limit, what)
+                    log.warning("%s waits up to %.0f s %s; close(wait=False) does not wait", caller, limit, what)
             time.sleep(pause := min(2 * pause, _POLL_SECONDS[1], timeout / 8))
 
     def _with_room(self) -> list[int]:

@@ -58,9 +58,9 @@ class Survival:
         for shard, before in self._holders.replicas.items():
             its = [rank for rank in before if rank in left]
             if not its:
-                who = " and ".join(map(str, before))
+                ranks = " and ".join(map(str, before))
                 raise Error(
-                    f"ParameterServer: ranks {who} are lost, and with them a shard of the parameters; restart from "
+                    f"ParameterServer: ranks {ranks} are lost, and with them a shard of the parameters; restart from "
                     "a snapshot"
                 )
             if len(its) == 2:

@@ -54,11 +54,11 @@ class ReconfigurableGroup(ProcessGroup):
         the group is then as it was.
         """
         handles = opts.handles if isinstance(opts.handles, list) else sorted(opts.handles)
-        who = f"reconfigure: rank {self.rank()}"
+        caller = f"reconfigure: rank {self.rank()}"
         if opts.uuid in self._used:
-            raise InvalidArgument(f"{who} got uuid {opts.uuid}, which is already used; wanted a new one each time")
+            raise InvalidArgument(f"{caller} got uuid {opts.uuid}, which is already used; wanted a new one each time")
         if self._handle not in handles or len(set(handles)) < len(handles):
-            raise InvalidArgument(f"{who} got handles {handles}, wanted each once, and its own, {self._handle}")
+            raise InvalidArgument(f"{caller} got handles {handles}, wanted each once, and its own, {self._handle}")
         self._used.add(opts.uuid)
         # Only those meet who were given the same handles.
         name = f"reconfigure/{opts.uuid}/{uuid.uuid5(uuid.NAMESPACE_OID, ' '.join(handles))}"

@@ -80,12 +80,12 @@ def _load_own(folder: Path, replica: Replica, saved: list[Entries]) -> None:
 
 def _load_plain(folder: Path, replica: Replica, found: str) -> None:
     optimizer, rank = replica.optimizer, replica.comm.rank
-    who, has_plain = type(optimizer).__name__, (folder / OPTIMIZER_NAME).exists()
+    caller, has_plain = type(optimizer).__name__, (folder / OPTIMIZER_NAME).exists()
     if has_plain:
         plain = _read(folder / OPTIMIZER_NAME, replica)
         (optimizer if isinstance(optimizer, ShardedOptimizer) else optimizer.optimizer).load_state_dict(plain)
     kept = "the model and the wrapped optimizer's state" if has_plain else "the model"
-    warn_of_loss(who, rank, f"finds {found} in {folder}, so it resumes with {kept} alone")
+    warn_of_loss(caller, rank, f"finds {found} in {folder}, so it resumes with {kept} alone")
 
 
 def _read_ranks(folder: Path, replica: Replica) -> tuple[list[Entries], bool]:

@@ -143,15 +143,15 @@ def guard_of(deployment: Server | Party) -> Guard:
     """Raises InvalidArgument if the other side would refuse the identity."""
     from ...runtime.security.rank_guard import Sources, guard_of_rank
 
-    who, is_server = type(deployment).__name__, isinstance(deployment, Server)
+    caller, is_server = type(deployment).__name__, isinstance(deployment, Server)
     if not (folder := path_of(deployment.identity, "PYCOLL_IDENTITY")):
-        raise InvalidArgument(f"{who}: there is no identity, wanted a folder with a certificate from `pycoll keys`")
+        raise InvalidArgument(f"{caller}: there is no identity, wanted a folder with a certificate from `pycoll keys`")
     audit = path_of(deployment.audit, "PYCOLL_AUDIT") if isinstance(deployment, Server) else None
-    guard = guard_of_rank(Sources("", folder, variables.path("PYCOLL_POLICY"), audit), who)
+    guard = guard_of_rank(Sources("", folder, variables.path("PYCOLL_POLICY"), audit), caller)
     if flaw := guard.credentials.flaw("ssl_server" if is_server else "ssl_client"):
-        raise InvalidArgument(f"{who}: the certificate of {guard.identity} {flaw}")
+        raise InvalidArgument(f"{caller}: the certificate of {guard.identity} {flaw}")
     if denial := guard.denial(guard.identity, ["join" if is_server else "train"]):
-        raise InvalidArgument(f"{who}: {denial.sentence}{'' if is_server else '; wanted the role client'}")
+        raise InvalidArgument(f"{caller}: {denial.sentence}{'' if is_server else '; wanted the role client'}")
     if isinstance(deployment, Server) and (unknown := guard.policy.denied_beyond(deployment.parties)):
         log.warning(
             "Server: the policy denies %s, but no party has such a name; check the spelling", ", ".join(unknown)

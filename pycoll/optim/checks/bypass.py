@@ -19,8 +19,8 @@ class BypassWatch:
     and the last parameter must change, since a forward pass may change some, as an embedding with max_norm does.
     """
 
-    def __init__(self, who: str, parameters: Sequence[torch.Tensor]) -> None:
-        self._who, self._passes, self._is_stepping = who, 0, False
+    def __init__(self, caller: str, parameters: Sequence[torch.Tensor]) -> None:
+        self._caller, self._passes, self._is_stepping = caller, 0, False
         self._samples: list[torch.Tensor] = []
         watched = [*parameters[:1], *parameters[-1:]]
         self._watched = [weakref.ref(parameter) for parameter in watched]
@@ -57,7 +57,7 @@ class BypassWatch:
             self._passes = _LOOKS[-1]
         elif self._passes == _LOOKS[-1]:
             raise Error(
-                f"{self._who}: the weights keep changing, but step() was not called in {self._passes} backward passes, "
+                f"{self._caller}: the weights keep changing, but step() was not called in {self._passes} backward passes, "
                 "so each rank trains alone; call its step(), not a method of the optimizer that it wraps, or close() "
                 "it before training with another"
             )

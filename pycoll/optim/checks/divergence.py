@@ -18,14 +18,14 @@ class OptionWatch:
 
     A scheduler that follows each rank's own loss changes them on one rank alone, and no other collective would tell.
 
-    who: the optimizer's class, for messages. checksums: of weights, which go into the same hash, and learn of a
+    caller: the optimizer's class, for messages. checksums: of weights, which go into the same hash, and learn of a
     difference.
     """
 
     def __init__(
-        self, who: str, comm: Communicator, optimizer: torch.optim.Optimizer, checksums: Checksums | None = None
+        self, caller: str, comm: Communicator, optimizer: torch.optim.Optimizer, checksums: Checksums | None = None
     ) -> None:
-        self._who, self._comm, self._optimizer, self._checksums = who, comm, optimizer, checksums
+        self._caller, self._comm, self._optimizer, self._checksums = caller, comm, optimizer, checksums
         self.rounds = 0
         self._facts: dict[str, str] = {}
         self._extremes = self._flags = np.empty(0, np.int64)
@@ -74,7 +74,7 @@ class OptionWatch:
         if all_equal(self._extremes):
             return
         try:
-            with agreement(self._comm, self._who) as facts:
+            with agreement(self._comm, self._caller) as facts:
                 facts.update(self._facts)
         except MismatchError as error:
             raise MismatchError(f"{error}; if that is intended, list the option in own_options") from None

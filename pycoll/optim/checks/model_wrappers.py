@@ -107,16 +107,16 @@ def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -
             ranks = set(dist.get_process_group_ranks(model.process_group))
         except KeyError, ValueError:  # Its group was destroyed, or is not one of torch.distributed's.
             continue
-        who = type(wrapper).__name__
+        caller = type(wrapper).__name__
         advice = (
             "train the model without DistributedDataParallel, or keep it with a plain torch optimizer and compress "
             f"with pycoll.torch.compress_hook{advice_for_trainer()}"
         )
-        begin = f"{who}: the model is in DistributedDataParallel, which"
+        begin = f"{caller}: the model is in DistributedDataParallel, which"
         if vars(wrapper).get("_buckets"):
-            raise InvalidArgument(f"{begin} overwrites the gradients that {who} averages; {advice}")
+            raise InvalidArgument(f"{begin} overwrites the gradients that {caller} averages; {advice}")
         if len(members) > 1 and ranks.issuperset(members):  # Islands of DDP that meet now and then are a good use.
-            harm = f"averages all gradients over the same ranks in every step, so {who} saves no traffic"
+            harm = f"averages all gradients over the same ranks in every step, so {caller} saves no traffic"
             warnings.warn(f"{begin} {harm}; {advice}", UserWarning, stacklevel=2)
             return True
     return False

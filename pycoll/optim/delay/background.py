@@ -102,7 +102,7 @@ class BackgroundAveraging(GradientAveraging):
         if self._future is None:
             return
         if threading.current_thread() is self._thread:  # The garbage collector may run on any thread.
-            raise Error(f"{self._group.who} was dropped before its last update; call close() to apply that")
+            raise Error(f"{self._group.caller} was dropped before its last update; call close() to apply that")
         begin = time.perf_counter()
         self._error, self._future = self._future.exception(), None  # Each of its collectives has a deadline.
         if self._error:

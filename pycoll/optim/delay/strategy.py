@@ -105,7 +105,7 @@ class DelayedAveraging(Strategy):
         """Shows the scaler an overflow if the last mean had one, and hides this rank's own until the next step."""
         update, gradients = self._present, self._parameters.gradients()
         if update.is_sent and not update.is_averaged:
-            raise InvalidArgument(f"{self._group.who}: with delay=1, call the scaler's unscale_() before clipping")
+            raise InvalidArgument(f"{self._group.caller}: with delay=1, call the scaler's unscale_() before clipping")
         self._catch_up()
         update.is_scaled = True
         if self._has_overflowed:
@@ -162,7 +162,7 @@ class DelayedAveraging(Strategy):
                 log.warning(
                     "%s: rank %d waits for its gradients despite delay=1, since it has seen no forward pass; call a "
                     "module that has the parameters, outside of compiled functions",
-                    *(self._group.who, self._group.comm.rank),
+                    *(self._group.caller, self._group.comm.rank),
                 )
         if is_unseen or self._is_first:  # Without a state, Adam would follow the signs of this rank's gradients.
             self.flush()
@@ -183,13 +183,13 @@ class DelayedAveraging(Strategy):
         if update.is_sent:
             if not (update.is_averaged or (update.stamps and update.stamps.match(self._parameters.gradients()))):
                 raise Error(
-                    f"{group.who}: gradients were changed after they were clipped, but with delay=1 clipping has sent "
+                    f"{group.caller}: gradients were changed after they were clipped, but with delay=1 clipping has sent "
                     "them; change them before it, or after optimizer.synchronize()"
                 )
             return
         group.check_open()
-        self._parameters.check_frozen(group.who)
-        self._parameters.check_added(group.who, group.comm.rank)
+        self._parameters.check_frozen(group.caller)
+        self._parameters.check_added(group.caller, group.comm.rank)
         self._catch_up()
         # Only here do all ranks have the same updates in their weights, and nothing under way.
         group.run_round(group.after_launches, lambda: None)
@@ -206,7 +206,7 @@ class DelayedAveraging(Strategy):
         if self._watch.lacks_backward:
             self._watch.lacks_backward = False
             raise Error(
-                f"{self._group.who}: the model was called in training mode without a backward pass, and with delay=1 "
+                f"{self._group.caller}: the model was called in training mode without a backward pass, and with delay=1 "
                 "such a call has other weights on each rank; make it under torch.no_grad(), or after model.eval()"
             )
         self._apply(is_due=True)

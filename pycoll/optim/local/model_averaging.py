@@ -35,11 +35,11 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     ) -> dict[str, object]:
         """Checks and keeps the arguments that all kinds have; says what must be the same on all ranks. Comes before
         __init__(). codec: of what travels, for which no trained parameter may be float64."""
-        who = type(self).__name__
+        caller = type(self).__name__
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InvalidArgument(f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}")
         if isinstance(optimizer, OptimizerWrapper):
-            raise InvalidArgument(f"optimizer is a {type(optimizer).__name__}, which {who} cannot wrap")
+            raise InvalidArgument(f"optimizer is a {type(optimizer).__name__}, which {caller} cannot wrap")
         self.optimizer = optimizer
         self._sharded_modules = modules_of(self._parameters()) if any(map(is_dtensor, self._parameters())) else []
         self._reshard()
@@ -61,7 +61,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             if parameter.is_complex():
                 raise InvalidArgument(f"parameter '{name}' is {parameter.dtype}; wanted real numbers")
             if codec is not None and parameter.requires_grad and parameter.dtype == torch.float64:
-                raise InvalidArgument(f"{who}: parameter '{name}' is float64; {codec!r} needs a 16- or 32-bit float")
+                raise InvalidArgument(f"{caller}: parameter '{name}' is float64; {codec!r} needs a 16- or 32-bit float")
         self._trained = [parameter for _, parameter in named if parameter.requires_grad]
         self._shapes = {id(parameter): parameter.shape for parameter in self._trained}
         self._known = set(self._shapes)
@@ -92,16 +92,16 @@ class ModelAveragingOptimizer(OptimizerWrapper):
 
     def _check_parameters(self) -> None:
         """Raises InvalidArgument for a resized parameter, and for trained ones that ranks do not exchange."""
-        who, rank = type(self).__name__, self._comm.rank
+        caller, rank = type(self).__name__, self._comm.rank
         for parameter in self._parameters():
             shape = self._shapes.get(id(parameter), parameter.shape)
             if shape != parameter.shape:
                 raise InvalidArgument(
-                    f"{who}: parameter '{self._names[id(parameter)]}' has changed its shape from {list(shape)} to "
-                    f"{list(parameter.shape)}; close() the {who} and build another"
+                    f"{caller}: parameter '{self._names[id(parameter)]}' has changed its shape from {list(shape)} to "
+                    f"{list(parameter.shape)}; close() the {caller} and build another"
                 )
         if self._comm.size > 1:
-            check_all_known(who, rank, self.optimizer, self._known)
+            check_all_known(caller, rank, self.optimizer, self._known)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size})"

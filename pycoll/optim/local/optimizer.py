@@ -59,20 +59,20 @@ class LocalOptimizer(ModelAveragingOptimizer):
         on_failure: str,
         on_members: Callable[[list[int]], object] | None,
     ) -> None:
-        who = type(self).__name__
+        caller = type(self).__name__
         with ExitStack() as stack:
             if is_mesh(comm):
                 comm = stack.enter_context(closing(communicator_of(comm)))
             ranks = init() if comm is None else cast("Communicator", comm)
-            with agreement(ranks, who) as facts:
+            with agreement(ranks, caller) as facts:
                 rounds = replace(rounds, codec=named(rounds.codec))
-                facts.update(rounds.facts(who))
-                facts["on_failure"] = check_name(who, "on_failure", on_failure, ("raise", "continue"))
+                facts.update(rounds.facts(caller))
+                facts["on_failure"] = check_name(caller, "on_failure", on_failure, ("raise", "continue"))
                 facts["PYCOLL_REPLICA_CHECK"] = on_divergence()
                 facts.update(self._take(optimizer, named_parameters, rounds.codec))
                 if self._position and on_failure == "continue":
                     raise InvalidArgument(
-                        f'{who}: on_failure is "continue", wanted "raise" for DTensors, whose mesh cannot lose ranks'
+                        f'{caller}: on_failure is "continue", wanted "raise" for DTensors, whose mesh cannot lose ranks'
                     )
             self.goes_on = on_failure == "continue"
             super().__init__(ranks)
@@ -82,7 +82,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._rounds, self._steps = rounds, 0
         self._restored_parameters = False
         try:
-            with agreement(self._comm, who) as facts:
+            with agreement(self._comm, caller) as facts:
                 parts = deal(self._trained, rounds.fragments)
                 groups = [(i, group) for i, part in enumerate(parts) for group in by_replication(part)]
                 self._first_launches = [rounds.sync_every * (i + 1) // len(parts) for i, _ in groups]
@@ -94,7 +94,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
             raise
         self._resets = [fragment.resets for fragment in self._fragments]
         self._checksums = Checksums()
-        self._options = RoundWatch(who, self._comm, optimizer, self._checksums, self._resets)
+        self._options = RoundWatch(caller, self._comm, optimizer, self._checksums, self._resets)
         self._model.keep_buffers()
         journal().systems.add(self)
 
@@ -252,16 +252,16 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._restored_parameters = self._restore(state_dict, self._load)
 
     def _load(self, state_dict: dict[str, Any]) -> None:
-        who, rank, ranks = type(self).__name__, self._comm.rank, self._comm.size
+        caller, rank, ranks = type(self).__name__, self._comm.rank, self._comm.size
         states = self._of_own_shard(states_of(state_dict))
         parts = [self._checked(state) for state in states]
         for part in parts:
             by_number = enumerate(fragment["residual"] for fragment in part["fragments"])
             part["residuals"] = {str(i): residual for i, residual in by_number if residual is not None}
         if self.residuals():
-            check_residuals(who, rank, ranks, parts)
+            check_residuals(caller, rank, ranks, parts)
         elif any(part["residuals"] for part in parts):
-            warn_of_loss(who, rank, "drops the saved residuals, because it has no codec with error feedback")
+            warn_of_loss(caller, rank, "drops the saved residuals, because it has no codec with error feedback")
         residuals = inherited(rank, ranks, parts, "residuals")
         own = parts[rank % len(parts)]
         self.optimizer.load_state_dict(states[rank % len(states)])

@@ -17,13 +17,13 @@ class RoundWatch(OptionWatch):
 
     def __init__(
         self,
-        who: str,
+        caller: str,
         comm: Communicator,
         optimizer: torch.optim.Optimizer,
         checksums: Checksums,
         resets: Sequence[Resets],
     ) -> None:
-        super().__init__(who, comm, optimizer, checksums)
+        super().__init__(caller, comm, optimizer, checksums)
         self._resets = resets
 
     def _own_flags(self) -> Sequence[bool]:

@@ -34,16 +34,16 @@ class Rounds:
             return 0.0
         return None if self.keeps_progress else 0.5
 
-    def facts(self, who: str) -> dict[str, object]:
+    def facts(self, caller: str) -> dict[str, object]:
         """What must be the same on all ranks. Raises InvalidArgument for what is wrong."""
-        check_whole(who, "sync_every", self.sync_every, 1)
-        check_whole(who, "fragments", self.fragments, 1, self.sync_every)
-        check_whole(who, "delay", self.delay, 0, self.sync_every - 1)
-        alpha = None if self.kept is None else check_number(who, "alpha", self.kept, least=0, most=1)
-        decay, gain = check_number(who, "decay", self.decay, least=0, most=1), self.orthogonal_gain
-        gain = None if gain is None else check_number(who, "orthogonal_gain", gain, above=0)
+        check_whole(caller, "sync_every", self.sync_every, 1)
+        check_whole(caller, "fragments", self.fragments, 1, self.sync_every)
+        check_whole(caller, "delay", self.delay, 0, self.sync_every - 1)
+        alpha = None if self.kept is None else check_number(caller, "alpha", self.kept, least=0, most=1)
+        decay, gain = check_number(caller, "decay", self.decay, least=0, most=1), self.orthogonal_gain
+        gain = None if gain is None else check_number(caller, "orthogonal_gain", gain, above=0)
         if self.codec is not None and (not isinstance(self.codec, Codec) or self.codec.needs_matrices):
             raise InvalidArgument(
-                f'{who}: codec is {self.codec!r}, wanted one of pycoll.codec except PowerSGD, such as "int8"'
+                f'{caller}: codec is {self.codec!r}, wanted one of pycoll.codec except PowerSGD, such as "int8"'
             )
         return {**vars(self), "codec": str(self.codec), "alpha": alpha, "decay": decay, "orthogonal_gain": gain}

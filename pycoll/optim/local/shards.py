@@ -1,4 +1,8 @@
-"""Parameters that are DTensors: they are sharded inside a site, and each shard is averaged between sites."""
+"""Parameters that are DTensors: they are sharded inside a site, and each shard is averaged between sites.
+
+All optimizer state is sharded as the parameters are. Shards may be uneven, and unsharded parameters stay equal inside a
+site. An optimizer that is given no mesh finds the ranks with the same shards itself.
+"""
 
 import sys
 from collections import Counter
@@ -56,7 +60,7 @@ def communicator_of(mesh: Any) -> Communicator:
     return comm
 
 
-def same_shards(who: str, comm: Communicator, own: str) -> Communicator:
+def same_shards(caller: str, comm: Communicator, own: str) -> Communicator:
     """A new communicator of those ranks of `comm` whose position() is `own`. Collective."""
     if not own or comm.size == 1:
         return comm.dup()
@@ -64,7 +68,7 @@ def same_shards(who: str, comm: Communicator, own: str) -> Communicator:
     counts = set(Counter(positions).values())
     if len(counts) > 1 or counts == {1}:
         raise InvalidArgument(
-            f"{who}: ranks {comm.members} hold the shards {'; '.join(positions)}, wanted each shard once in each of "
+            f"{caller}: ranks {comm.members} hold the shards {'; '.join(positions)}, wanted each shard once in each of "
             'several sites; call fully_shard(model, mesh=mesh["shard"]) with the ranks of one site alone, and pass '
             'mesh["site"] as comm'
         )

@@ -46,30 +46,30 @@ def _check_storage(name: str, parameter: torch.Tensor) -> None:
         raise InvalidArgument(f"parameter '{name}' is {why}")
 
 
-def check_all_known(who: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int]) -> None:
+def check_all_known(caller: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int]) -> None:
     """Raises InvalidArgument for a parameter that has a gradient and whose id is not in `known`."""
     for g, group in enumerate(optimizer.param_groups):
         for parameter in group["params"]:
             if id(parameter) not in known and parameter.grad is not None:
                 raise InvalidArgument(
-                    f"{who}: on rank {rank}, a parameter of group {g}, {describe(parameter)}, was frozen or not in the "
+                    f"{caller}: on rank {rank}, a parameter of group {g}, {describe(parameter)}, was frozen or not in the "
                     "optimizer at construction, so the ranks cannot train it together; wrap the optimizer while it has "
                     "all parameters unfrozen, and freeze them afterwards, or give a rank's own parameters to a second, "
                     "plain optimizer"
                 )
 
 
-def check_none_added(who: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int], groups: int) -> None:
+def check_none_added(caller: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int], groups: int) -> None:
     """For wrappers that step shards or copies of the parameters in the `groups` groups that they know.
 
     Raises InvalidArgument for a further group, and for further parameters as check_all_known() does.
     """
     if len(optimizer.param_groups) > groups:
         raise InvalidArgument(
-            f"{who}: on rank {rank}, group {groups} was added to the wrapped optimizer directly, so it cannot be "
+            f"{caller}: on rank {rank}, group {groups} was added to the wrapped optimizer directly, so it cannot be "
             "stepped; add it before wrapping"
         )
-    check_all_known(who, rank, optimizer, known)
+    check_all_known(caller, rank, optimizer, known)
 
 
 def check_no_momentum(optimizer: torch.optim.Optimizer) -> None:

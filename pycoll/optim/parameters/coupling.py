@@ -29,7 +29,7 @@ def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
     return type(optimizer) in _ELEMENTWISE
 
 
-def check_separable(who: str, optimizer: torch.optim.Optimizer, remedy: str, if_unknown: str | None = "") -> None:
+def check_separable(caller: str, optimizer: torch.optim.Optimizer, remedy: str, if_unknown: str | None = "") -> None:
     """Raises InvalidArgument if the step of one parameter depends on the others.
 
     if_unknown: follows the remedy where a trial cannot tell. It is None if the script vouches for the optimizer.
@@ -51,17 +51,17 @@ def check_separable(who: str, optimizer: torch.optim.Optimizer, remedy: str, if_
         cause = "steps a parameter depending on the others"
     else:
         return
-    raise InvalidArgument(f"{who}: {name} {cause}, but each rank would see only a part of them; {remedy}")
+    raise InvalidArgument(f"{caller}: {name} {cause}, but each rank would see only a part of them; {remedy}")
 
 
-def check_elementwise(who: str, optimizer: torch.optim.Optimizer) -> None:
+def check_elementwise(caller: str, optimizer: torch.optim.Optimizer) -> None:
     """Raises InvalidArgument if a trial shows that the step of one element depends on the others of its parameter."""
     halves: list[Part] = [lambda _, x: x.flatten().chunk(2)[0], lambda _, x: x.flatten().chunk(2)[-1]]
     if is_elementwise(optimizer) or isinstance(whole := _whole_trial(optimizer), str):
         return
     if _differs(optimizer, whole, halves):
         raise InvalidArgument(
-            f'{who}: {type(optimizer).__name__} needs whole parameters, which split="elements" cuts; leave split out'
+            f'{caller}: {type(optimizer).__name__} needs whole parameters, which split="elements" cuts; leave split out'
         )
 
 

@@ -64,16 +64,16 @@ class ParameterSet:
         """Of the optimizer's parameters that have one."""
         return [p.grad for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
 
-    def check_frozen(self, who: str) -> None:
+    def check_frozen(self, caller: str) -> None:
         """Raises InvalidArgument if a parameter has a gradient, but no place to be averaged in."""
         for name, parameter in self.frozen:
             if parameter.grad is not None:
                 raise InvalidArgument(
-                    f"parameter '{name}' has a gradient but was frozen when {who} was built; "
+                    f"parameter '{name}' has a gradient but was frozen when {caller} was built; "
                     "freeze it after building that, or close() it and build another after unfreezing"
                 )
 
-    def check_added(self, who: str, rank: int) -> None:
+    def check_added(self, caller: str, rank: int) -> None:
         """Raises InvalidArgument for parameters that the script has added to the wrapped optimizer directly."""
         if not all(self.known.issuperset(map(id, group["params"])) for group in self.optimizer.param_groups):
-            check_all_known(who, rank, self.optimizer, self.known)
+            check_all_known(caller, rank, self.optimizer, self.known)

@@ -149,10 +149,10 @@ class DividedOptimizer(DataParallelOptimizer):
         self._group.check_open()
         if self._buckets.is_averaged:
             return
-        self._parameters.check_frozen(self._group.who)
+        self._parameters.check_frozen(self._group.caller)
         if self._buckets:
             known, groups = self._parameters.known, len(self._shards.of_groups)
-            check_none_added(self._group.who, self._comm.rank, self.optimizer, known, groups)
+            check_none_added(self._group.caller, self._comm.rank, self.optimizer, known, groups)
         for bucket in self._buckets:
             bucket.check_untouched()
         self._finish_round()
@@ -391,9 +391,9 @@ class DividedOptimizer(DataParallelOptimizer):
             for entry in bucket.entries:
                 parameter, its = entry.parameter, parts.get(number[id(entry.parameter)], [])
                 if missing(its, 0, parameter.numel()):
-                    who = ", ".join(str(self._members[rank]) for rank in sorted(lost))
+                    ranks = ", ".join(str(self._members[rank]) for rank in sorted(lost))
                     raise Error(
-                        f"{type(self).__name__}: ranks {who} are lost, and with them every replica of the state "
+                        f"{type(self).__name__}: ranks {ranks} are lost, and with them every replica of the state "
                         f"of parameter '{entry.name}'; restart from a snapshot"
                     )
                 values = [(begin, end, {VALUES: state[VALUES]}) for begin, end, state in its]

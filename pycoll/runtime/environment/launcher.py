@@ -280,14 +280,14 @@ def warn_of_fatal_losses() -> None:
         return
     by_mpi = mpi_launcher()
     if by_torchrun():
-        who = "torchrun"
+        starter = "torchrun"
     elif by_mpi and not (_link.survives_deaths if _link else ulfm == "1"):
-        who = f"{by_mpi}'s mpirun"
+        starter = f"{by_mpi}'s mpirun"
     else:
         return
     log.warning(
         "init: on_failure is continue, but %s aborts all ranks when one is lost: use `pycoll run --elastic 1`%s",
-        who,
+        starter,
         ", or mpirun --with-ft ulfm with the settings in docs/launching.md" if by_mpi == OPEN_MPI else "",
     )
 

@@ -103,7 +103,7 @@ class Recovery:
 
 
 def repeat[Result](
-    who: str, comm: Communicator, work: Callable[[Any], Result], losses: tuple[type[Error], ...]
+    caller: str, comm: Communicator, work: Callable[[Any], Result], losses: tuple[type[Error], ...]
 ) -> Result:
     """Returns ``work(comm)``, and shrinks after each of `losses`. For membership's own work, which confirms itself."""
     attempts = 0
@@ -111,16 +111,16 @@ def repeat[Result](
         try:
             return work(comm)
         except losses as loss:
-            log.info("%s: %s", who, loss)
+            log.info("%s: %s", caller, loss)
         size, comm = comm.size, comm.shrink()
         attempts = 0 if comm.size < size else attempts + 1
-        _check_attempts(who, comm, attempts)
+        _check_attempts(caller, comm, attempts)
 
 
-def _check_attempts(who: str, comm: Communicator, attempts: int) -> None:
+def _check_attempts(caller: str, comm: Communicator, attempts: int) -> None:
     if attempts >= _ATTEMPTS:
         comm.close()
         raise Timeout(
-            f"{who}: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation although all "
+            f"{caller}: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation although all "
             f"{comm.size} ranks are alive; wanted it to end within its timeout"
         )

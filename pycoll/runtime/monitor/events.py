@@ -112,7 +112,7 @@ def _as_dict(event: dict[str, int], codecs: Sequence[str], transport: str) -> di
         "transport": transport,
         **{moment: event[moment] / 1e9 or None for moment in ("enqueued", "started", "blocked", "ended")},
         "phases": {phase: spent / 1e9 for phase, spent in phases.items()},
-        **{who: event[who] if event[who] >= 0 else None for who in ("late", "awaited")},
+        **{field: event[field] if event[field] >= 0 else None for field in ("late", "awaited")},
         "wire_bytes": event["wire_bytes"],
         "outcome": OUTCOMES[event["outcome"]],
     }

@@ -57,10 +57,10 @@ def samples_of(own: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
     if own.is_joining:
         return {}
     metrics, found = metrics_of(own), defaultdict(list)
-    who = {"rank": own.rank, "host": socket.gethostname()}
+    origin = {"rank": own.rank, "host": socket.gethostname()}
 
     def add(metric: str, value: float, **labels: object) -> None:
-        found[metric].append(({label: str(text) for label, text in (who | labels).items()}, value))
+        found[metric].append(({label: str(text) for label, text in (origin | labels).items()}, value))
 
     for metric in METRICS:
         key = metric.removesuffix("_total")

@@ -143,9 +143,9 @@ class Journal:
     def _report(self, groups: list[GroupReport], steps: int) -> Report:
         ends = self.step_ends
         last = list(ends) if steps >= len(ends) else [ends[i] for i in range(-steps, 0)]
-        who = self.job, self.rank, socket.gethostname(), os.getpid(), self.generation
+        origin = self.job, self.rank, socket.gethostname(), os.getpid(), self.generation
         moment = clock.now(), time.time_ns()
-        return Report(*who, *moment, self._place(), self.error, self.steps, last, self.sums(), groups)
+        return Report(*origin, *moment, self._place(), self.error, self.steps, last, self.sums(), groups)
 
     def _place(self) -> str:
         """The innermost line of the rank's thread outside libraries; "" at its end."""

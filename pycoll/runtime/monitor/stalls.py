@@ -102,7 +102,8 @@ def _absent(views: Views, members: list[int], sequence: int) -> list[int]:
     }
     if silent:  # whose files may just be elsewhere
         return (
-            sorted({int(event[who]) for event in there.values() for who in ("late", "awaited")} & {*silent}) or silent
+            sorted({int(event[field]) for event in there.values() for field in ("late", "awaited")} & {*silent})
+            or silent
         )
     spent = {rank: event["ended"] - event["started"] for rank, event in there.items()}
     return sorted(rank for rank in spent if spent[rank] < max(spent.values()) / 10)

@@ -113,12 +113,12 @@ class _Reader:
     def _key_in(self, fields: dict[str, Any]) -> Any:
         texts = fields["authority"], fields["certificate"], *fields.get("intermediates", ())
         named, certificate, *intermediates = (x509.load_der_x509_certificate(base64.b64decode(text)) for text in texts)
-        trusted, who = self._authorities or [named], identity_of(certificate)
+        trusted, identity = self._authorities or [named], identity_of(certificate)
         if not (authority := anchor_of([certificate, *intermediates, named], trusted)):
             raise self._forged(f"their signer was not certified by the CA {fingerprint(trusted[0].public_key())}")
-        if who.role not in form.SIGNING_ROLES:
-            raise self._forged(f"their signer is {who}, wanted a member or an admin")
-        self._summary.parties.add(who.party)
+        if identity.role not in form.SIGNING_ROLES:
+            raise self._forged(f"their signer is {identity}, wanted a member or an admin")
+        self._summary.parties.add(identity.party)
         self._summary.authorities.add(fingerprint(authority.public_key()))
         return certificate.public_key()
 

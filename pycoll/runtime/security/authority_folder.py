@@ -56,8 +56,8 @@ class AuthorityFolder:
         every = [certificates.read_certificate("keys", path) for path in paths]
         for path, each in zip(paths, every, strict=True):
             check_signatures("keys", path, [each], self.authority.chain)
-        identities = (who for who in map(identity_of, every) if who.party == party)
-        return [who.certificate for who in identities if self._revocations.names(who) == revoked]
+        identities = (identity for identity in map(identity_of, every) if identity.party == party)
+        return [identity.certificate for identity in identities if self._revocations.names(identity) == revoked]
 
     def keys_of(self, party: str, *, revoked: bool = False) -> set[str]:
         """The fingerprints of the keys in issued_to()."""

@@ -75,26 +75,26 @@ class Guard:
         """The fingerprint of its key, which is public."""
         return fingerprint(self.credentials.authority.public_key())
 
-    def denial(self, who: Identity, actions: Sequence[str]) -> Denial | None:
-        """None if `who`, whose certificate TLS has accepted at some time, may do one of the actions now."""
-        self._updates.note_peer(who, self.credentials)
-        if self.credentials.revocations.covers(who):
-            return Denial("revoked", f"the certificate of {who} is revoked")
-        if who.party in self.evicted:
-            return Denial("evicted", f"party {who.party!r} was evicted")
-        if not any(self.policy.allows(who, action) for action in actions):
-            lacks_role = actions[0] == "join" and "member" in self.policy.join and who.role not in self.policy.join
+    def denial(self, identity: Identity, actions: Sequence[str]) -> Denial | None:
+        """None if `identity`, whose certificate TLS has accepted at some time, may do one of the actions now."""
+        self._updates.note_peer(identity, self.credentials)
+        if self.credentials.revocations.covers(identity):
+            return Denial("revoked", f"the certificate of {identity} is revoked")
+        if identity.party in self.evicted:
+            return Denial("evicted", f"party {identity.party!r} was evicted")
+        if not any(self.policy.allows(identity, action) for action in actions):
+            lacks_role = actions[0] == "join" and "member" in self.policy.join and identity.role not in self.policy.join
             remedy = "; wanted a certificate that is signed with --role member" * lacks_role
-            return Denial("role", f"{who} may not {_VERBS[actions[0]]}{remedy}")
+            return Denial("role", f"{identity} may not {_VERBS[actions[0]]}{remedy}")
         return None
 
-    def suspension(self, who: Identity) -> Denial | None:
+    def suspension(self, identity: Identity) -> Denial | None:
         """An unreadable file may be meant to deny anybody. A job's members are spared, or a typo would end the job."""
         if not (unreadable := self.unreadable) or not self.policy.suspend_if_unreadable:
             return None
         # keyrefs() is a snapshot, so the listener's thread does not wait for this lock while it holds its own.
         links = [reference() for reference in self._links.keyrefs()]
-        if any(who.party in self.parties_in(link) for link in (None, *links)):
+        if any(identity.party in self.parties_in(link) for link in (None, *links)):
             return None
         return Denial("unreadable", f"access is suspended until {min(unreadable)} is corrected")
 
@@ -201,7 +201,9 @@ class Guard:
 
     def parties_in(self, link: Any | None) -> list[str]:
         """With this process's own."""
-        return sorted({self.identity.party, *(who.party for who in (_identities_in(link) if link else {}).values())})
+        return sorted(
+            {self.identity.party, *(identity.party for identity in (_identities_in(link) if link else {}).values())}
+        )
 
     def review(self) -> None:
         """To be called a few times a second."""
@@ -225,8 +227,8 @@ class Guard:
         state.renewals.exchange(link, self.certificate)
         inputs = link.certificate_changes(), self.credentials, self.policy, self.evicted
         if inputs != state.reviewed:
-            for rank, who in _identities_in(link).items():
-                if denial := self.denial(who, ["join"]):
+            for rank, identity in _identities_in(link).items():
+                if denial := self.denial(identity, ["join"]):
                     link.expel(rank)
                     log.warning("secure: disconnecting a rank: %s", denial.sentence)
                     self.record("expulsion", reason=denial.reason, why=denial.sentence)
@@ -264,6 +266,6 @@ def _identities_in(link: Any) -> dict[int, Identity]:
     return {rank: identity_in(certificate) for rank, certificate in enumerate(link.certificates()) if certificate}
 
 
-def facts_of(who: Identity) -> dict[str, str]:
+def facts_of(identity: Identity) -> dict[str, str]:
     """For the audit log."""
-    return {"party": who.party, "role": who.role, "serial": f"{who.serial:x}"}
+    return {"party": identity.party, "role": identity.role, "serial": f"{identity.serial:x}"}

@@ -58,12 +58,12 @@ class Policy:
     lists: frozenset[str] = frozenset()
     _denied: dict[str, bool] = field(default_factory=dict, init=False, repr=False, compare=False)  # by party
 
-    def allows(self, who: Identity, action: str) -> bool:
-        if who.party not in self._denied:  # It is kept so that each doubt is logged once.
-            self._denied[who.party] = self._denies(who.party)
-        if who.role in self.deny or self._denied[who.party]:
+    def allows(self, identity: Identity, action: str) -> bool:
+        if identity.party not in self._denied:  # It is kept so that each doubt is logged once.
+            self._denied[identity.party] = self._denies(identity.party)
+        if identity.role in self.deny or self._denied[identity.party]:
             return False
-        return who.role in getattr(self, action) or self._names(who.party, action)
+        return identity.role in getattr(self, action) or self._names(identity.party, action)
 
     def denied_beyond(self, parties: Iterable[str]) -> list[str]:
         """The entries of `deny` that name a party, but none of these."""

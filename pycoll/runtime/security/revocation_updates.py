@@ -69,8 +69,8 @@ class RevocationUpdates:
                 for _ in offers:
                     self._offers.popleft()
 
-    def note_peer(self, who: Identity, credentials: Credentials) -> None:
-        if who.certificate and (issuer := who.certificate.issuer) not in self._issuers:
+    def note_peer(self, identity: Identity, credentials: Credentials) -> None:
+        if identity.certificate and (issuer := identity.certificate.issuer) not in self._issuers:
             is_known = named_like(comparable(issuer), credentials.known)
             self._issuers[issuer] = None if is_known else credentials.revocations
 

@@ -100,16 +100,16 @@ class Revocations:
         """A list's date has come since, so it may now replace others."""
         return any(self._made < each.date <= now() for each in self.kept)
 
-    def covers(self, who: Identity) -> bool:
-        if who not in self._verdicts:
-            self._verdicts[who] = bool(self.kept) and (
-                self.names(who) or signer_of(who.certificate, self._known) in self._revoked_signers
+    def covers(self, identity: Identity) -> bool:
+        if identity not in self._verdicts:
+            self._verdicts[identity] = bool(self.kept) and (
+                self.names(identity) or signer_of(identity.certificate, self._known) in self._revoked_signers
             )
-        return self._verdicts[who]
+        return self._verdicts[identity]
 
-    def names(self, who: Identity) -> bool:
+    def names(self, identity: Identity) -> bool:
         """Whether the certificate itself is revoked, and not only a CA above it."""
-        return self._is_listed(who.serial, signer_of(who.certificate, self._known))
+        return self._is_listed(identity.serial, signer_of(identity.certificate, self._known))
 
     def _is_listed(self, serial: int, signer: Signer) -> bool:
         # A CA that has changed its key may revoke the old key's certificates in the new key's list only.

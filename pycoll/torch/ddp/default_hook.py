@@ -128,7 +128,7 @@ class DefaultHook:
         state = _ImposedState(self._option, self.plain, device, connection)
         self._connections[key] = state._connection
         if auto := state._reducer.auto:
-            auto.who, auto.optimizers = "DistributedDataParallel under PYCOLL_CODEC", stepped_optimizers
+            auto.caller, auto.optimizers = "DistributedDataParallel under PYCOLL_CODEC", stepped_optimizers
             auto.add_model()
         return state
 

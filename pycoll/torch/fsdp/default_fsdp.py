@@ -44,9 +44,9 @@ class _Replaceable(_Default):
 class _ImposedState(FSDPState):
     _is_imposed = True
 
-    def __init__(self, connections: Connections | None, *given: Any, who: str) -> None:
+    def __init__(self, connections: Connections | None, *given: Any, caller: str) -> None:
         self._shared = connections
-        super().__init__(*given, who=who)
+        super().__init__(*given, caller=caller)
 
     def _connect(self, timeout: float) -> Connections:
         return self._shared or Connections(timeout, replaces_gloo=True)
@@ -112,14 +112,14 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
     shards, replicas, is_first = on_any_rank(facts, dimensions, device)
     if not (shards or replicas):
         return say("stays as it is, since its ranks are on one host")
-    who = "FSDP2 under PYCOLL_CODEC"
+    caller = "FSDP2 under PYCOLL_CODEC"
     if why := why_no_kernels(device, [GroupChannel(group, device) for group in dimensions]):
         if option.codec != "auto":
-            raise DeviceError(f"{who}: rank {dist.get_rank()} got {option.codec}, but {why}")
+            raise DeviceError(f"{caller}: rank {dist.get_rank()} got {option.codec}, but {why}")
         return say(f"stays as it is, since {why}")
-    compression: Compression | None = without_residual(who, option.codec) if shards else None
+    compression: Compression | None = without_residual(caller, option.codec) if shards else None
     arguments = model, compression, None, timeout_of(dimensions[0]), option.codec if replicas else None
-    shared[key] = connections = _ImposedState(None if is_first else connections, *arguments, who=who)._connections
+    shared[key] = connections = _ImposedState(None if is_first else connections, *arguments, caller=caller)._connections
     for _, auto in connections.auto_codecs():
         auto.optimizers = stepped_optimizers
         auto.add_model()

@@ -68,12 +68,12 @@ class FSDPState(ModelFeedback):
         timeout: float,
         replica_codec: Any = _SAME,
         *,
-        who: str = _WHO,
+        caller: str = _WHO,
     ) -> None:
         found = groups_of(model)
         self._rank, self._ranks = dist.get_rank(), dist.get_world_size()
         self._connections = connections = self._connect(check_number(_WHO, "timeout", timeout, above=0))
-        self._who = who
+        self._caller = caller
         follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
         links = [[connections.link(each) for each in process_groups_of(group)] for _, group in found]
         try:
@@ -194,9 +194,9 @@ class FSDPState(ModelFeedback):
 
         def meant() -> list[Compression | None]:
             found = [
-                scatter_compression(self._who, self._rank, codec),
+                scatter_compression(self._caller, self._rank, codec),
                 shard_compression(_WHO, self._rank, "weight_codec", weight_codec),
-                replica_compression(self._who, self._rank, replica_codec),
+                replica_compression(self._caller, self._rank, replica_codec),
             ]
             check_keeps_weights(_WHO, self._rank, found[1])
             return found

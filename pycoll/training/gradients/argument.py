@@ -31,16 +31,16 @@ class OptimizerCodec(NamedTuple):
     reset_codec: Codec | None = None
 
 
-def optimizer_codec(who: str, codec: Any, *, error_reset: bool) -> OptimizerCodec:
+def optimizer_codec(caller: str, codec: Any, *, error_reset: bool) -> OptimizerCodec:
     """Of a DistributedOptimizer, for torch or for Keras."""
     if is_auto(codec):
-        return OptimizerCodec(Compression(AutoCodec(who, error_reset=error_reset)))
+        return OptimizerCodec(Compression(AutoCodec(caller, error_reset=error_reset)))
     compression = compression_of(codec)
     if not error_reset:
         return OptimizerCodec(compression)
     if isinstance(codec, Compression) or (compression and compression.codec.needs_matrices):
         raise InvalidArgument(
-            f"{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD, "
+            f"{caller}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD, "
             'such as "tiles:0.06"'
         )
     return OptimizerCodec(None, True, compression.codec if compression else None)
@@ -69,13 +69,13 @@ def hook_compression_or_none(codec: Any) -> Compression | None:
     return hook_compression(codec) if is_auto(codec) or named(codec) is not None else None
 
 
-def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compression | None:
+def shard_compression(caller: str, rank: int, argument: str, codec: Any) -> Compression | None:
     """Of ShardedOptimizer and FSDP2, whose chunks must be able to travel by it."""
-    got = f"{who}: rank {rank} got {argument}={codec!r}"
+    got = f"{caller}: rank {rank} got {argument}={codec!r}"
     try:
         compression = compression_of(codec)
     except InvalidArgument as error:
-        raise InvalidArgument(f"{who}: rank {rank} got an invalid {argument}: {error}") from None
+        raise InvalidArgument(f"{caller}: rank {rank} got an invalid {argument}: {error}") from None
     if compression and not compression.codec.encodes_alone:
         raise InvalidArgument(
             f'{got}, wanted a codec that encodes an array by itself: any but PowerSGD and SharedScale, such as "int8"'
@@ -85,30 +85,30 @@ def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compres
     return compression
 
 
-def scatter_compression(who: str, rank: int, codec: Any) -> Compression | None:
+def scatter_compression(caller: str, rank: int, codec: Any) -> Compression | None:
     """Of a reduce-scatter. Its residual would be as large as the whole model, so "auto" has none."""
-    return without_residual(who, "auto") if is_auto(codec) else shard_compression(who, rank, "codec", codec)
+    return without_residual(caller, "auto") if is_auto(codec) else shard_compression(caller, rank, "codec", codec)
 
 
-def replica_compression(who: str, rank: int, codec: Any) -> Compression | None:
+def replica_compression(caller: str, rank: int, codec: Any) -> Compression | None:
     """Of HSDP's all-reduce, whose residual is sharded."""
     if is_auto(codec):
-        return Compression(AutoCodec(f"{who}, between replicas"))
-    return shard_compression(who, rank, "replica_codec", codec)
+        return Compression(AutoCodec(f"{caller}, between replicas"))
+    return shard_compression(caller, rank, "replica_codec", codec)
 
 
-def without_residual(who: str, name: str) -> Compression:
+def without_residual(caller: str, name: str) -> Compression:
     """What comes closest to the codec that PYCOLL_CODEC names. Elias cannot do without a residual."""
     if is_auto(name):
-        return Compression(AutoCodec(who, is_stochastic=True), feedback=False)
+        return Compression(AutoCodec(caller, is_stochastic=True), feedback=False)
     return Compression(STOCHASTIC.get("int4" if name.startswith("elias") else name) or named(name), feedback=False)
 
 
-def check_keeps_weights(who: str, rank: int, compression: Compression | None) -> None:
+def check_keeps_weights(caller: str, rank: int, compression: Compression | None) -> None:
     """Raises InvalidArgument for a codec that would leave nothing of most weights."""
     if compression and not compression.codec.keeps_every_element:
         raise InvalidArgument(
-            f"{who}: rank {rank} got weight_codec={compression.codec!r}, wanted one that rounds every weight: Int8, "
+            f"{caller}: rank {rank} got weight_codec={compression.codec!r}, wanted one that rounds every weight: Int8, "
             "Int4, Fp8, Cast or Identity"
         )
 

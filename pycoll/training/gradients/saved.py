@@ -77,7 +77,7 @@ def read_feedback(
 
     Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over.
     """
-    who = "DistributedOptimizer"
+    caller = "DistributedOptimizer"
     wholes = [entries_of(state, comm.rank) for state in states]
     ours = [whole for whole in wholes if "pycoll" in whole.state]
     parts = [whole.within("pycoll", lift_feedback(whole.get("pycoll"))).versioned() for whole in ours]
@@ -86,28 +86,30 @@ def read_feedback(
     kept = {"residuals": {}, "velocities": by_name(store.dense_velocities, names), "seen": compressed}
     for kind in store.dtypes:
         kept[kind].update(compressed)
-    saved = _read(who, comm.rank, parts, kept)
+    saved = _read(caller, comm.rank, parts, kept)
     for state, part in zip(saved, parts, strict=True):
         state["factors"] = _factors(part, kept["seen"])
         check_sketches(state["factors"], compressed, comm.rank)
     if len(parts) < len(wholes) and (kept["residuals"] or kept["velocities"]):
-        warn_of_loss(who, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
-    check_residuals(who, comm.rank, comm.size, saved)
+        warn_of_loss(
+            caller, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero"
+        )
+    check_residuals(caller, comm.rank, comm.size, saved)
     return saved
 
 
 def read_residuals(
-    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Sequence[Any], own: Collection[str], who: str
+    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Sequence[Any], own: Collection[str], caller: str
 ) -> list[dict[str, Any]]:
     """As read_feedback(), of ranks' states that have no optimizer's state around them.
 
-    kept: the parameters that have residuals. own: the names of all. who: opens warnings.
+    kept: the parameters that have residuals. own: the names of all. caller: opens warnings.
     """
     parts = [entries_of(lift_feedback(state), rank).versioned() for state in states]
-    saved = _read(who, rank, parts, {"residuals": kept})
+    saved = _read(caller, rank, parts, {"residuals": kept})
     for state, part in zip(saved, parts, strict=True):
         state["factors"] = _factors(part, own)
-    check_residuals(who, rank, ranks, saved)
+    check_residuals(caller, rank, ranks, saved)
     return saved
 
 
@@ -121,7 +123,7 @@ def read_hook_states(
 
 
 def _read(
-    who: str, rank: int, parts: Sequence[Entries], kept: Mapping[str, Mapping[str, torch.Tensor]]
+    caller: str, rank: int, parts: Sequence[Entries], kept: Mapping[str, Mapping[str, torch.Tensor]]
 ) -> list[dict[str, Any]]:
     """kept: for each entry that names parameters, those of this model that it is wanted for."""
     for part in parts:
@@ -150,7 +152,7 @@ def _read(
                     )
         if lost:
             here = f"this model has {key} for {_some(own)}" if own else f"this model has no {key}"
-            warn_of_loss(who, rank, f"drops the saved {key} of {_some(lost)}, which match no parameter: {here}")
+            warn_of_loss(caller, rank, f"drops the saved {key} of {_some(lost)}, which match no parameter: {here}")
     return saved
 
 

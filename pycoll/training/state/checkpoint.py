@@ -85,21 +85,21 @@ def check_rank(saved: Entries) -> None:
     saved.whole("ranks", 1)
 
 
-def warn_of_loss(who: str, rank: int, what: str) -> None:
+def warn_of_loss(caller: str, rank: int, what: str) -> None:
     """For a checkpoint that is loaded, but not whole."""
-    warnings.warn(f"{who}: rank {rank} {what}", RuntimeWarning, level_of_program())
+    warnings.warn(f"{caller}: rank {rank} {what}", RuntimeWarning, level_of_program())
 
 
-def check_residuals(who: str, rank: int, ranks: int, states: Sequence[State]) -> None:
+def check_residuals(caller: str, rank: int, ranks: int, states: Sequence[State]) -> None:
     """Warns unless states of error feedback have all that `rank` of `ranks` is to take over."""
     if any(state["residuals"] for state in states):
         lacking = set(range(rank, states[0]["ranks"], ranks)) - {state["rank"] for state in states}
-        warn_of_residuals(who, rank, lacking)
+        warn_of_residuals(caller, rank, lacking)
 
 
-def warn_of_residuals(who: str, rank: int, lacking: Collection[int]) -> None:
+def warn_of_residuals(caller: str, rank: int, lacking: Collection[int]) -> None:
     """lacking: ranks of the time when the checkpoint was saved."""
     if lacking:
         ranks = ", ".join(map(str, sorted(lacking)))
         cause = f"continues without the residuals of rank {ranks}, so their unsent gradients are lost"
-        warn_of_loss(who, rank, f"{cause}; to keep them, load a full_state_dict() on all ranks")
+        warn_of_loss(caller, rank, f"{cause}; to keep them, load a full_state_dict() on all ranks")

@@ -54,7 +54,7 @@ class Checksums:
         self._interval = min(2 * self._interval, _LONGEST_INTERVAL)
 
 
-def equalize(who: str, comm: Communicator, named: Sequence[tuple[str, torch.Tensor]]) -> bool:
+def equalize(caller: str, comm: Communicator, named: Sequence[tuple[str, torch.Tensor]]) -> bool:
     """Gives all ranks rank 0's values where they differ by rounding, and returns whether any did. Collective.
 
     Raises MismatchError on all ranks if a tensor differs by more.
@@ -65,7 +65,7 @@ def equalize(who: str, comm: Communicator, named: Sequence[tuple[str, torch.Tens
     by_tensor = list(zip(*comm.allgather_object(own), strict=True))
     far = [i for i, values in enumerate(by_tensor) if len(set(values)) > 1 and not _repair(comm, named[i][1].detach())]
     if parted := sorted(set().union(*comm.allgather_object(far))):
-        raise divergence(who, comm, [named[i][0] for i in parted], by_tensor[parted[0]])
+        raise divergence(caller, comm, [named[i][0] for i in parted], by_tensor[parted[0]])
     return True
 
 
@@ -76,7 +76,7 @@ def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
 
 
 def divergence(
-    who: str,
+    caller: str,
     comm: Communicator,
     names: Sequence[str],
     values: Sequence[object],
@@ -87,7 +87,7 @@ def divergence(
     odd = named_ranks(comm.world_rank(rank) for rank, value in enumerate(values) if value != usual)
     more = f", and {counted(len(names) - 1, 'other tensor')} too" if names[1:] else ""
     return MismatchError(
-        f"{who}: the ranks' models have diverged: '{names[0]}' on {odd} differs from that on the other "
+        f"{caller}: the ranks' models have diverged: '{names[0]}' on {odd} differs from that on the other "
         f"{counted(values.count(usual), 'rank')}{more}; {advice} (see docs/optimizers.md#replica-check)"
     )
 

@@ -76,7 +76,7 @@ def is_networked(comm: Channel) -> bool:
 
 
 class AutoCodec(Codec):
-    """Stands for the codec that was chosen last, and has the measurements for the next choice. who: opens its lines.
+    """Stands for the codec that was chosen last, and has the measurements for the next choice. caller: opens its lines.
 
     error_reset: the program allows that rule. It gives each rank its own weights, which changes what a script means.
     is_stochastic: there is no residual.
@@ -84,8 +84,8 @@ class AutoCodec(Codec):
 
     block = Int8.block  # It is a multiple of Int4's.
 
-    def __init__(self, who: str, *, error_reset: bool = False, is_stochastic: bool = False) -> None:
-        self.who, self._error_reset, self._is_stochastic = who, error_reset, is_stochastic
+    def __init__(self, caller: str, *, error_reset: bool = False, is_stochastic: bool = False) -> None:
+        self.caller, self._error_reset, self._is_stochastic = caller, error_reset, is_stochastic
         self._codecs: dict[str, Codec | None] = (
             {NONE: None, **STOCHASTIC} if is_stochastic else {name: named(name) for name, _ in AVERAGING}
         )
@@ -111,7 +111,7 @@ class AutoCodec(Codec):
 
     def fresh(self) -> AutoCodec:
         """Another with the same settings, which chooses by itself."""
-        return AutoCodec(self.who, error_reset=self._error_reset, is_stochastic=self._is_stochastic)
+        return AutoCodec(self.caller, error_reset=self._error_reset, is_stochastic=self._is_stochastic)
 
     def restart(self) -> None:
         """Forgets all measurements. All ranks call it at the same step, so that new ones count as the others do."""
@@ -177,7 +177,7 @@ class AutoCodec(Codec):
             link, is_new = old.best(link), False
         elif link.is_marginal:
             link = link.best(probe(comm, work, self._codecs, None, 0))
-        log.debug("%s: after step %d, a probe finds %s", self.who, self._steps, link)
+        log.debug("%s: after step %d, a probe finds %s", self.caller, self._steps, link)
         return link, is_new
 
     def _is_stale(self, step: Step) -> bool:
@@ -258,7 +258,7 @@ class AutoCodec(Codec):
         may_suggest = link and is_settled and work.may_delay and not (work.is_delayed or self._is_stochastic)
         if may_suggest and comm.rank == 0 and not self._has_suggested and (advice := advice_to_delay(step)):
             self._has_suggested = True
-            log.warning("%s: %s", self.who, advice)
+            log.warning("%s: %s", self.caller, advice)
         self._due = self._next_decision(link, step)
         self.timer.reset(time.perf_counter() - measured.since)
         return choice
@@ -338,7 +338,7 @@ class AutoCodec(Codec):
         if choice != self._announced and rank == 0:
             rounding = " and stochastic rounding" * (self._is_stochastic and choice != CHOICES[0])
             reason = cause + explanation_of(choice)
-            log.warning('%s: codec="auto" trains with %s%s, since %s', self.who, choice, rounding, reason)
+            log.warning('%s: codec="auto" trains with %s%s, since %s', self.caller, choice, rounding, reason)
         self._announced = choice
 
     # Checkpoints.
