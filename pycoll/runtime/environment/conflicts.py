@@ -1,12 +1,12 @@
 """Says which ranks were chosen where launchers, or a launcher and torch's default group, disagree.
 
-    situation                                                               pycoll uses
-    the inner job has fewer ranks than the MPI launcher has tasks           the inner job
-    the default group has only some ranks of plain srun, or of WORLD_SIZE   the default group
-    unknown nesting, and WORLD_SIZE is above 1 and not MPI's size           RANK and WORLD_SIZE
-    unknown nesting, and the variables give another order or a size of 1    MPI
-    the default group has some ranks of torchrun or MPI, or another order   the launcher's ranks
-    init() without a launcher, before the default group exists              a world of one rank
+situation                                                               pycoll uses
+the inner job has fewer ranks than the MPI launcher has tasks           the inner job
+the default group has only some ranks of plain srun, or of WORLD_SIZE   the default group
+unknown nesting, and WORLD_SIZE is above 1 and not MPI's size           RANK and WORLD_SIZE
+unknown nesting, and the variables give another order or a size of 1    MPI
+the default group has some ranks of torchrun or MPI, or another order   the launcher's ranks
+init() without a launcher, before the default group exists              a world of one rank
 """
 
 import os
