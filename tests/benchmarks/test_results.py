@@ -44,3 +44,8 @@ def test_the_sentences_of_the_readme_have_the_stored_results():
     assert f"{own:,.0f} s, compared with {gloo:,.0f} s over Gloo" in text and f"machine needs {alone:,.0f} s" in text
     losses = readme.two_bit_losses()
     assert f"up to {max(losses.values()):.1f} % above uncompressed training on {len(losses)} small tasks" in text
+
+
+def test_the_training_page_has_the_stored_break_even_gains():
+    found = re.findall(r"break even at (?:a gain of )?(\d\.\d+)", readme.TRAINING_PAGE.read_text())
+    assert found == [f"{gain:.2f}" for gain in readme.break_evens()]
