@@ -1,4 +1,4 @@
-"""Results that the caller gave no place for: new arrays of the same library as the one that he gave."""
+"""Allocates the output of a collective that got no `out`, in the same array library as its input."""
 
 import math
 import operator
@@ -13,7 +13,7 @@ from .types import Counts
 
 
 def whole_counts(what: str, counts: Counts | None) -> list[int] | None:
-    """The counts as whole numbers; None stays None. `what` names operation and argument for InvalidArgument."""
+    """Returns the counts as ints, or None for None. `what` names operation and argument for InvalidArgument."""
     if counts is None:
         return None
     whole = []
@@ -30,12 +30,12 @@ def whole_counts(what: str, counts: Counts | None) -> list[int] | None:
 
 
 def all_chunks(operation: str, x: Any, counts: list[int] | None, rank: int, size: int) -> Any:
-    """For the arrays of all ranks, each like x or of `counts` elements."""
+    """Allocates an output for the arrays of all ranks, each like x or of `counts` elements."""
     return _like(operation, x, size, 1, rank) if counts is None else _flat(operation, x, sum(counts))
 
 
 def own_chunk(operation: str, x: Any, counts: list[int] | None, rank: int, size: int) -> Any:
-    """For this rank's part of x, which is one of `size` equal ones or has `counts[rank]` elements."""
+    """Allocates an output for this rank's chunk of x: one of `size` equal ones, or `counts[rank]` elements."""
     if counts is None:
         return _like(operation, x, 1, size, rank)
     if rank >= len(counts):
@@ -46,25 +46,25 @@ def own_chunk(operation: str, x: Any, counts: list[int] | None, rank: int, size:
 
 
 def _flat(operation: str, x: Any, count: int) -> Any:
-    """`count` elements of x's type where x is, of torch, CuPy, or NumPy for all else; None if x is no array."""
+    """Allocates `count` elements with x's type and device, by torch, CuPy or else NumPy; None if x is no array."""
     if hasattr(x, "data_ptr"):
         return x.new_empty(count)
     if is_on_device(x):
         return new_like(operation, "out", x, count, str(x.dtype) if hasattr(x, "dtype") else "")
-    seen = _as_numpy(x)
-    return None if seen is None else np.empty(count, seen.dtype)
+    view = _as_numpy(x)
+    return None if view is None else np.empty(count, view.dtype)
 
 
 def _like(operation: str, x: Any, numerator: int, denominator: int, rank: int) -> Any:
-    """x's type and shape, but numerator/denominator times as long in the first dimension; None if x is no array."""
+    """Allocates an array like x, with the first dimension scaled by numerator/denominator; None if x is no array."""
     shape = tuple(getattr(x, "shape", ()))
     if not shape and (hasattr(x, "data_ptr") or is_on_device(x)):  # NumPy cannot read these, or not all of them.
         shape = (1,)
     elif not shape:
-        seen = _as_numpy(x)
-        if seen is None:
+        view = _as_numpy(x)
+        if view is None:
             return None
-        shape = (seen.size,)
+        shape = (view.size,)
     count = math.prod(shape)
     if count * numerator % denominator:
         raise InvalidArgument(
@@ -80,12 +80,12 @@ def _like(operation: str, x: Any, numerator: int, denominator: int, rank: int) -
 
 
 def _as_numpy(x: Any) -> np.ndarray | None:
-    """The elements that x exports, not copied. None if x is no array: the core finds the words for it."""
+    """Returns a NumPy view of x, or None if x is no array, which the core then reports."""
     if isinstance(x, np.ndarray):
         return x
     try:
-        return np.asarray(memoryview(x))  # not of x: NumPy reads bytes as one string
+        return np.asarray(memoryview(x))  # np.asarray(x) would read bytes as one string.
     except TypeError, BufferError, ValueError:
         if not hasattr(x, "__dlpack__"):
             return None
-        return np.asarray(x) if hasattr(x, "__array__") else np.from_dlpack(x)  # which knows no bfloat16
+        return np.asarray(x) if hasattr(x, "__array__") else np.from_dlpack(x)  # from_dlpack lacks bfloat16.

@@ -11,38 +11,38 @@ from .._core import StreamMark
 from ..base.device_arrays import cupy_of, is_on_device, torch_of
 
 _DLPACK_CUDA = 2
-_own = threading.local()  # A thread's streams of torch, by device.
+_thread_streams = threading.local()  # Holds each thread's torch streams, by device.
 
 
 class CallStreams:
-    """Made by the caller, of arrays on a device."""
+    """Orders a worker thread's CUDA work on some arrays with the caller's streams. The caller creates it."""
 
     def __init__(self, arrays: list[Any]) -> None:
         self._arrays = arrays
         self._mark = StreamMark(arrays)
-        self._of_torch: Any = None
-        self._of_cupy: Any = None
+        self._torch_device: Any = None
+        self._cupy_stream: Any = None
         for x in arrays:
-            if self._of_torch is None and (torch := torch_of(x)):
-                self._of_torch = torch, x.device
-            elif self._of_cupy is None and (cupy := cupy_of(x)):
+            if self._torch_device is None and (torch := torch_of(x)):
+                self._torch_device = torch, x.device
+            elif self._cupy_stream is None and (cupy := cupy_of(x)):
                 with x.device:
-                    self._of_cupy = x.device, cupy.cuda.get_current_stream()
+                    self._cupy_stream = x.device, cupy.cuda.get_current_stream()
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """On the other thread, whose work on the arrays then comes behind the caller's, and ahead of hold_up().
+        """Orders the worker thread's work on the arrays after the caller's earlier work, and before hold_up().
 
         The thread keeps the device: to go back to device 0 would make a context there.
         """
-        if self._of_torch:
+        if self._torch_device:
             # On the caller's stream the work would come behind all that the caller has enqueued since the call.
-            torch, device = self._of_torch
+            torch, device = self._torch_device
             torch.cuda.set_device(device)
-            if str(device) not in vars(_own):
-                vars(_own)[str(device)] = torch.cuda.Stream(device)
-            torch.cuda.set_stream(vars(_own)[str(device)])
-        for each in self._of_cupy or ():
+            if str(device) not in vars(_thread_streams):
+                vars(_thread_streams)[str(device)] = torch.cuda.Stream(device)
+            torch.cuda.set_stream(vars(_thread_streams)[str(device)])
+        for each in self._cupy_stream or ():
             each.use()
         self._mark.hold_up()
         try:
@@ -51,14 +51,17 @@ class CallStreams:
             self._mark = StreamMark(self._arrays)
 
     def hold_up(self, result: Any = None) -> None:
-        """The calling thread's current streams wait for what the other thread has done, and may use its result."""
+        """Makes the calling thread's current streams wait for the worker thread's work, so they may use `result`."""
         self._mark.hold_up()
         if (torch := torch_of(result)) and result.is_cuda:
             result.record_stream(torch.cuda.current_stream(result.device))
 
 
 def streams_of(arrays: Sequence[Any]) -> CallStreams | None:
-    """None if no array is on a CUDA device, or if one is such that the operation will refuse it on all ranks."""
+    """Returns the CallStreams of the arrays on CUDA devices.
+
+    Returns None if there are none, or if one is invalid, which the operation then reports on all ranks.
+    """
     on_device = [x for x in arrays if _is_on_device(x)]
     with suppress(TypeError, ValueError):
         return CallStreams(on_device) if on_device else None

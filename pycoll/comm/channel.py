@@ -5,7 +5,7 @@ from typing import Any, Protocol
 
 
 class Channel(Protocol):
-    """Implemented by Communicator, and by GroupChannel for backends such as NCCL."""
+    """The interface for reducing gradients. Communicator implements it, and GroupChannel does for NCCL and others."""
 
     @property
     def rank(self) -> int: ...
@@ -15,14 +15,14 @@ class Channel(Protocol):
 
     @property
     def transport(self) -> str:
-        """It is "shm" if all ranks share memory."""
+        """The name of the transport, which is "shm" if all ranks share memory."""
 
     @property
     def _node_of(self) -> Sequence[Hashable]:
         """Identifies each rank's machine."""
 
     def allreduce(self, x: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """See Communicator.allreduce()."""
+        """Reduces `x` over all ranks, as Communicator.allreduce() does."""
 
     def _await_devices(self) -> None:
         """Waits until the collectives that are enqueued on CUDA devices are done."""

@@ -11,32 +11,35 @@ from ..base.threads import start_thread
 from ..errors import Error, TransportError
 from ..runtime.monitor.events import EVENT, SEND
 
-_LOOK = 0.005  # seconds between two looks at the operations under way
-_GIVING_UP = 0.2  # seconds that a communicator gets to close once it has been aborted
+_POLL_SECONDS = 0.005  # between two checks for pending operations
+_CLOSE_AFTER_ABORT_SECONDS = 0.2  # An aborted communicator gets this long to close.
 
 #: The communicators that are being closed. Each has a lock, which is held until it is closed.
 closing: dict[Any, threading.Lock] = {}
-#: Those for which there was no thread. They stay open until the process ends.
+#: The communicators for which no closing thread could start. They stay open until the process ends.
 unclosed: list[Any] = []
 os.register_at_fork(after_in_child=closing.clear)
 os.register_at_fork(after_in_child=unclosed.clear)
 
 
 def has_collectives(comm: Any) -> bool:
-    """Whether one may be queued or running."""
+    """Returns whether a collective may be queued or running."""
     state = comm._trace.state()
     return bool(state["queued"]) or any(kind < SEND for kind in state["under_way"][:: EVENT.itemsize])
 
 
 def await_collectives(comm: Any) -> None:
-    """Waits until none is queued or running, which their own deadlines ensure. Messages may stay open."""
-    quiet = 0  # A call is invisible for a moment between the queue and its start, so one look is not enough.
-    while quiet < 2 and not comm._await_idle(_LOOK):
-        quiet = 0 if has_collectives(comm) else quiet + 1
+    """Waits until no collective is queued or running, which their deadlines ensure. Messages may stay pending."""
+    idle_polls = 0  # A call is briefly invisible between the queue and its start, so one poll is not enough.
+    while idle_polls < 2 and not comm._await_idle(_POLL_SECONDS):
+        idle_polls = 0 if has_collectives(comm) else idle_polls + 1
 
 
 def close_soon(comm: Any) -> None:
-    """Any thread may call this, also the communicator's own, which could not wait for itself."""
+    """Closes the communicator: at once if it is idle and this is the main thread, else in the background.
+
+    Any thread may call this, also the communicator's own, which could not wait for itself.
+    """
     is_main = threading.get_ident() == threading.main_thread().ident
     if is_main and comm._await_idle(0):
         _close(comm)
@@ -66,7 +69,7 @@ def _close_and_release(comm: Any) -> None:
 
 
 def await_closed(seconds: float) -> None:
-    """Waits for all that are being closed. Messages get `seconds` while no data move."""
+    """Waits for all communicators that are closing. Pending messages are aborted after `seconds` without traffic."""
     for comm in list(closing):
         await_collectives(comm)
     end = time.monotonic() + seconds
@@ -77,6 +80,8 @@ def await_closed(seconds: float) -> None:
             if before == (link and link.carried) or time.monotonic() > latest:
                 comm._abort("has ended")
                 # MPI cannot be finalized beside that thread, and its ranks wait for each other at exit anyway.
-                lock.acquire(timeout=min(comm.timeout, threading.TIMEOUT_MAX) if comm._link else _GIVING_UP)
+                lock.acquire(
+                    timeout=min(comm.timeout, threading.TIMEOUT_MAX) if comm._link else _CLOSE_AFTER_ABORT_SECONDS
+                )
                 break
             before, end = link.carried, time.monotonic() + seconds

@@ -1,4 +1,4 @@
-"""The communicator: the collectives, and what stands around them: groups, symmetric memory, start and end."""
+"""The Communicator class, which adds groups, symmetric memory, start-up and closing to the collectives."""
 
 import math
 import operator
@@ -51,7 +51,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     """
 
     _share = share  # The core calls it with what a collective has raised.
-    _group_pid = 0  # of the process that made it, if it is a process group's
+    _group_pid = 0  # The id of the process that created it, if it belongs to a torch process group.
     _follows_gloo = False
 
     def __init__(self, group: Group, mpi_handle: int = 0) -> None:
@@ -75,9 +75,9 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         self._mpi_handle, self._owns_mpi_handle = mpi_handle, False
         self._offload, self._mpi_hash = group.offload, int(group.id, 16) ^ 1  # The offload has the id's own tag.
         self._heap = SymmetricHeap(self)
-        self._derived: weakref.WeakSet[Communicator] = weakref.WeakSet()  # split from it, and from these in turn
-        # Of it and all that it was split from.
-        self._within: tuple[weakref.WeakSet[Communicator], ...] = (self._derived,)
+        self._derived: weakref.WeakSet[Communicator] = weakref.WeakSet()  # its descendants by split or dup
+        # The `_derived` sets of this communicator and of all its ancestors.
+        self._derived_sets: tuple[weakref.WeakSet[Communicator], ...] = (self._derived,)
         if settings.expects_losses:
             self._set_patience(*patience_of(settings, self.transport))
         register(self)
@@ -103,7 +103,10 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
 
     def _describe_link(self, speed: LinkSpeed) -> str:
-        """With the settings that repeat the run. PYCOLL_LINK turns the search off, so found sites need their names."""
+        """Describes the link for the log, with the settings that repeat the run.
+
+        PYCOLL_LINK turns the search for sites off, so sites that were found must then be named.
+        """
         if outer := self._roster.outer_speed:
             setting = f"PYCOLL_LINK={outer.as_setting()}:{speed.as_setting()}"
             return f"the link inside this site is {speed.in_words()}; {setting} on its hosts pins this"
@@ -157,10 +160,10 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         color: at least 0, or None to get no communicator. The new communicators inherit the timeout.
         """
         with agreement(self, "split"):
-            wanted = -1 if color is None else _whole(color, "color", self.rank)
+            wanted = -1 if color is None else _checked_int32(color, "color", self.rank)
             if color is not None and wanted < 0:
                 raise InvalidArgument(f"split: rank {self.rank} got color {color}, wanted at least 0, or None")
-            key = _whole(key, "key", self.rank)
+            key = _checked_int32(key, "key", self.rank)
         table = self.allgather(np.array([wanted, key], dtype=np.int64)).reshape(self.size, 2)
         members = sorted(
             (rank for rank in range(self.size) if table[rank, 0] == wanted), key=lambda r: (table[r, 1], r)
@@ -177,19 +180,19 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         return self._derive(range(self.size))
 
     def _derive(self, ranks: Sequence[int]) -> Communicator:
-        """The communicator of these ranks. Collective over all, whichever groups they are making."""
-        job = self._settings.job if len(ranks) == self.size else None  # restarted ranks must not be led to a part
+        """Creates the communicator of these ranks. Collective over all ranks, whichever groups they are creating."""
+        job = self._settings.job if len(ranks) == self.size else None  # A restarted rank must not join a subgroup.
         rendezvous, settings = GroupRendezvous(self, ranks), replace(self._settings, timeout=self.timeout, job=job)
         group = connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory())
         part = Communicator(with_site_probe(group))
         part._lineage.is_part = self._lineage.is_part or len(ranks) < self.size
-        part._within = (*self._within, part._derived)
-        for derived in self._within:
+        part._derived_sets = (*self._derived_sets, part._derived)
+        for derived in self._derived_sets:
             derived.add(part)
         return part
 
     def _expect_losses(self) -> None:
-        """Survivors of a failure go on here, and in all that comes from this communicator: Settings.expects_losses."""
+        """Sets Settings.expects_losses: survivors of a failure continue, here and in communicators derived later."""
         if self._settings.mpi_zero_copy and self.transport == "mpi":
             raise InvalidArgument(
                 f"on_failure: rank {self.rank} has PYCOLL_MPI_ZERO_COPY=1, wanted 0 in a job that continues after a "
@@ -258,7 +261,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             self._owns_mpi_handle = False
 
     def _leave_job(self) -> None:
-        """Closes all that this rank has in the job. The others may count it as alive in some, and would wait there."""
+        """Closes all of this rank's communicators in the job, since peers may otherwise wait for it in some of them."""
         own = self._roster.job, self.world_rank(self.rank)
         for comm in list(live):
             if (comm._roster.job, comm.world_rank(comm.rank)) == own:
@@ -278,7 +281,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is not None:
-            # A rank that has failed comes to none of these, and who waits for it there must not wait for long.
+            # This rank will make no further call in any of these, so its peers must not wait for their timeout.
             for comm in (self, *self._derived):
                 announce(comm, error)
         self.close()
@@ -288,7 +291,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
 
 def _handle_of(comm: Any) -> int:
-    """Of a communicator of mpi4py or petsc4py. MPI would abort or hang on one that this refuses."""
+    """Returns the MPI handle of an mpi4py or petsc4py communicator. Refuses those on which MPI would abort or hang."""
     if hasattr(comm, "tompi4py"):
         comm = comm.tompi4py()
     mpi4py: Any = sys.modules.get("mpi4py.MPI")
@@ -305,7 +308,7 @@ def _handle_of(comm: Any) -> int:
     return int(comm.handle if hasattr(comm, "handle") else mpi4py._handleof(comm))  # mpi4py 3 has no `handle`.
 
 
-def _whole(number: Any, name: str, rank: int) -> int:
+def _checked_int32(number: Any, name: str, rank: int) -> int:
     try:
         whole = operator.index(number)
     except TypeError:

@@ -1,4 +1,4 @@
-"""A communicator whose sums are finished by those that survive a failure."""
+"""A communicator whose interrupted reductions are finished by the survivors of a failure."""
 
 import functools
 import inspect
@@ -24,7 +24,7 @@ from .lifetime import refuse_fork
 
 
 class ContinuingWork:
-    """An operation under way. `members`, once it is done: whose numbers are in the result, as numbers in the job."""
+    """A pending operation of a ContinuingCommunicator. `members` lists the members that contributed to its result."""
 
     def __init__(self, future: Future[tuple[Any, list[int]]], name: str, streams: CallStreams | None = None) -> None:
         self._future, self._name, self._since, self._streams = future, name, time.monotonic(), streams
@@ -34,13 +34,15 @@ class ContinuingWork:
         return f"<pycoll.Work {self._name}: {state}, started {time.monotonic() - self._since:.3f} s ago>"
 
     def done(self) -> bool:
-        """True once the operation has ended, well or not."""
+        """Returns True once the operation has succeeded or failed."""
         refuse_fork("done", self._future)
         return self._future.done()
 
     def wait(self, timeout: float | None = None) -> None:
-        """Returns when the operation is done; raises what it raised, and Timeout after so many seconds, though the
-        operation goes on."""
+        """Waits until the operation is done, and raises its error if it failed.
+
+        Raises Timeout after `timeout` seconds; the operation then keeps running.
+        """
         refuse_fork("wait", self._future)
         if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout:g} s; it is still running")
@@ -49,24 +51,24 @@ class ContinuingWork:
         self._future.result()
 
     def synchronize(self, timeout: float | None = None) -> None:
-        """As wait(): an operation is done only when its devices are."""
+        """Waits as wait() does, since an operation is done only when its devices are."""
         self.wait(timeout)
 
     def exception(self) -> BaseException | None:
-        """The error of an operation that has ended; None if there was none, or it goes on."""
+        """Returns the operation's error, or None if it has succeeded or is still running."""
         return self._future.exception() if self.done() else None
 
     def _when_done(self, call: Callable[[], None]) -> None:
         self._future.add_done_callback(lambda _: call())
 
     def result(self) -> Any:
-        """Waits; the array with the result."""
+        """Waits, and returns the array with the result."""
         self.wait()
         return self._future.result()[0]
 
     @property
     def members(self) -> list[int]:
-        """Waits; the ranks that the result is of."""
+        """Waits, and returns the member numbers of the ranks that contributed to the result."""
         self.wait()
         return self._future.result()[1]
 
@@ -99,7 +101,7 @@ class ContinuingCommunicator:
         self._recovery = Recovery(comm, on_members)
         self._kept = Kept()
         self._thread: ThreadPoolExecutor | None = None
-        self._last: Future[Any] | None = None  # that was given to the thread
+        self._last: Future[Any] | None = None  # The operation that was last submitted to the thread.
 
     @property
     def current(self) -> Communicator:
@@ -137,7 +139,7 @@ class ContinuingCommunicator:
         return self
 
     def _drain(self) -> None:
-        """Waits for the operations under way, which come before whatever the caller does next."""
+        """Waits for the pending operations, which must precede the caller's next one."""
         if self._last:
             refuse_fork("wait", self._last)
             self._last.exception()
@@ -156,16 +158,16 @@ class ContinuingCommunicator:
             self._thread.shutdown(wait=error is None, cancel_futures=error is not None)
         self._recovery.comm.__exit__(kind, error, trace)
 
-    def _run(self, name: str, *given: Any, wait: bool = True, **named: Any) -> Any:
-        """An operation, in the order of the calls."""
-        if "codec" in named and "codec" not in _SIGNATURES[name].parameters:
+    def _run(self, name: str, *args: Any, wait: bool = True, **kwargs: Any) -> Any:
+        """Runs the operation `name` after all earlier ones, on a background thread if `wait` is False."""
+        if "codec" in kwargs and "codec" not in _SIGNATURES[name].parameters:
             self._drain()
-            return getattr(self._recovery.comm, name)(*given, **named)  # which refuses it
-        call = _SIGNATURES[name].bind(self._recovery.comm, *given, **named)
-        chief = self._chief(name, call)
+            return getattr(self._recovery.comm, name)(*args, **kwargs)  # which refuses it
+        call = _SIGNATURES[name].bind(self._recovery.comm, *args, **kwargs)
+        root_member = self._root_member(name, call)
         if wait:
             self._drain()
-            return self._finish(name, call, chief, _blocking)[0]
+            return self._finish(name, call, root_member, _blocking)[0]
         refuse_fork(name)
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, thread_name_prefix="pycoll-continue")
@@ -173,21 +175,21 @@ class ContinuingCommunicator:
 
         def finish() -> tuple[Any, list[int]]:
             with streams.entered() if streams else nullcontext():
-                return self._finish(name, call, chief, _asynchronous if streams else _blocking)
+                return self._finish(name, call, root_member, _asynchronous if streams else _blocking)
 
         self._last = self._thread.submit(finish)
         return ContinuingWork(self._last, name, streams)
 
-    def _chief(self, name: str, call: inspect.BoundArguments) -> int | None:
-        """The root's number in the job, which does not change; None if there is none, or no such rank."""
+    def _root_member(self, name: str, call: inspect.BoundArguments) -> int | None:
+        """Returns the root's member number, which never changes; None if there is no root, or no such rank."""
         parameter = _SIGNATURES[name].parameters.get("root")
         root, comm = call.arguments.get("root", parameter.default) if parameter else None, self._recovery.comm
         return comm.world_rank(root) if isinstance(root, int) and 0 <= root < comm.size else None
 
     def _finish(
-        self, name: str, call: inspect.BoundArguments, chief: int | None, make: Callable[..., Any]
+        self, name: str, call: inspect.BoundArguments, root_member: int | None, invoke: Callable[..., Any]
     ) -> tuple[Any, list[int]]:
-        """The operation from its beginning to its end; also the members that its result is of."""
+        """Runs an operation to its end, recovering from lost ranks. Returns its result and the contributing members."""
 
         feedback = call.arguments.get("feedback")
         # PowerSGD replaces its factors, also with what an interrupted operation on a device has left.
@@ -198,19 +200,19 @@ class ContinuingCommunicator:
         def work() -> tuple[Any, list[int]]:
             comm = self._recovery.comm
             members = comm.members
-            if chief is not None:
-                call.arguments["root"] = members.index(chief)
-            return make(getattr(comm, name), call), members
+            if root_member is not None:
+                call.arguments["root"] = members.index(root_member)
+            return invoke(getattr(comm, name), call), members
 
         def undo(loss: Error) -> None:
             self._kept.restore()
             if isinstance(feedback, Feedback):
                 feedback.factors = {key: copy(value) for key, value in factors.items()}
-            if name not in REPEATED or (chief is not None and chief not in self._recovery.comm.members):
-                raise _unfinished(name, loss, self._recovery.comm.size) from loss
+            if name not in REPEATED or (root_member is not None and root_member not in self._recovery.comm.members):
+                raise _interrupted_error(name, loss, self._recovery.comm.size) from loss
 
-        with suppress(TypeError, ValueError):  # of what is no array; the operation says so on all ranks
-            self._kept.keep(_changed(name, call.arguments), self.timeout)
+        with suppress(TypeError, ValueError):  # The operation reports an invalid array on all ranks.
+            self._kept.keep(_arrays_to_back_up(name, call.arguments), self.timeout)
         try:
             return self._recovery.run(work, undo)
         finally:
@@ -228,29 +230,32 @@ def _blocking(operation: Callable[..., Any], call: inspect.BoundArguments) -> An
 
 
 def _asynchronous(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
-    """A blocking call would hold up the stream, which may be the caller's, on which the caller has gone on."""
+    """Starts the operation with wait=False, and then waits for it.
+
+    A blocking call would stall the stream, which may be the one on which the caller has enqueued later work.
+    """
     work = operation(*call.args[1:], **call.kwargs, wait=False)
-    if isinstance(work, Work):  # and not PowerSGD's, which computes on that stream
+    if isinstance(work, Work):  # PowerSGD's is no Work, and computes on that stream.
         work.synchronize()
     return work.result()
 
 
 def _arrays(arguments: dict[str, Any]) -> list[Any]:
-    """All that an operation was given."""
-    given = [arguments.get("x"), arguments.get("out"), getattr(arguments.get("feedback"), "residual", None)]
-    return [x for each in given for x in (each if isinstance(each, (list, tuple)) else [each]) if x is not None]
+    """Returns all arrays among an operation's arguments, including the residual."""
+    passed = [arguments.get("x"), arguments.get("out"), getattr(arguments.get("feedback"), "residual", None)]
+    return [x for each in passed for x in (each if isinstance(each, (list, tuple)) else [each]) if x is not None]
 
 
-def _unfinished(name: str, error: Error, left: int) -> PeerFailed:
+def _interrupted_error(name: str, error: Error, left: int) -> PeerFailed:
     failed = (error.rank, error.host, error.operation) if isinstance(error, PeerFailed) else ()
     return PeerFailed(f"{error}; the remaining {counted(left, 'rank')} can call {name} again", *failed)
 
 
-def _changed(name: str, arguments: dict[str, Any]) -> list[Any]:
-    """What an operation that fails may have changed of what it was given."""
+def _arrays_to_back_up(name: str, arguments: dict[str, Any]) -> list[Any]:
+    """Returns the arrays among an operation's arguments that it may have overwritten when it fails."""
     x, out, feedback = (arguments.get(what) for what in ("x", "out", "feedback"))
     arrays = [] if feedback is None or feedback.residual is None else [feedback.residual]
-    if name == "broadcast":  # A kernel that gives up on the root copies whatever the root has shown before.
+    if name == "broadcast":  # A kernel that stops waiting for the root copies the root's stale data.
         return [each for each in _arrays(arguments) if is_on_device(each)]
     if name == "allgather" and arguments.get("codec") is not None and out is not None and overlap(x, out):
         return [x, *arrays]  # A rank's own chunk is decoded too.
@@ -261,19 +266,19 @@ def _changed(name: str, arguments: dict[str, Any]) -> list[Any]:
     return [*parts, *arrays] if in_place else arrays
 
 
-def _continued(name: str) -> Callable[..., Any]:
+def _recovering_method(name: str) -> Callable[..., Any]:
     method = getattr(Communicator, name)
 
     @functools.wraps(method)
-    def operation(self: ContinuingCommunicator, *given: Any, **named: Any) -> Any:
-        return self._run(name, *given, **named)
+    def operation(self: ContinuingCommunicator, *args: Any, **kwargs: Any) -> Any:
+        return self._run(name, *args, **kwargs)
 
     return operation
 
 
-#: What survivors finish by themselves. The others' results have a part for every rank, and a caller who counts on it.
+#: Survivors repeat the operations in REPEATED. Those in RAISED have a part for every rank, which the caller relies on.
 REPEATED = ("allreduce", "reduce", "broadcast", "barrier", "broadcast_object", "allgather_object", "gather_object")
 RAISED = ("allgather", "gather", "scatter", "reduce_scatter", "alltoall", "scatter_object")
 _SIGNATURES = {name: inspect.signature(getattr(Communicator, name)) for name in REPEATED + RAISED}
 for _name in REPEATED + RAISED:
-    setattr(ContinuingCommunicator, _name, _continued(_name))
+    setattr(ContinuingCommunicator, _name, _recovering_method(_name))

@@ -1,4 +1,4 @@
-"""Memory of a CUDA device that pycoll has allocated, as an array of whichever library there is."""
+"""Wraps CUDA memory that pycoll has allocated as an array of whichever library is available."""
 
 import importlib.util
 import math
@@ -11,9 +11,9 @@ from ..errors import InvalidArgument
 
 
 class DeviceMemory:
-    """Bytes on a device. Whoever makes an array of it keeps it.
+    """A buffer on a CUDA device, which every array made from it keeps alive.
 
-    memory: _core.PeerMemory. mark: given back when nobody has an array of it any more.
+    memory: _core.PeerMemory. mark: is released when the last such array is dropped.
     """
 
     def __init__(self, memory: Any, nbytes: int, mark: Any) -> None:
@@ -22,7 +22,7 @@ class DeviceMemory:
 
 
 class PlainArray:
-    """What pycoll gives where there is neither torch nor CuPy: an array that others can take in by its interface."""
+    """A device array for processes without torch and CuPy. It offers only a __cuda_array_interface__."""
 
     def __init__(self, memory: DeviceMemory, shape: tuple[int, ...], dtype: np.dtype) -> None:
         self.shape, self.dtype, self._memory = shape, dtype, memory
@@ -36,7 +36,7 @@ def _interface(address: int, shape: tuple[int, ...], dtype: np.dtype) -> dict[st
 
 
 def as_array(memory: DeviceMemory, shape: tuple[int, ...], dtype: Any, device: int) -> Any:
-    """A torch tensor for a torch dtype; else a CuPy array, or without CuPy one that only has an interface."""
+    """Wraps the memory as a torch tensor for a torch dtype, else as a CuPy array, or without CuPy as a PlainArray."""
     if type(dtype).__module__ == "torch":
         import torch
 
@@ -50,7 +50,7 @@ def as_array(memory: DeviceMemory, shape: tuple[int, ...], dtype: Any, device: i
 
 
 def cuda_device(operation: str, rank: int, device: Any) -> int | None:
-    """The number of a CUDA device, by any of its names; None for the host."""
+    """Returns the index of the CUDA device that `device` names, or None for the host."""
     name = "cpu" if device is None else str(device)
     kind, _, number = name.partition(":")
     if kind == "cpu":

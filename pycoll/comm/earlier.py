@@ -5,7 +5,7 @@ from typing import Any
 
 
 def span_of(tensor: Any) -> tuple[int, int]:
-    """The addresses from a strided tensor's first byte to behind its last."""
+    """Returns the half-open range of addresses that a strided tensor covers."""
     begin = tensor.data_ptr()
     if tensor.is_contiguous():  # as every empty one is
         return begin, begin + tensor.nbytes

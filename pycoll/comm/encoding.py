@@ -1,4 +1,4 @@
-"""The arguments with which a collective compresses."""
+"""Checks the compression arguments of collectives, and converts them for the core."""
 
 from functools import cache
 from types import SimpleNamespace
@@ -10,7 +10,10 @@ from .channel import Channel
 
 @cache
 def codecs() -> SimpleNamespace:
-    """What calls with a codec need. torch's backend makes none, and an import statement would slow down each."""
+    """Imports, once, the names that calls with a codec need.
+
+    torch's backend makes no such call, and an import statement in each call would slow it down.
+    """
     from ..codec import base, feedback
     from ..codec.parse import named
 
@@ -18,7 +21,7 @@ def codecs() -> SimpleNamespace:
 
 
 def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> Any:
-    """What the argument `codec` means. Raises InvalidArgument unless the other arguments go with it."""
+    """Returns the codec that the argument `codec` names. Raises InvalidArgument unless the other arguments suit it."""
     codec = None if codec is None else codecs().named(codec)
     if codec is None and (feedback is not None or step is not None or intra_node):
         raise InvalidArgument(f"{operation}: feedback, step and intra_node require a codec")
@@ -28,13 +31,13 @@ def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, i
 
 
 def encoders_of(comm: Channel, *, intra_node: bool = False) -> int:
-    """How many terms of a compressed sum are encoded. Between hosts, each host's ranks add theirs first."""
+    """Returns how many terms of a compressed sum are encoded. Between hosts, each host's ranks add theirs first."""
     hosts = len(set(comm._node_of)) if comm.size > 2 and not intra_node else 1
     return hosts if hosts > 1 else int(comm.size)
 
 
 def chunk_encoding(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> dict[str, Any]:
-    """The core's options for a collective that encodes each chunk by itself."""
+    """Returns the core's options for a collective that encodes each chunk separately."""
     codec = checked_codec(operation, codec, feedback, step, intra_node)
     if codec is None:
         return {}

@@ -1,4 +1,4 @@
-"""Collectives that bring numbers from rank to rank without combining them."""
+"""Collectives that move data between ranks without reducing it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ if TYPE_CHECKING or lazy.is_eager():  # typing.get_type_hints() looks for them h
 
 
 class Exchanges(_core.Communicator):
-    """broadcast, allgather, gather, scatter, alltoall and barrier. `algo`, `timeout` and `wait` are as in allreduce."""
+    """Provides broadcast, allgather, gather, scatter, alltoall and barrier.
+
+    `algo`, `timeout` and `wait` are as in allreduce.
+    """
 
     @overload
     def broadcast(
@@ -139,7 +142,7 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: bool = True,
     ) -> Array | Work | None:
-        """Like allgather, but only `root` gets `out`; other ranks get None."""
+        """Puts every rank's `x` into `out` on `root`, with arguments as in allgather. Other ranks get None."""
         sizes = whole_counts("gather: counts", counts)
         if self.rank != root:
             out = None

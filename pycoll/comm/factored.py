@@ -1,7 +1,7 @@
 """The allreduce with a codec that sends matrices as factors, which takes several allreduces of the core.
 
-The caller's thread computes between those, and all ranks must start them in one order. Where programs wait for their
-calls is not known, so a program's call ends before it returns.
+The caller's thread computes between those, and all ranks must start them in one order. Ranks may call wait() at
+different places, so a public call finishes before it returns, even with wait=False.
 """
 
 from typing import Any
@@ -35,20 +35,20 @@ class EndedWork:
         return self._error
 
     def result(self) -> Any:
-        """The array, or list of arrays, with the result; raises the operation's error."""
+        """Returns the array, or list of arrays, with the result, or raises the operation's error."""
         self.wait()
         return self._result
 
 
-def factored_allreduce(comm: Any, codec: Any, x: Any, out: Any, *, feedback: Any, wait: bool, **given: Any) -> Any:
-    """Implements Communicator.allreduce. given: the arguments of options_for()."""
-    options = options_for(comm, codec, **given)
+def factored_allreduce(comm: Any, codec: Any, x: Any, out: Any, *, feedback: Any, wait: bool, **kwargs: Any) -> Any:
+    """Implements Communicator.allreduce for such a codec. kwargs: the arguments of options_for()."""
+    options = options_for(comm, codec, **kwargs)
     arrays = codec.checked_inputs(comm.rank, x, out, feedback, options["op"])
     try:
         # This follows all earlier collectives, and raises a peer's refusal before the residual has changed.
         with agreement(comm, "allreduce", options["timeout"]) as facts:
             facts.update({"the codec": repr(codec), "the shape": str([tuple(array.shape) for array in arrays])})
-            facts.update({name: str(value) for name, value in given.items() if name != "timeout"})
+            facts.update({name: str(value) for name, value in kwargs.items() if name != "timeout"})
         for array in arrays:
             if getattr(array, "is_cuda", False):
                 await_users(comm, array, is_written=True)
@@ -70,7 +70,7 @@ def options_for(
     step: int | None = None,
     intra_node: bool = False,
 ) -> dict[str, Any]:
-    """What the codec's allreduce() takes. Raises InvalidArgument if the communicator allows no such codec."""
+    """Returns the options of the codec's allreduce(). Raises InvalidArgument if `comm` allows no such codec."""
     if comm._settings.invariant:
         raise InvalidArgument(f"allreduce: rank {comm.rank} got {codec!r}, wanted no codec with PYCOLL_INVARIANT=1")
     if algo == "direct" and comm.transport != "shm":

@@ -1,4 +1,4 @@
-"""What pycoll's other packages, but no programs, may do with a communicator beyond its public methods."""
+"""Operations on a communicator that pycoll's other packages may use, but that are not public."""
 
 from dataclasses import replace
 from typing import Any
@@ -14,15 +14,17 @@ from .factored import options_for
 abort, call = Communicator._abort, Communicator._call
 
 
-def start_factored_mean(comm: Channel, matrices: list[Any], *, codec: Any, feedback: Any, **given: Any) -> Any:
+def start_factored_mean(comm: Channel, matrices: list[Any], *, codec: Any, feedback: Any, **kwargs: Any) -> Any:
     """Starts to average in place with a codec that needs matrices, and returns without waiting.
 
     The result's wait() starts another allreduce, so all ranks must call it at the same place among their collectives.
     """
     if not isinstance(comm, Communicator):  # A ContinuingCommunicator has a thread for it, and a GPU a stream.
-        return comm.allreduce(matrices, op="avg", wait=False, codec=codec, feedback=feedback, **given)
+        return comm.allreduce(matrices, op="avg", wait=False, codec=codec, feedback=feedback, **kwargs)
     try:
-        return codec.allreduce(comm, matrices, matrices, feedback, False, **options_for(comm, codec, op="avg", **given))
+        return codec.allreduce(
+            comm, matrices, matrices, feedback, False, **options_for(comm, codec, op="avg", **kwargs)
+        )
     except InvalidArgument as error:
         comm._share(error)
         raise
@@ -34,7 +36,7 @@ def await_devices(comm: Channel) -> None:
 
 
 def move_as_bytes(comm: Communicator) -> None:
-    """From now on, calls that do not reduce compare lengths in bytes, and no element types. All ranks must call it."""
+    """Makes later calls that do not reduce compare byte lengths, and no element types. All ranks must call it."""
     comm._move_as_bytes()
     comm._follows_gloo = True
 
@@ -49,38 +51,38 @@ def disable_default_compression(comm: Communicator) -> None:
 
 
 def use_in_background(comm: Communicator) -> None:
-    """Only a background thread calls it, so metrics do not count its blocking as the program's."""
+    """Marks the communicator as a background thread's, so that metrics do not count its waits as the program's."""
     comm._traced.hide_waits()
 
 
 def site_of(comm: Communicator) -> list[int]:
-    """The number of each rank's site."""
+    """Returns the number of each rank's site."""
     return comm._roster.site_of()
 
 
 def site_speedup(comm: Communicator) -> float:
-    """How many times as fast the links inside sites are as those between them; infinite if that is not known."""
+    """Returns how many times as fast links inside sites are as those between them; infinite if that is unknown."""
     return comm._roster.site_speedup()
 
 
 def link_speed(comm: Channel) -> LinkSpeed | None:
-    """As it was found when the group was made, the same on all ranks; None if no link divides them."""
+    """Returns the link speed found when the group was made, the same on all ranks; None if no link divides them."""
     comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
     return comm._roster.speed if isinstance(comm, Communicator) else None
 
 
 def is_invariant(comm: Communicator) -> bool:
-    """Whether PYCOLL_INVARIANT fixes the order of its sums."""
+    """Returns whether PYCOLL_INVARIANT fixes the order of the communicator's sums."""
     return comm._settings.invariant
 
 
 def expects_losses(comm: Communicator) -> bool:
-    """Whether survivors of a failure continue."""
+    """Returns whether the survivors of a failure continue."""
     return comm._settings.expects_losses
 
 
 def node_of(comm: Communicator) -> list[int]:
-    """The number of each rank's node."""
+    """Returns the number of each rank's node."""
     return comm._node_of
 
 
@@ -90,7 +92,7 @@ def has_pending(comm: Communicator) -> bool:
 
 
 def await_idle(comm: Communicator, seconds: float) -> bool:
-    """Whether all operations, also messages, have ended within that time."""
+    """Waits up to `seconds` for all operations, including messages, and returns whether they have ended."""
     return comm._await_idle(seconds)
 
 
@@ -108,13 +110,13 @@ def is_silent(comm: Communicator, rank: int) -> bool:
     return comm._is_silent(rank)
 
 
-def shorten_patience(comm: Communicator, heard_for: float) -> None:
-    """This rank loses a silent one as soon as a job that continues does, and needs no quorum for that.
+def shorten_patience(comm: Communicator, contact_seconds: float) -> None:
+    """Makes this rank declare a silent peer lost as early as a job that continues does, and without a quorum.
 
-    heard_for: seconds for which it has been in touch with a rank that could stand in. Until that is as long as the
-    short patience, it has the long one of a job that does not continue.
+    contact_seconds: how long this rank has been in contact with a rank that could replace the peer. Until that reaches
+    the short timeout, the long one of a job that does not continue applies.
     """
     patience = patience_of(comm._settings, comm.transport)
-    if heard_for < patience.silent:
+    if contact_seconds < patience.silent:
         patience = Patience(-1, limits_of(comm._settings, "mpi" if comm.transport == "mpi" else "tcp").patience, False)
     comm._set_patience(patience.stopped, patience.silent, False)

@@ -27,19 +27,22 @@ from .closing import await_closed, close_soon, closing, has_collectives, unclose
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-#: Seconds that operations get at exit while no data move. Nobody here will look at them, but a peer may need them.
+#: Seconds that operations get at exit while no data move. This process will not read their results, but a peer may.
 _LAST_SECONDS = 10.0
-_MOMENT = 0.01  # seconds, for operations that have had their time
+_BRIEF_WAIT_SECONDS = 0.01  # for operations that have been waited for already
 
 live: weakref.WeakSet[Any] = weakref.WeakSet()
-#: Those of torch's process groups that were destroyed, and that something still holds.
+#: The communicators of torch process groups that were destroyed, but are still referenced.
 destroyed: weakref.WeakSet[Any] = weakref.WeakSet()
-_pid = 0  # of the process that made the last communicator
-_pid_with_groups = 0  # of the process that made the last of torch's process groups
+_pid = 0  # The process that made the last communicator.
+_pid_with_groups = 0  # The process that made the last torch process group.
 
 
 def register(comm: Any) -> None:
-    """A forked child of multiprocessing drops the exit handlers of its parent, so it gets a finalizer."""
+    """Registers a communicator to be closed at exit.
+
+    A forked child of multiprocessing drops the exit handlers of its parent, so it gets a finalizer.
+    """
     global _pid
     if _pid != os.getpid():
         _pid = os.getpid()
@@ -51,13 +54,13 @@ def register(comm: Any) -> None:
 
 
 def live_as_group(comm: Any) -> None:
-    """As Gloo's groups do, it works in all exit handlers, and dropping it waits for no message."""
+    """Gives the communicator a Gloo group's lifetime: exit handlers can use it, and dropping it awaits no message."""
     global _pid_with_groups
     comm._group_pid = _pid_with_groups = os.getpid()
 
 
 def release(comm: Any) -> None:
-    """The last reference to a process group's communicator is gone."""
+    """Closes a process group's communicator whose last reference is gone, unless this process is a fork."""
     if comm._group_pid == os.getpid():
         close_soon(comm)
 
@@ -87,7 +90,7 @@ def announce_to_all(error: BaseException) -> None:
 
 
 def fail_at_exit(error: BaseException) -> None:
-    """For an exit handler, whose exceptions Python ignores: the process ends in good order, but with code 1."""
+    """Makes the process shut down normally, but with code 1. It serves exit handlers, whose errors Python ignores."""
     end_with(error)
     if ancestors.is_fork() and "multiprocessing.util" in sys.modules:  # Its finalizers are the last that it runs.
         sys.modules["multiprocessing.util"].Finalize(None, _exit_from_child, exitpriority=-sys.maxsize)
@@ -101,10 +104,10 @@ def _exit_from_child() -> None:
 
 
 def close_all(error: BaseException | None) -> tuple[bool, bool]:
-    """A program that ends with an exception tells its peers at once; any other waits for what is under way.
+    """Closes all communicators at exit. Returns whether all went well, and whether a communicator had failed.
 
-    Only while data move: two ranks may each have a receive that the other will never serve. Returns whether all went
-    well, and whether a communicator had failed.
+    A program that ends with an exception tells its peers at once. Any other waits for pending operations, but only
+    while data move: two ranks may each have a receive that the other will never serve.
     """
     healthy, failed = error is None, False
     # The garbage collector takes those that it finds out of `live`. Those that close in the background come first.
@@ -116,7 +119,9 @@ def close_all(error: BaseException | None) -> tuple[bool, bool]:
             if comm in destroyed or _has_only_gloo_messages(comm):
                 close_soon(comm)
             if comm not in closing:
-                comm.timeout = min(comm.timeout, _LAST_SECONDS if comm.failed or _await_idle(comm) else _MOMENT)
+                comm.timeout = min(
+                    comm.timeout, _LAST_SECONDS if comm.failed or _await_idle(comm) else _BRIEF_WAIT_SECONDS
+                )
                 comm.close()
         except Error:
             healthy = False
@@ -126,12 +131,15 @@ def close_all(error: BaseException | None) -> tuple[bool, bool]:
 
 
 def _has_only_gloo_messages(comm: Any) -> bool:
-    """Closing gives those up if no peer takes part, whereas waiting until it is idle would delay the exit."""
-    return comm._follows_gloo and not (comm.failed or comm._await_idle(_MOMENT) or has_collectives(comm))
+    """Returns whether the communicator follows Gloo's rules, and has only point-to-point messages pending.
+
+    Closing abandons those if no peer takes part, whereas waiting until it is idle would delay the exit.
+    """
+    return comm._follows_gloo and not (comm.failed or comm._await_idle(_BRIEF_WAIT_SECONDS) or has_collectives(comm))
 
 
 def _await_idle(comm: Any) -> bool:
-    """Whether its operations have ended. On a slow link they get up to its timeout, as long as data move."""
+    """Waits for pending operations while data move, up to the communicator's timeout. Returns whether they ended."""
     link, until = comm._roster.tcp_link, time.monotonic() + comm.timeout
     while True:
         before = link and link.carried
@@ -146,8 +154,8 @@ def _close_in_child() -> None:
     is_spawned = sys.modules["multiprocessing"].get_start_method(True) == "spawn"
     if _pid_with_groups == os.getpid() and is_spawned and not _joins_children():
         _Exit.childs_error = error  # Such a child goes on to run its exit handlers.
-        if watching := observer():
-            watching.ends_at_exit = True
+        if active_observer := observer():
+            active_observer.ends_at_exit = True
     else:
         healthy, failed = close_all(error)
         if ancestors.is_fork():
@@ -155,7 +163,7 @@ def _close_in_child() -> None:
 
 
 def _joins_children() -> bool:
-    """Whether multiprocessing will wait for children at exit. They may be ranks, which in turn wait for this one."""
+    """Returns whether multiprocessing will join children at exit. They may be ranks that wait for this one."""
     return not all(child.daemon for child in sys.modules["multiprocessing"].active_children())
 
 
@@ -170,18 +178,18 @@ def _leave() -> None:
         return
     if (error := uncaught_exception()) is None:
         error = _Exit.childs_error or childs_error()
-    watching = observer()
+    active_observer = observer()
     try:
         if error is not None:
             journal().error = headline(error)
             note_error(journal().error)
         healthy, failed = close_all(error)
-        if watching:
-            watching.end(healthy)
+        if active_observer:
+            active_observer.end(healthy)
         launcher.finalize(healthy, failed)
     finally:
-        if watching:
-            watching.finish_records()
+        if active_observer:
+            active_observer.finish_records()
 
 
 class _Exit:
@@ -191,17 +199,17 @@ class _Exit:
     """
 
     childs_error: Exception | None = None  # multiprocessing keeps it from sys.last_value.
-    _is_due = False
+    _is_deferred = False
 
     def __call__(self) -> None:
-        self._is_due = _pid_with_groups == os.getpid()
-        if not self._is_due:
+        self._is_deferred = _pid_with_groups == os.getpid()
+        if not self._is_deferred:
             _leave()
         elif "multiprocessing.util" in sys.modules:
             sys.modules["multiprocessing.util"].Finalize(None, _leave_before_children, exitpriority=0)
 
     def __del__(self) -> None:
-        if self._is_due:
+        if self._is_deferred:
             _leave()
 
 

@@ -1,4 +1,4 @@
-"""Groups whose members change: the lost are left out, and newcomers let in. See docs/membership.md."""
+"""Membership changes: lost ranks are removed, and newcomers are admitted. See docs/membership.md."""
 
 from typing import Any, Self
 
@@ -7,7 +7,7 @@ from ..base.arguments import check_number
 
 
 class ChangingMembers(_core.Communicator):
-    """shrink, grow and rejoin. The Lineage does their work."""
+    """Provides shrink, grow and rejoin, which it delegates to the communicator's Lineage."""
 
     _lineage: Any  # A Lineage. Its methods take a whole communicator, of which this class is a part.
     _traced: Any

@@ -11,7 +11,7 @@ ANY_SOURCE = -1  # in csrc/core/signature.h
 
 
 class PointToPoint(_core.Communicator):
-    """send, recv and sendrecv. These calls and collectives never block each other."""
+    """Provides send, recv and sendrecv. These calls and collectives never block each other."""
 
     @overload
     def send(

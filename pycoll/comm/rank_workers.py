@@ -18,7 +18,7 @@ _LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRAN
 
 
 class WorkerView:
-    """A communicator as a worker has it: `rank` and `size`, and `node_rank` and `node_size` where they are known."""
+    """A worker's stand-in for a communicator, with `rank`, `size` and, if known, `node_rank` and `node_size`."""
 
     def __init__(self, rank: int, size: int, node_rank: int | None, node_size: int | None) -> None:
         known = {"node_rank": node_rank, "node_size": node_size}
@@ -26,7 +26,7 @@ class WorkerView:
         self.rank, self.size = rank, size
 
     def close(self) -> None:
-        """The communicator is the rank's to close."""
+        """Does nothing, since only the rank closes its communicator."""
 
     def __enter__(self) -> WorkerView:
         return self
@@ -47,7 +47,7 @@ _view: WorkerView | None = None
 
 
 def worker_view() -> Any | None:
-    """None unless this process is such a worker, in a job of several ranks."""
+    """Returns the WorkerView if this process is a rank's worker in a job of several ranks, else None."""
     global _view
     if launcher.default_group() is not None and not _is_loader_worker():
         return None  # It has made a process group, so it is a rank itself.
@@ -64,7 +64,7 @@ def worker_view() -> Any | None:
 
 
 def reduce_for_worker(comm: Any) -> tuple[Any, ...]:
-    """For pickle. A communicator may be among a new worker's arguments, as in a Dataset, but goes nowhere else."""
+    """Pickles a communicator as a WorkerView. That is allowed only in a new worker's arguments, as in a Dataset."""
     context = sys.modules.get("multiprocessing.context")
     if context is None or context.get_spawning_popen() is None:
         raise TypeError(f"cannot pickle {type(comm).__name__!r} object")
@@ -81,7 +81,7 @@ def _is_loader_worker() -> bool:
 
 
 def _parent_has_same_rank() -> bool:
-    """Otherwise the parent has set RANK for this process, which is meant to be a rank."""
+    """Returns False if the parent has set RANK for this process, which is then meant to be a rank."""
     if "RANK" in os.environ and not launcher.mpi_launcher() and os.environ["RANK"] != os.environ.get("SLURM_PROCID"):
         with suppress(OSError):
             return ancestors.has_same(next(ancestors.ancestors()), "RANK")

@@ -19,7 +19,7 @@ if TYPE_CHECKING or lazy.is_eager():  # typing.get_type_hints() looks for them h
 
 
 class Reductions(_core.Communicator):
-    """allreduce, reduce and reduce_scatter."""
+    """Provides allreduce, reduce and reduce_scatter."""
 
     @overload
     def allreduce(
@@ -151,7 +151,7 @@ class Reductions(_core.Communicator):
         timeout: float | None = None,
         wait: bool = True,
     ) -> Array | Work:
-        """Like allreduce, but only `root` gets the result: in `out`, or in place. Other ranks' x is unchanged."""
+        """Reduces `x` as allreduce does, but only into `out` or `x` on `root`. Other ranks' x is unchanged."""
         _check_factor("reduce", op, factor)
         result = x if out is None else out
         into = result if self.rank == root else None

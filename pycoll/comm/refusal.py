@@ -1,4 +1,4 @@
-"""A wrong argument of a collective is raised on all ranks: those whose arguments are right would wait for this one."""
+"""Raises a collective's InvalidArgument on all ranks, since those with valid arguments would otherwise wait."""
 
 import functools
 from collections.abc import Callable
@@ -9,12 +9,12 @@ from ..runtime.messages.agreement import with_rank
 
 
 def refusing[Method: Callable[..., Any]](method: Method) -> Method:
-    """A method whose wrong arguments go to self._share()."""
+    """Decorates a collective method, so that its InvalidArgument reaches the other ranks through self._share()."""
 
     @functools.wraps(method)
-    def collective(self: Any, *arguments: Any, **named: Any) -> Any:
+    def collective(self: Any, *args: Any, **kwargs: Any) -> Any:
         try:
-            return method(self, *arguments, **named)
+            return method(self, *args, **kwargs)
         except InvalidArgument as error:
             self._share(error)
             raise
@@ -23,11 +23,11 @@ def refusing[Method: Callable[..., Any]](method: Method) -> Method:
 
 
 def share(self: Any, error: BaseException) -> None:
-    """The others raise it when they come to the collective, unless they do already. Does not wait for them."""
+    """Makes the other ranks raise this InvalidArgument at the same collective, unless they do anyway. Does not wait."""
     if self.size > 1 and isinstance(error, InvalidArgument) and not error.shared:
-        sentence = with_rank(self, str(error), self.rank)
-        error.args, error.shared = (sentence,), True
-        self._refuse(sentence)
+        message = with_rank(self, str(error), self.rank)
+        error.args, error.shared = (message,), True
+        self._refuse(message)
 
 
 __all__ = ["refusing", "share"]

@@ -24,13 +24,16 @@ from ..runtime.probes.tournament import Pair
 from .point_to_point import ANY_SOURCE
 
 _EFFORT = Effort(seconds=0.06, limit=0.4, enough=FAST_ENOUGH)
-_PINGING = 0.25  # A pair counts as far once it has seemed so for this many seconds.
-_BUSY = 1e-3  # A host is busy if its rank waits so many seconds, on average, to get the processor back.
-_BUDGET, _TIMEOUT = 10.0, 20.0  # The search gives up after so many seconds in all, and of one message.
+_PING_SECONDS = 0.25  # A pair counts as far once it has seemed so for this many seconds.
+_BUSY_WAIT_SECONDS = 1e-3  # A host is busy if its rank's mean wait for the processor is longer.
+_SEARCH_SECONDS, _MESSAGE_TIMEOUT = 10.0, 20.0  # These limit the whole search, and the wait for one message.
 
 
 def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
-    """Collective. search: a name that all ranks share, by which later groups of these processes reuse the result."""
+    """Searches for the sites, and returns the roster with them and the link's speed. Collective.
+
+    search: a name that all ranks share, by which later groups of these processes reuse the result.
+    """
     node_of = roster.node_of()
     try:
         found, speed = _search(comm, [node_of.index(node) for node in range(max(node_of) + 1)])
@@ -52,14 +55,17 @@ def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
 
 
 class _ProbeFailed(Exception):
-    """All ranks raise it in the same step."""
+    """A measurement has failed on some rank. All ranks raise this in the same step."""
 
 
 def _search(comm: Any, leaders: list[int]) -> tuple[Found, LinkSpeed]:
-    """It connects pairs that the job itself may never need, so a failure only means that no sites are found."""
-    with comm._derive(range(comm.size)) as own:  # Its connections close with it.
-        own.timeout = min(comm.timeout / 2, _TIMEOUT)
-        network = _Network(comm, own, leaders)
+    """Returns the sites and the link's speed, as measured on a temporary communicator.
+
+    The search connects pairs that the job itself may never need, so a failure only means that no sites are found.
+    """
+    with comm._derive(range(comm.size)) as probe_comm:  # Its connections close with it.
+        probe_comm.timeout = min(comm.timeout / 2, _MESSAGE_TIMEOUT)
+        network = _Network(comm, probe_comm, leaders)
         try:
             found = find_sites(len(leaders), network)
         except _ProbeFailed as failure:
@@ -68,10 +74,13 @@ def _search(comm: Any, leaders: list[int]) -> tuple[Found, LinkSpeed]:
 
 
 class _Network:
-    """Each host's first rank measures over `own`. The results travel over `comm`, which outlives a failure there."""
+    """Measures the links between hosts for find_sites().
 
-    def __init__(self, comm: Any, own: Any, leaders: list[int]) -> None:
-        self._comm, self._own, self._leaders = comm, own, leaders
+    Each host's first rank measures over `probe_comm`. The results travel over `comm`, which outlives a failure there.
+    """
+
+    def __init__(self, comm: Any, probe_comm: Any, leaders: list[int]) -> None:
+        self._comm, self._probe_comm, self._leaders = comm, probe_comm, leaders
         self._begin, self._spent = time.monotonic(), 0.0
         self._busy: set[int] = set()
         self.timed: list[Link] = []
@@ -86,55 +95,64 @@ class _Network:
     def round_trips(self, pairs: list[Pair]) -> list[float]:
         if self._longest < FAR:
             return [self._longest] * len(pairs)
-        trips = self._timed_by(self._ask_kernel, pairs) if self._link else {}
+        trips = self._measure_round_trips(self._kernel_round_trips, pairs) if self._link else {}
         if unknown := [pair for pair in pairs if not trips.get(pair)]:
-            trips |= self._timed_by(partial(_round_trips, self._own), unknown)
+            trips |= self._measure_round_trips(partial(_round_trips, self._probe_comm), unknown)
         self._trips += trips.items()
         return [trips[pair] for pair in pairs]
 
     def longest_trip(self, site_of: list[int]) -> float:
-        """Over MPI no kernel tells it. A busy host delays single pings, so the median between sites or hosts counts."""
+        """Returns the longest round-trip time that the kernels report.
+
+        Over MPI they report none. The median ping between sites or hosts then counts, as a busy host delays single
+        pings.
+        """
         if math.isfinite(self._longest):
             return self._longest
         trips = [trip for (a, b), trip in self._trips if site_of[a] != site_of[b] or not any(site_of)]
         return statistics.median(trips or [0.0])
 
     def links(self, pairs: list[Pair]) -> list[Link]:
-        rows = self._table(pairs, 3, partial(_latencies_and_rates, self._own))
+        rows = self._table(pairs, 3, partial(_latencies_and_rates, self._probe_comm))
         links = [Link(*pair, *row) for pair, row in zip(pairs, rows, strict=True)]
         self.timed += links
         return links
 
     def is_late(self) -> bool:
-        return self._spent > _BUDGET
+        return self._spent > _SEARCH_SECONDS
 
     def busy_hosts(self) -> set[int]:
         return self._busy
 
-    def _timed_by(self, measure: Callable[[list[Pair]], list[float]], pairs: list[Pair]) -> dict[Pair, float]:
+    def _measure_round_trips(
+        self, measure: Callable[[list[Pair]], list[float]], pairs: list[Pair]
+    ) -> dict[Pair, float]:
         rows = self._table(pairs, 1, measure)
         return {pair: min(trip, self._longest) for pair, (trip,) in zip(pairs, rows, strict=True)}
 
-    def _ask_kernel(self, pairs: list[Pair]) -> list[float]:
-        """The round trip to each higher partner over its control connection, or 0 if there is no direct one."""
+    def _kernel_round_trips(self, pairs: list[Pair]) -> list[float]:
+        """Returns the round trip of the control connection to each higher partner, or 0 without a direct one."""
         if partners := [self._link_ranks[b] for a, b in pairs if a == self._comm.rank]:
             self._link.ping()  # On a slow link, the earlier samples have queued behind the handshakes.
             time.sleep(self._longest)
         return [self._link.round_trip_to(partner) for partner in partners]
 
     def _table(self, pairs: list[Pair], columns: int, measure: Callable[[list[Pair]], Any]) -> Any:
-        """A row for each pair. measure: returns the rows of the pairs in which this rank is the lower one."""
+        """Measures the pairs, and returns a row of results for each on all ranks. Collective.
+
+        measure: returns the rows of the pairs in which this rank is the lower one.
+        """
         ranks = [(self._leaders[a], self._leaders[b]) for a, b in pairs]
         table, failure = np.zeros((len(pairs), columns)), ""
-        before = _waits_for_processor()
+        before = _run_queue_waits()
         try:
             table[[a == self._comm.rank for a, _ in ranks]] = np.reshape(measure(ranks), (-1, columns))
         except Error as error:
             failure = str(error)
-            self._own._abort(failure)  # Its partners would otherwise wait for their timeout.
+            self._probe_comm._abort(failure)  # Its partners would otherwise wait for their timeout.
         # Each poll of MPI may give the processor away for a whole time slice. Over TCP, a message wakes its receiver.
-        seconds, waits = _waits_for_processor() - before
-        is_busy = self._comm.transport == "mpi" and seconds > _BUSY * waits
+        seconds, waits = _run_queue_waits() - before
+        is_busy = self._comm.transport == "mpi" and seconds > _BUSY_WAIT_SECONDS * waits
         busy = [is_busy and leader == self._comm.rank for leader in self._leaders]
         notes = [*busy, time.monotonic() - self._begin, bool(failure)]
         *shared, self._spent, has_failed = self._comm.allreduce(np.append(table, notes), "max")
@@ -144,8 +162,8 @@ class _Network:
         return np.reshape(shared[: table.size], table.shape).tolist()
 
 
-def _waits_for_processor() -> np.ndarray:
-    """This thread's seconds on a run queue, and the number of those waits. Zeros if the kernel does not say."""
+def _run_queue_waits() -> np.ndarray:
+    """Returns this thread's seconds on a run queue and its number of waits, or zeros if the kernel reports none."""
     with suppress(OSError, ValueError):
         _, nanoseconds, waits = map(int, Path("/proc/thread-self/schedstat").read_text().split())
         return np.array([nanoseconds / 1e9, waits])
@@ -169,7 +187,7 @@ def _latencies_and_rates(comm: Any, pairs: list[Pair]) -> list[tuple[float, ...]
 
 
 def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:
-    """The shortest one to each higher partner. All pairs ping at once, so their delays do not add up."""
+    """Returns the shortest round trip to each higher partner. All pairs ping at once, so delays do not add up."""
     trips: dict[int, list[float]] = {b: [] for a, b in pairs if a == comm.rank}
     partners, message = _connect(comm, pairs), np.zeros(3)
     for peer in trips:  # A message has its sender, the lower rank's clock, and whether it is the last.
@@ -178,12 +196,12 @@ def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:
         # recv() from any rank would leave the wait to the engine's thread, which is slow to react on a busy host.
         sender, stamp, is_last = comm._call("recv", None, message, message, True, root=ANY_SOURCE)
         if (peer := int(sender)) in trips:
-            seen = trips[peer]
-            seen.append(time.perf_counter() - stamp)
-            is_last = len(seen) > 1 and (min(seen) < FAR / 4 or len(seen) * min(seen) > _PINGING)
+            samples = trips[peer]
+            samples.append(time.perf_counter() - stamp)
+            is_last = len(samples) > 1 and (min(samples) < FAR / 4 or len(samples) * min(samples) > _PING_SECONDS)
             comm.send(np.array([comm.rank, time.perf_counter(), is_last]), peer)
         elif not is_last:
             comm.send(np.array([comm.rank, stamp, False]), peer)
         if is_last:
             partners.remove(peer)
-    return [min(seen) for seen in trips.values()]
+    return [min(samples) for samples in trips.values()]

@@ -30,8 +30,10 @@ class SymmetricHeap:
         self._on_devices: dict[int, tuple[Any, Any]] = {}  # segment of marks, and memory
 
     def allocate(self, nbytes: int) -> Any:
-        """`nbytes` bytes of zeroed memory of this rank, writable, with the buffer protocol. Collective; ranks have
-        agreed on `nbytes`."""
+        """Allocates this rank's `nbytes` of zeroed symmetric memory, as a writable buffer.
+
+        It is collective, and the ranks must have agreed on `nbytes`.
+        """
         comm = self._comm
         self._prune()
         region, self._next_id = self._next_id, self._next_id + 1
@@ -43,8 +45,10 @@ class SymmetricHeap:
         return _core.Part(segment, stride * comm.node_rank, nbytes, marks + comm.node_rank)
 
     def allocate_on_device(self, nbytes: int, device: int) -> DeviceMemory:
-        """The same on a CUDA device; each rank names its own. Where ranks do not reach each other's devices, it is
-        ordinary memory there."""
+        """Allocates symmetric memory on this rank's CUDA device. Collective.
+
+        Where ranks cannot access each other's devices, the result is ordinary device memory.
+        """
         comm = self._comm
         self._prune()
         region, self._next_id = self._next_id, self._next_id + 1
@@ -52,7 +56,7 @@ class SymmetricHeap:
         if not reached:
             return DeviceMemory(memory, nbytes, None)
         comm._add_peer_memory(region, memory)
-        segment = self._share(_pages(2 * comm.node_size) * _PAGE)  # who has dropped it, and who has closed it
+        segment = self._share(_pages(2 * comm.node_size) * _PAGE)  # each rank's marks: dropped, and closed
         self._on_devices[region] = (segment, memory)
         return DeviceMemory(memory, nbytes, _core.Part(segment, 0, 1, comm.node_rank))
 
@@ -72,32 +76,35 @@ class SymmetricHeap:
         for region, (segment, memory) in list(self._on_devices.items()):
             if segment.all_marked(0, size):
                 self._close(region, segment, memory)
-        for left in [left for left in _closed if left[0].all_marked(0, 2 * left[2])]:
-            left[1].release()
-            _closed.remove(left)
+        for entry in [entry for entry in _closed if entry[0].all_marked(0, 2 * entry[2])]:
+            entry[1].release()
+            _closed.remove(entry)
 
     def _close(self, region: int, segment: Any, memory: Any) -> None:
-        """Memory of a device must not go before all peers have closed it, of which they mark the second half."""
+        """Closes a device region, and marks that in the second half of the segment's marks.
+
+        The memory is freed later, once all peers have closed it too.
+        """
         size = self._comm.node_size
         self._comm._release_region(region)
         memory.close()
-        _core.Part(segment, 0, 1, size + self._comm.node_rank)  # which marks it when it goes: at once
+        _core.Part(segment, 0, 1, size + self._comm.node_rank)  # Dropping this Part at once sets the mark.
         _closed.append((segment, memory, size))
         del self._on_devices[region]
 
     def detach(self) -> None:
-        """Arrays in host memory are this rank's alone from now on, also for who has them mapped and may still write."""
+        """Makes the arrays in host memory private to this rank, so that peers that still map them cannot write them."""
         for segment, marks in self._marks.values():
             stride = marks // self._comm.node_size
             segment.detach(stride * self._comm.node_rank, stride)
 
     def close(self) -> None:
-        """The communicator is closed: arrays are this rank's alone from now on."""
+        """Stops sharing the arrays on devices, when the communicator closes."""
         for region, (segment, memory) in list(self._on_devices.items()):
             self._close(region, segment, memory)
 
 
-#: Memory on devices that this rank has closed, of all communicators: a segment of marks, the memory, the ranks.
+#: Device memory of any communicator that this rank has closed but not freed, as (segment of marks, memory, node size).
 _closed: list[tuple[Any, Any, int]] = []
 
 

@@ -1,4 +1,4 @@
-"""What a communicator shows of itself: events, metrics, a timeline, a flight record. See docs/tracing.md."""
+"""A communicator's tracing: events, metrics, timelines and flight records. See docs/tracing.md."""
 
 import heapq
 import os
@@ -22,7 +22,7 @@ from ..runtime.monitor.report import Report
 
 
 class Traced(_core.Communicator):
-    """events, metrics, timeline and flight_record."""
+    """Provides events, metrics, timeline and flight_record."""
 
     _settings: Settings
 
@@ -46,7 +46,7 @@ class Traced(_core.Communicator):
             self._observer.forget(lost)
 
     def _forget_job(self) -> None:
-        """The process gets its number, and its peers, from the next group that it joins."""
+        """Forgets this process's member number and peers, which it then takes from the next group that it joins."""
         self._journal.size = 0
         if self._observer:
             self._observer.forget([self.world_rank(rank) for rank in range(self.size)])
@@ -112,11 +112,11 @@ class Traced(_core.Communicator):
         Not collective. directory: by default PYCOLL_FLIGHT_DIR, or the job's folder in ~/.cache/pycoll/flight. Raises
         OSError.
         """
-        how = self._settings.trace
-        folder = self._path("flight_record", directory) or how.flight_dir
-        return flight.write(self._journal.report(flight.EVENTS), folder, how.flight_prefix)
+        settings = self._settings.trace
+        folder = self._path("flight_record", directory) or settings.flight_dir
+        return flight.write(self._journal.report(flight.EVENTS), folder, settings.flight_prefix)
 
-    def _path(self, operation: str, given: Any) -> Path | None:
-        if given is not None and not isinstance(given, (str, os.PathLike)):
-            raise InvalidArgument(f"{operation}: rank {self.rank} got {given!r}, wanted a path")
-        return None if given is None else Path(given).absolute()
+    def _path(self, operation: str, path: Any) -> Path | None:
+        if path is not None and not isinstance(path, (str, os.PathLike)):
+            raise InvalidArgument(f"{operation}: rank {self.rank} got {path!r}, wanted a path")
+        return None if path is None else Path(path).absolute()

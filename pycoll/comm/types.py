@@ -1,4 +1,4 @@
-"""Types of what collectives take."""
+"""Types of the collectives' arguments."""
 
 from collections.abc import Sequence
 from typing import Literal, TypeVar
@@ -6,7 +6,7 @@ from typing import Literal, TypeVar
 #: A NumPy array, a torch tensor in CPU memory, or anything with the buffer protocol or DLPack; C-contiguous.
 Array = TypeVar("Array")
 
-#: How numbers of ranks become one. "premul_sum" adds x * factor.
+#: The reduction operators. "premul_sum" adds x * factor.
 Op = Literal["sum", "avg", "min", "max", "prod", "and", "or", "xor", "premul_sum"]
 
 #: What `algo=` takes; pycoll.algorithms(collective) says which of them a collective has. "nccl" is for arrays on GPUs,

@@ -36,16 +36,16 @@ from ..runtime.security.key import Key
 from .communicator import Communicator
 from .continuing import ContinuingCommunicator
 
-_AGAIN = 5.0  # seconds between two attempts at an address that another job has
-_LINGER = 0.5  # seconds in which members on other machines call a rank 0 that they miss
+_RETRY_SECONDS = 5.0  # between two attempts at an address that another job uses
+_LINGER = 0.5  # Seconds that rank 0 listens at least, so that a running job on other machines can redirect it.
 
 _world: Communicator | None = None
-_going: ContinuingCommunicator | None = None  # that stands in for it
+_continuing: ContinuingCommunicator | None = None  # The wrapper of _world for on_failure="continue".
 _world_lock = threading.Lock()
 
 
 class _Origin:
-    """What a world whose ranks init() has found by itself has taken from torch's default group."""
+    """Records the timeout and ranks that a world has taken from torch's default group, if init() detected its ranks."""
 
     def __init__(self, world: Communicator, timeout: float | None) -> None:
         self.lineage = weakref.ref(world._lineage)
@@ -122,7 +122,7 @@ def init(
     lost rank that is started again with its old rank, size and address. With wait=False the call does not wait, and
     the process runs alone until its :class:`pycoll.Handover` joins the job.
     """
-    global _going
+    global _continuing
     check_name("init", "on_failure", on_failure, ("raise", "continue"))
     if _world is None and address is None and "multiprocessing" in sys.modules:
         from .rank_workers import worker_view  # Other programs start without it.
@@ -132,15 +132,15 @@ def init(
     world = _init(timeout, transport, rank, size, address, wait)
     if on_failure == "raise":
         return world
-    if _going is None or _going.current is not world:
+    if _continuing is None or _continuing.current is not world:
         launcher.warn_of_fatal_losses()
-        _going = ContinuingCommunicator(world, on_members)
-    return _going
+        _continuing = ContinuingCommunicator(world, on_members)
+    return _continuing
 
 
 @contextmanager
 def torchs_world() -> Iterator[Communicator]:
-    """init() for a collective that replaces one of torch's. Collective.
+    """Provides the world for a collective that replaces one of torch's. Collective.
 
     It has the ranks of the default group even if the world was made before that, and meanwhile it has the group's
     timeout even if that is short. A group of only some of the launcher's ranks does not count.
@@ -174,7 +174,7 @@ def _init(
             _world = _world._lineage.current
         if _world is not None and not _world.closed:
             if origin := _origin_of(_world):
-                _world = _keep_up(_world, origin, group, timeout)
+                _world = _follow_default_group(_world, origin, group, timeout)
             if timeout is not None and checked_seconds("timeout", timeout) != _world.timeout:
                 raise InvalidArgument(
                     f"init: pycoll is already initialized with a timeout of {_world.timeout} s, wanted {timeout}; set "
@@ -224,7 +224,7 @@ def _init(
 
 
 def warn_if_alone() -> None:
-    """For an optimizer of one rank. Its communicator may be a world that init() made before torch's default group."""
+    """Warns, for an optimizer of one rank, if init() made a world of one rank before torch's default group existed."""
     if _world is not None and _world.size == 1 and (origin := _origin_of(_world)) and not origin.group:
         conflicts.report_group(0, 1)
 
@@ -241,7 +241,7 @@ def _set_origin(world: Communicator, timeout: float | None, group: Any, *, is_co
 
 
 def _members_of(group: Any) -> Any:
-    """An object that lives as long as the group's ranks stay the same. reconfigure() replaces a communicator."""
+    """Returns an object that lives as long as the group's ranks stay the same. reconfigure() replaces it."""
     return getattr(group, "communicator", group)
 
 
@@ -249,11 +249,11 @@ def _default_timeout(group: Any) -> float:
     return max(Settings.timeout, launcher.timeout_of(group) or 0)
 
 
-def _keep_up(world: Communicator, origin: _Origin, group: Any, timeout: float | None) -> Communicator:
-    """The world for the present default group. timeout: init()'s argument."""
+def _follow_default_group(world: Communicator, origin: _Origin, group: Any, timeout: float | None) -> Communicator:
+    """Returns the world for torch's present default group, a new one if need be. timeout: init()'s argument."""
     # One rank may call init() alone unless all can see that the ranks have changed. Another backend does not show that.
-    if origin.group and isinstance(theirs := _members_of(group), Communicator) and not origin.follows(group):
-        if _processes(theirs) == _processes(world):
+    if origin.group and isinstance(group_comm := _members_of(group), Communicator) and not origin.follows(group):
+        if _processes(group_comm) == _processes(world):
             origin.follow(group, is_compared=False)
         else:
             world = _renew(world, origin, group)
@@ -272,12 +272,15 @@ def _keep_up(world: Communicator, origin: _Origin, group: Any, timeout: float | 
 
 
 def _processes(comm: Communicator) -> list[tuple[str, tuple[int, ...]]]:
-    """Equal for a world and a later group if they have the same ranks, and none has made another world between."""
+    """Returns the host and process of each rank.
+
+    A world and a later group have equal lists if they have the same ranks, and none has made another world between.
+    """
     return [(peer.host, peer.process) for peer in comm._roster.peers]
 
 
 def _renew(old: Communicator, origin: _Origin, group: Any) -> Communicator:
-    """`old` if it works and has the group's ranks, else a new world. Collective over the group."""
+    """Returns `old` if it works and has the group's ranks, else a new world. Collective over the group."""
     global _world
     is_default = origin.timeout == old.timeout
     timeout = _default_timeout(group) if is_default else old.timeout
@@ -296,7 +299,7 @@ def _renew(old: Communicator, origin: _Origin, group: Any) -> Communicator:
 
 
 def _meet_in_group(settings: Settings, old: Communicator | None = None) -> Communicator:
-    """The ranks of torch's default group. If all of them bring the same world and keep their ranks, it is that one."""
+    """Creates a world of the ranks of torch's default group, or returns `old` if all have it and keep their ranks."""
     rendezvous: Rendezvous = AloneRendezvous()
     if dist := launcher.torch_group():
         has_store = dist.get_backend() != "mpi"
@@ -310,12 +313,12 @@ def _meet_in_group(settings: Settings, old: Communicator | None = None) -> Commu
         warn_of_unknown()
     launcher.worlds_from_torch += 1
     group = _make_group(rendezvous, settings)
-    del rendezvous  # It ends before the ranks meet in the constructor: none can take it for the next world's.
+    del rendezvous  # It must close before the constructor's barrier, or a rank could mistake it for the next world's.
     return Communicator(group)
 
 
 def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
-    """Or joins, if this rank was started again while the others went on."""
+    """Creates the world at rank 0's address, or joins the running job if only this rank was restarted."""
     # Only ranks of one `pycoll run` have the key that it drew.
     job = replace(job, id="pycoll run" if settings.key.is_drawn else settings.job_id or job.id or launchers_id(job))
     until, directions, linger = time.monotonic() + settings.timeout, None, 0.0
@@ -332,7 +335,7 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
             except JobEnded as ended:  # This rank is one of the next job, then.
                 log.warning("%s", ended)
         try:
-            # What ranks meet at ends before they meet in the constructor: none can take it for the next world's.
+            # It must close before the constructor's barrier, or a rank could mistake it for the next world's.
             with closing(TcpRendezvous(job, settings.timeout, settings.key, settings.ports, linger)) as rendezvous:
                 group = (_make_group if job.launcher == BY_RANK else make_group)(rendezvous, settings)
             return Communicator(group)
@@ -342,11 +345,11 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
             directions = under_way.directions if under_way.directions.are_for(job.rank) else None
             if not directions:
                 log.warning("%s", under_way)
-                time.sleep(min(_AGAIN, settings.timeout / 4))  # the members may not have missed this rank yet
+                time.sleep(min(_RETRY_SECONDS, settings.timeout / 4))  # the members may not have missed this rank yet
 
 
 def _make_group(rendezvous: Rendezvous, settings: Settings) -> Group:
-    """For ranks that have met without MPI. Inside an MPI's tasks, it may still carry their data."""
+    """Creates the group of ranks that have met without MPI. If they run inside MPI tasks, MPI may carry their data."""
     return make_group(rendezvous, settings, mpi_link(rendezvous, settings) if launcher.inner_launcher() else None)
 
 
@@ -389,7 +392,7 @@ def _make_world(settings: Settings, wait: bool) -> Communicator:
     if rendezvous.rank == 0:
         warn_of_unknown()
     group = _make_group(rendezvous, settings)
-    # What ranks have met at ends here, before they meet in the constructor: none can take it for the next world's.
+    # The rendezvous must close before the constructor's barrier, or a rank could mistake it for the next world's.
     del rendezvous
     return Communicator(group)
 

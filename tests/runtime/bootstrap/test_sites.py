@@ -178,7 +178,7 @@ def test_a_failed_search_finds_no_sites(step, monkeypatch, warnings):
             raise TransportError("no route")
 
         monkeypatch.setattr(site_probe, "FAR", 0)  # Near hosts would not ping.
-        monkeypatch.setattr(site_probe, "_PINGING", 0)
+        monkeypatch.setattr(site_probe, "_PING_SECONDS", 0)
         monkeypatch.setattr("pycoll._core.TcpLink.round_trip_to", lambda *_: 0.0)
         if comm.rank == 1:
             monkeypatch.setattr(site_probe, step, refuse)
