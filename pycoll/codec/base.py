@@ -1,4 +1,4 @@
-"""What all codecs have in common."""
+"""The base class of all codecs."""
 
 from typing import Any
 
@@ -55,9 +55,9 @@ class Codec(Versioned):
 
 
 def encoder_of(codec: Any) -> _core.Encoder:
-    """What the core encodes with.
+    """Returns the codec's encoder in the compiled core.
 
-    Raises InvalidArgument for what is no codec, and for a codec that does not encode one rank's array by itself.
+    Raises InvalidArgument for anything but a codec, and for a codec that does not encode one rank's array by itself.
     """
     encoder = getattr(codec, "core", None)
     if not isinstance(encoder, _core.Encoder):

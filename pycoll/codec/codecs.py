@@ -1,4 +1,4 @@
-"""The codecs, but for PowerSGD: each checks its parameters and makes the core's encoder of them."""
+"""All codecs except PowerSGD. Each checks its parameters, and creates the core's encoder from them."""
 
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -52,7 +52,7 @@ class Int8(Codec):
     keeps_every_element = True
 
     def __post_init__(self) -> None:
-        _set_core(self, _grid("Int8", "int8", self.block, self.rounding, self.seed))
+        _set_core(self, _integer_encoder("Int8", "int8", self.block, self.rounding, self.seed))
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Int4(Codec):
     keeps_every_element = True
 
     def __post_init__(self) -> None:
-        _set_core(self, _grid("Int4", "int4", self.block, self.rounding, self.seed))
+        _set_core(self, _integer_encoder("Int4", "int4", self.block, self.rounding, self.seed))
 
 
 @dataclass(frozen=True)
@@ -271,18 +271,18 @@ def Chain(sparse: TopK, values: Codec) -> TopK:
     return TopK(sparse.ratio, sparse.k, sparse.exact, names[values])
 
 
-# The core's names of formats, by ours.
+# These map the public names of formats to the core's.
 _HALVES = {"bf16": "bf16", "fp16": "f16"}
 _VALUES = {"fp32": "f32", "int8": "int8", "int4": "int4", **_HALVES}
-_WIDTHS = {"int2": 2, "int4": 4, "int8": 8, "bf16": 16, "fp32": 32}  # of the values of tiles
+_WIDTHS = {"int2": 2, "int4": 4, "int8": 8, "bf16": 16, "fp32": 32}  # bits of a value in TileTopK
 
 
 def _set_core(codec: Codec, core: _core.Encoder) -> None:
     object.__setattr__(codec, "core", core)
 
 
-def _block(codec: str, got: Any) -> int:
-    return check_whole(codec, "block", got, 1, U32)
+def _block(codec: str, block_size: Any) -> int:
+    return check_whole(codec, "block", block_size, 1, U32)
 
 
 def _unscheduled(codec: str, ratio: float | Schedule) -> float:
@@ -294,10 +294,10 @@ def _unscheduled(codec: str, ratio: float | Schedule) -> float:
 
 
 def _sparsity(codec: str, ratio: Any, k: Any) -> tuple[float, int]:
-    """Both as numbers. 0 stands for what was not given; the core wants one of them."""
+    """Checks and returns `ratio` and `k`. 0 means not given; the core requires exactly one of them."""
     return check_number(codec, "ratio", ratio, least=0, most=1), check_whole(codec, "k", k, 0, U64)
 
 
-def _grid(codec: str, format: str, block: Any, rounding: Any, seed: Any) -> _core.Encoder:
+def _integer_encoder(codec: str, format: str, block: Any, rounding: Any, seed: Any) -> _core.Encoder:
     stochastic = check_name(codec, "rounding", rounding, ("nearest", "stochastic")) == "stochastic"
     return _core.Encoder.blocks(format, _block(codec, block), stochastic, check_whole(codec, "seed", seed, 0, U64))

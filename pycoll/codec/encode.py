@@ -1,4 +1,4 @@
-"""Numbers to the bytes that a rank would send, and back."""
+"""Encodes arrays into the bytes that a rank would send, and decodes them."""
 
 from typing import Any
 
@@ -50,9 +50,9 @@ def encode(
         check_storage("encode", array)
     if cuda_codec.is_on_device(x):
         return cuda_codec.encode(core, x, wire, residual, (step, stream, index))
-    to = np.empty(core.most_bytes(_count(x)), np.uint8) if wire is None else wire
-    bytes = core.encode(x, to, residual, step, stream, index)
-    return to[:bytes].copy() if wire is None and bytes < to.size // 2 else to[:bytes]
+    target = np.empty(core.most_bytes(_count(x)), np.uint8) if wire is None else wire
+    bytes = core.encode(x, target, residual, step, stream, index)
+    return target[:bytes].copy() if wire is None and bytes < target.size // 2 else target[:bytes]
 
 
 def most_bytes(codec: Codec | str, count: int) -> int:
@@ -95,12 +95,12 @@ def _count(x: Any) -> int:
 
 
 def _bytes_of(x: Any) -> np.ndarray:
-    """The memory of an array; nothing of what is none: the core finds the words for it."""
+    """Returns the bytes of an array. For any other object it returns an empty array, and the core reports the error."""
     try:
         if hasattr(x, "__array__"):
-            seen = np.asarray(x)
+            view = np.asarray(x)
         else:
-            seen = np.from_dlpack(x) if hasattr(x, "__dlpack__") else np.asarray(memoryview(x))
-        return seen.reshape(-1).view(np.uint8)
+            view = np.from_dlpack(x) if hasattr(x, "__dlpack__") else np.asarray(memoryview(x))
+        return view.reshape(-1).view(np.uint8)
     except TypeError:
         return np.empty(0, np.uint8)

@@ -19,8 +19,9 @@ _SEEDS = 2**31 - 1
 
 
 class Matrix(NamedTuple):
-    """x and out have two dimensions. first: the index of its first element in the residual.
+    """One matrix of a bucket, with its output and the rank of its factors.
 
+    x and out have two dimensions. first: the index of its first element in the residual.
     guess: what finish() has returned for it before, or None. Ranks may differ in it, and still get the same result.
     """
 
@@ -39,9 +40,9 @@ class _Factored:
         self.rank, self.is_turned = matrix.rank, rows < columns
         self.length, self.width = max(rows, columns), min(rows, columns)
         self._short_offset, self._long_offset, self._flags_offset = offsets
-        # This is what the rank means to send: the gradient, or the residual once the gradient has been added to it.
-        meant = matrix.x if residual is None else matrix_in(residual, matrix.first, rows, columns)
-        self.meant, self.out = (meant.T, matrix.out.T) if self.is_turned else (meant, matrix.out)
+        # The matrix to factor is the gradient, or the residual once the gradient has been added to it.
+        source = matrix.x if residual is None else matrix_in(residual, matrix.first, rows, columns)
+        self.source, self.out = (source.T, matrix.out.T) if self.is_turned else (source, matrix.out)
         self.rows: Any = None  # If it is not None, only these rows are multiplied.
 
     def short_in(self, flat: Any) -> Any:
@@ -51,16 +52,16 @@ class _Factored:
         return matrix_in(flat, self._long_offset, self.rank, self.length, is_transposed=is_transposed)
 
     def find_rows(self, work: Any) -> None:
-        """A table uses few of its rows, and the others are then skipped. Counting them would wait for a GPU."""
+        """Notes the nonzero rows if they are few, as in an embedding table. On a GPU that would block."""
         if is_on_host(work) and not self.is_turned:
             (rows,) = library_of(work).where(work[self._flags_offset : self._flags_offset + self.length])
             self.rows = rows if 2 * len(rows) < self.length else None
 
 
 class FactoredBucket:
-    """Its methods are called once each, in their order. count: the elements of the flat residual, which may be None.
+    """Computes the low-rank factors of a bucket. Call make_short(), make_long() and finish() once each, in order.
 
-    encoders: how many ranks encode a term of each sum.
+    count: the elements of the flat residual, which may be None. encoders: how many ranks encode a term of each sum.
     """
 
     def __init__(
@@ -84,8 +85,8 @@ class FactoredBucket:
         for (matrix, part), first_guess in zip(pairs, new, strict=True):
             part.find_rows(work)
             guess, short = matrix.guess if first_guess is None else first_guess, part.short_in(self._short)
-            for rows in pieces(part.meant, part.rows):
-                own = cast(part.meant if rows is None else part.meant[rows], "float32")
+            for rows in pieces(part.source, part.rows):
+                own = cast(part.source if rows is None else part.source[rows], "float32")
                 put_product(short, None, guess if rows is None else guess[:, rows], own, adds=True)
         self._kernels.scale_short(work, self._short)
         return self._short
@@ -100,8 +101,8 @@ class FactoredBucket:
         self._long, self._errors, self._means = (zeros(work, self._long_count) for _ in range(3))
         for part in self._parts:
             long, projector = part.long_in(self._long, is_transposed=True), part.short_in(projectors).T
-            for rows in pieces(part.meant, part.rows):
-                own = cast(part.meant if rows is None else part.meant[rows], "float32")
+            for rows in pieces(part.source, part.rows):
+                own = cast(part.source if rows is None else part.source[rows], "float32")
                 put_product(long, rows, own, projector, adds=False)
         return self._long, self._errors, self._means
 
@@ -113,7 +114,7 @@ class FactoredBucket:
             if part.rows is not None:
                 part.out[...] = 0
             basis = part.short_in(self._bases)
-            terms = [(part.out, self._errors, False)] + [(part.meant, self._long, True)] * (self._residual is not None)
+            terms = [(part.out, self._errors, False)] + [(part.source, self._long, True)] * (self._residual is not None)
             for target, flat, adds in terms:
                 long = part.long_in(flat, is_transposed=True)
                 for rows in pieces(target, part.rows):

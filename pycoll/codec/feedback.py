@@ -1,4 +1,4 @@
-"""What compression left behind for the next step of the same array."""
+"""Error feedback, which keeps an array's compression error for its next step."""
 
 from typing import Any
 
@@ -39,7 +39,7 @@ class Feedback(_core.Feedback):
     def __init__(self, like: Any = None, *, residual: Any = None, dtype: str = "fp32") -> None:
         self.residual = _zeros(like, dtype) if residual is None and like is not None else residual
         self.factors: dict[str, Any] = {}  # of PowerSGD, or of the rotations before Elias
-        self._noted: dict[str, Any] | None = None
+        self._recorded_report: dict[str, Any] | None = None
         self._rule = 0.0, 1.0
         self._low_rank_rule = FIRST_RULE  # It loses nothing, as direct calls promise. Optimizers choose their own.
         self._unfactored: set[int] = set()  # "lowrank" sends these arrays of the list as it sends narrow ones.
@@ -52,11 +52,11 @@ class Feedback(_core.Feedback):
     @property
     def report(self) -> dict[str, Any]:
         """Statistics of the last operation on this rank."""
-        return dict(super().report) if self._noted is None else dict(self._noted)
+        return dict(super().report) if self._recorded_report is None else dict(self._recorded_report)
 
     def note(self, report: dict[str, Any]) -> None:
         """Records a report. Used by codecs implemented outside the compiled core."""
-        self._noted = report
+        self._recorded_report = report
 
 
 def _zeros(like: Any, dtype: str) -> Any:

@@ -23,7 +23,7 @@ _TYPES = ("float32", "float16", "bfloat16")
 
 
 def rank_within(bits: float, shape: tuple[int, ...]) -> int:
-    """The rank whose factors take at most so many bits for each element; 0 if the array is too narrow for factors."""
+    """Returns the highest rank whose factors take at most `bits` per element, or 0 if the array is too narrow."""
     rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
     if min(rows, columns) < max(_LEAST_SIDE, _LEAST_ROW_BITS / bits):
         return 0
@@ -31,29 +31,29 @@ def rank_within(bits: float, shape: tuple[int, ...]) -> int:
 
 
 def bits_of(bits: float, shape: tuple[int, int]) -> float:
-    """What the factors of a matrix take under this budget. The short one has a further row, for its weights."""
+    """Returns the total bits of a matrix's factors under this budget. The short factor has an extra row of weights."""
     return FACTOR_CODEC.bits * (rank_within(bits, shape) * sum(shape) + min(shape))
 
 
 class LowRankRun:
-    """One operation under way. Its short factors and narrow arrays start at once, and send_long() or wait() goes on.
+    """A pending low-rank allreduce. Short factors and narrow arrays start at once; send_long() or wait() continues.
 
-    how: the PowerSGD. comm: has an allreduce() like a Communicator's. options: op, and further arguments of its calls;
+    codec: the PowerSGD. comm: has an allreduce() like a Communicator's. options: op and further arguments of its calls;
     also `encoders`, the number of ranks that encode a term of each sum.
     """
 
     def __init__(
-        self, how: Any, comm: Any, x: Any, out: Any, feedback: Feedback | None, options: dict[str, Any]
+        self, codec: Any, comm: Any, x: Any, out: Any, feedback: Feedback | None, options: dict[str, Any]
     ) -> None:
         encoders = options.pop("encoders", comm.size)
-        self._how, self._comm, self._options, self._result = how, comm, options, out
+        self._codec, self._comm, self._options, self._result = codec, comm, options, out
         self._feedback = feedback = feedback or Feedback()
         inputs, outputs, residual = checked_arrays(comm.rank, x, out, feedback.residual)
         self._seconds = {"encode": 0.0, "decode": 0.0}
         self._calls: list[tuple[Any, Feedback]] = []
         self._is_long_sent = self._is_done = False
         self._ends = [0, *itertools.accumulate(math.prod(array.shape) for array in inputs)]
-        ranks = [0 if i in feedback._unfactored else rank_within(how.bits, x.shape) for i, x in enumerate(inputs)]
+        ranks = [0 if i in feedback._unfactored else rank_within(codec.bits, x.shape) for i, x in enumerate(inputs)]
         self._factored = [i for i, rank in enumerate(ranks) if rank]
         self._bucket: FactoredBucket | None = None
         if self._factored:
@@ -61,7 +61,7 @@ class LowRankRun:
             matrices = [self._matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored]
             rule, bound = feedback._low_rank_rule, _BOUND_FACTOR * feedback._rule[0]
             with self._computing("encode"):
-                self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, how.seed, encoders)
+                self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, codec.seed, encoders)
                 short = self._bucket.make_short()
             self._start(comm, short, Feedback())
         for rank, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):
@@ -74,7 +74,7 @@ class LowRankRun:
                 self._start(comm, inputs[begin:end], narrow, codec=NARROW_CODEC, out=results, op=options["op"])
 
     def __repr__(self) -> str:
-        return f"<pycoll.Work of {self._how!r}: {'done' if self._is_done else 'to be waited for'}>"
+        return f"<pycoll.Work of {self._codec!r}: {'done' if self._is_done else 'to be waited for'}>"
 
     def _matrix(self, i: int, x: Any, out: Any, rank: int) -> Matrix:
         x, out = (each if each.ndim == 2 else each.reshape(len(each), -1) for each in (x, out))
@@ -93,7 +93,7 @@ class LowRankRun:
         return not self._bucket or bool(self._calls[0][0].done())
 
     def send_long(self, comm: Any, timeout: float | None = None) -> None:
-        """Starts the second all-reduce, unless it has been. comm: the first one's, or a duplicate of it."""
+        """Starts the second all-reduce, unless it has started. comm: that of the first, or a duplicate of it."""
         if self._is_long_sent or not self._bucket:
             return
         self._calls[0][0].wait(timeout)
@@ -116,25 +116,25 @@ class LowRankRun:
             for i, guess in zip(self._factored, found, strict=True):
                 guesses[i] = guess
         self._feedback.factors = {"q": guesses}
-        self._note()
+        self._record_report()
         self._is_done, self._bucket, self._calls = True, None, []
 
     def result(self) -> Any:
-        """The array, or list of arrays, with the result; waits for it."""
+        """Waits, and returns the array, or list of arrays, with the result."""
         self.wait()
         return self._result
 
-    def _start(self, comm: Any, x: Any, feedback: Feedback, **given: Any) -> None:
-        options = self._options | {"op": "avg", "codec": FACTOR_CODEC} | given
+    def _start(self, comm: Any, x: Any, feedback: Feedback, **overrides: Any) -> None:
+        options = self._options | {"op": "avg", "codec": FACTOR_CODEC} | overrides
         self._calls.append((comm.allreduce(x, feedback=feedback, wait=False, **options), feedback))
 
     @contextmanager
     def _computing(self, phase: Phase) -> Iterator[None]:
-        with CodecSpan(phase, self._how, self._comm) as span, plain_arithmetic(self._like):
+        with CodecSpan(phase, self._codec, self._comm) as span, plain_arithmetic(self._like):
             yield
         self._seconds[phase] += span.seconds
 
-    def _note(self) -> None:
+    def _record_report(self) -> None:
         report = Feedback().report
         for _, feedback in self._calls:
             report = {key: total + feedback.report[key] for key, total in report.items()}
@@ -144,15 +144,15 @@ class LowRankRun:
 
 
 def checked_arrays(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
-    """Inputs, outputs and the flat residual, all in one library. Raises InvalidArgument."""
+    """Returns the inputs, the outputs and the flat residual, all in one library. Raises InvalidArgument."""
     inputs, outputs = (list(each) if isinstance(each, (list, tuple)) else [each] for each in (x, out))
     arrays, got = [*inputs, *outputs, *([] if residual is None else [residual])], f"allreduce: rank {rank} got"
     tensor = next((array for array in arrays if hasattr(array, "data_ptr")), None)
     for i, array in enumerate(arrays):
         check_storage(f"allreduce with PowerSGD on rank {rank}", array)
         is_numpy, kind = isinstance(array, np.ndarray), getattr(array, "dtype", type(array).__name__)
-        is_whole = array.flags.c_contiguous if is_numpy else hasattr(array, "data_ptr") and array.is_contiguous()
-        if not is_whole or str(kind).removeprefix("torch.") not in _TYPES:
+        is_dense = array.flags.c_contiguous if is_numpy else hasattr(array, "data_ptr") and array.is_contiguous()
+        if not is_dense or str(kind).removeprefix("torch.") not in _TYPES:
             raise InvalidArgument(
                 f"{got} PowerSGD and {kind}, wanted C-contiguous float32, float16 or bfloat16, NumPy's or torch's"
             )

@@ -21,7 +21,7 @@ def is_on_host(x: Any) -> bool:
 
 
 def plain_arithmetic(like: Any) -> AbstractContextManager[Any]:
-    """A context without torch's autocast, and without NumPy's warnings of what is not finite."""
+    """Returns a context without torch's autocast, and without NumPy's warnings about NaNs and infinities."""
     if isinstance(like, np.ndarray):
         return np.errstate(all="ignore")
     context: AbstractContextManager[Any] = library_of(like).autocast(like.device.type, enabled=False)
@@ -29,7 +29,7 @@ def plain_arithmetic(like: Any) -> AbstractContextManager[Any]:
 
 
 def cast(x: Any, dtype: str) -> Any:
-    """`x` itself if it has this type."""
+    """Returns `x` converted to `dtype`, without a copy if it has that type."""
     return x.astype(dtype, copy=False) if isinstance(x, np.ndarray) else x.to(getattr(library_of(x), dtype))
 
 
@@ -46,7 +46,7 @@ def empty(like: Any, *shape: int, dtype: str = "float32") -> Any:
 
 
 def matrix_in(flat: Any, first: int, rows: int, columns: int, *, is_transposed: bool = False) -> Any:
-    """A view of a flat array from element `first` on. It takes torch one operation."""
+    """Returns a matrix that views a flat array from element `first` on. With torch, that takes one operation."""
     if isinstance(flat, np.ndarray):
         matrix = flat[first : first + rows * columns].reshape(rows, columns)
         return matrix.T if is_transposed else matrix
@@ -55,7 +55,7 @@ def matrix_in(flat: Any, first: int, rows: int, columns: int, *, is_transposed: 
 
 
 def pieces(x: Any, rows: Any = None) -> Iterator[Any]:
-    """Indices that together select all rows of `x`, or those of which `rows` has the numbers.
+    """Yields indices that together select all rows of `x`, or those listed in `rows`.
 
     torch multiplies float32 without a temporary, so that takes one piece, which is None.
     """
@@ -68,7 +68,7 @@ def pieces(x: Any, rows: Any = None) -> Iterator[Any]:
 
 
 def put_product(x: Any, rows: Any, a: Any, b: Any, *, adds: bool) -> None:
-    """x[rows] = a @ b, or +=. rows: None for all. x may be transposed, and have 16 bits."""
+    """Stores a @ b in x[rows], or adds it there. rows: None for all. x may be transposed, and have 16 bits."""
     if isinstance(x, np.ndarray):
         product = a @ b if x.flags.c_contiguous else (b.T @ a.T).T
     elif (rows is None or isinstance(rows, slice)) and x.dtype == a.dtype:

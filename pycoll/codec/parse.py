@@ -36,7 +36,7 @@ NAMES: dict[str, Callable[..., Codec]] = {
 
 
 def named(codec: Any) -> Any:
-    """What an argument `codec` means: a name is parsed, all else stays as it is."""
+    """Returns the codec that a string names. Any other argument is returned unchanged."""
     return _parsed(codec) if isinstance(codec, str) else codec
 
 
@@ -54,8 +54,8 @@ def parse(text: str) -> Codec | None:
     arguments = [number, values] if values else [number] if rest else []
     try:
         for form, make in NAMES.items():
-            its_name, *placeholders = re.split("[:+]", form)
-            if its_name == name and len(placeholders) == len(arguments):
+            form_name, *placeholders = re.split("[:+]", form)
+            if form_name == name and len(placeholders) == len(arguments):
                 return make(*arguments)
     except InvalidArgument:
         raise

@@ -80,7 +80,7 @@ class PowerSGD(Codec):
         )
 
     def checked_inputs(self, rank: int, x: Any, out: Any, feedback: Feedback | None, op: str) -> list[Any]:
-        """The arrays of x. Raises InvalidArgument unless allreduce() takes these arguments."""
+        """Returns the arrays of x. Raises InvalidArgument unless allreduce() takes these arguments."""
         if op not in ("sum", "avg"):
             raise InvalidArgument(f"allreduce: rank {rank} got PowerSGD and op {op}, wanted sum or avg")
         check = _checked_float32 if self.bits is None else checked_arrays
@@ -99,7 +99,7 @@ class PowerSGD(Codec):
         return self.bits is not None or self._rank_for(shape) > 0
 
     def _rank_for(self, shape: tuple[int, ...]) -> int:
-        """0 for an array that does not travel as factors."""
+        """Returns the rank of the factors for this shape, or 0 if the array is not sent as factors."""
         if self.bits is not None:
             return rank_within(self.bits, shape)
         n, m = _sides(shape)
@@ -107,12 +107,12 @@ class PowerSGD(Codec):
 
 
 class _Run:
-    """One operation under way; what a Work is for others. The second allreduce starts when it is waited for."""
+    """A pending PowerSGD allreduce, which serves as its Work. wait() starts the second of its two allreduces."""
 
     def __init__(
-        self, how: PowerSGD, comm: Any, x: Any, out: Any, feedback: Feedback | None, options: dict[str, Any]
+        self, codec: PowerSGD, comm: Any, x: Any, out: Any, feedback: Feedback | None, options: dict[str, Any]
     ) -> None:
-        self._how, self._comm, self._options, self._feedback, self._result = how, comm, options, feedback, out
+        self._codec, self._comm, self._options, self._feedback, self._result = codec, comm, options, feedback, out
         self._seconds = {"encode": 0.0, "wire": 0.0, "decode": 0.0}
         with self._computing("encode"):
             self._make_p(x, out)
@@ -120,58 +120,64 @@ class _Run:
         self._done = False
 
     def _make_p(self, x: Any, out: Any) -> None:
-        how, comm, feedback = self._how, self._comm, self._feedback
-        inputs, self._outputs, whole = _checked_float32(comm.rank, x, out, feedback.residual if feedback else None)
+        codec, comm, feedback = self._codec, self._comm, self._feedback
+        inputs, self._outputs, flat_residual = _checked_float32(
+            comm.rank, x, out, feedback.residual if feedback else None
+        )
         self._library = _library_of(inputs)
         ends = [0, *itertools.accumulate(map(_count, inputs))]
-        residuals = [None if whole is None else whole[begin:end] for begin, end in itertools.pairwise(ends)]
-        self._kept = feedback is not None and feedback.residual is not None
-        # What this rank means to send; where a residual is kept, in its memory.
+        residuals = [
+            None if flat_residual is None else flat_residual[begin:end] for begin, end in itertools.pairwise(ends)
+        ]
+        self._has_residual = feedback is not None and feedback.residual is not None
+        # The matrices to factor. With a residual, they are views of it, to which the inputs are added.
         self._matrices: list[Any] = []
         for array, residual in zip(inputs, residuals, strict=True):
-            meant = array.reshape(_sides(array.shape)) if residual is None else residual.reshape(_sides(array.shape))
+            source = array.reshape(_sides(array.shape)) if residual is None else residual.reshape(_sides(array.shape))
             if residual is not None:
-                meant += array.reshape(meant.shape)
-            self._matrices.append(meant)
-        self._thin = [how.compresses(array.shape) for array in inputs]
+                source += array.reshape(source.shape)
+            self._matrices.append(source)
+        self._factored = [codec.compresses(array.shape) for array in inputs]
         factors = {} if feedback is None else feedback.factors
-        # All ranks have to have the same, so they begin anew when ranks were lost, or have come.
-        key = f"{how.rank}:{how.seed}:{comm.generation}:{[a.shape for a in inputs]}"
+        # All ranks must have the same Q, so it starts anew after a membership change.
+        key = f"{codec.rank}:{codec.seed}:{comm.generation}:{[a.shape for a in inputs]}"
         if factors.get("key") != key:
             loaded = [] if "key" in factors else factors.get("q", [])  # those of a checkpoint have no key
-            factors.update(key=key, q=self._first_guess(how))
+            factors.update(key=key, q=self._first_guess(codec))
             for i, (q, guess) in enumerate(zip(loaded, factors["q"], strict=False)):
                 if q is not None and guess is not None and q.shape == tuple(guess.shape):
                     factors["q"][i] = self._library.like(q, guess)
         self._q: list[Any] = factors["q"]
         self._factors = factors
-        parts = [m @ q if thin else m for m, q, thin in zip(self._matrices, self._q, self._thin, strict=True)]
-        self._p, self._p_parts = self._joined(parts)
+        parts = [
+            m @ q if factored else m for m, q, factored in zip(self._matrices, self._q, self._factored, strict=True)
+        ]
+        self._p, self._p_parts = self._concatenated(parts)
 
     def __repr__(self) -> str:
         return f"<pycoll.Work of PowerSGD: {'done' if self._done else 'to be waited for'}; began with {self._work!r}>"
 
     def wait(self, timeout: float | None = None) -> None:
-        """Waits for both allreduces, and puts the result where it belongs."""
+        """Waits for both allreduces, and writes the result and the residual."""
         if self._done:
             return
         with self._waiting():
             self._work.wait(timeout)
         with self._computing("encode"):
             own = self._make_q()
-            summed, parts = self._joined(own)
+            summed, parts = self._concatenated(own)
         with self._waiting():
             self._comm.allreduce(summed, **self._options)
         group = traced_groups.get(self._comm)
         wire_bytes = group.last_wire_bytes() if group else 0
         with self._computing("decode"):
             self._multiply(own, summed, parts)
-        self._note(wire_bytes, _count(summed))
+        self._record_report(wire_bytes, _count(summed))
         self._done = True
 
     @contextmanager
     def _computing(self, phase: Phase) -> Iterator[None]:
-        with CodecSpan(phase, self._how, self._comm) as span:
+        with CodecSpan(phase, self._codec, self._comm) as span:
             yield
         self._seconds[phase] += span.seconds
 
@@ -182,37 +188,42 @@ class _Run:
         self._seconds["wire"] += time.perf_counter() - begin
 
     def _make_q(self) -> list[Any]:
-        """This rank's second factors."""
-        for p, thin in zip(self._p_parts, self._thin, strict=True):
-            if thin:
-                # For an average P is one already; its scale does not matter, since it is made orthonormal.
+        """Makes each P orthonormal, and returns this rank's factors Q."""
+        for p, factored in zip(self._p_parts, self._factored, strict=True):
+            if factored:
+                # The scale of P, a sum or a mean, does not matter, since it is made orthonormal.
                 p[...] = self._library.orthonormal(p)
-        return [m.T @ p for m, p, thin in zip(self._matrices, self._p_parts, self._thin, strict=True) if thin]
+        return [
+            m.T @ p for m, p, factored in zip(self._matrices, self._p_parts, self._factored, strict=True) if factored
+        ]
 
     def _multiply(self, own: list[Any], summed: Any, parts: list[Any]) -> None:
-        """Makes the results and residuals. parts: of `summed`, which has the sums of all ranks' `own`."""
-        # Every rank has the same sums, so all forget what is not finite, or it would be sent again and again.
+        """Writes the results and residuals. own: this rank's factors Q. summed: their reduction. parts: its views."""
+        # NaNs and infinities are cleared, or they would be sent in every step. All ranks see them in the same sums.
         finite = self._library.finite
-        poisoned = not (finite(summed).all() and finite(self._p).all())
-        mine, sums = iter(own), iter(parts)
+        has_nonfinite = not (finite(summed).all() and finite(self._p).all())
+        own_factors, sums = iter(own), iter(parts)
         for i, (matrix, p) in enumerate(zip(self._matrices, self._p_parts, strict=True)):
             result = self._outputs[i].reshape(matrix.shape)
-            if self._thin[i]:
+            if self._factored[i]:
                 self._q[i] = self._library.copy(next(sums))
-                if self._kept:
-                    matrix -= p @ next(mine).T
+                if self._has_residual:
+                    matrix -= p @ next(own_factors).T
                 result[...] = p @ self._q[i].T
             else:
                 result[...] = p
-                if self._kept:
+                if self._has_residual:
                     matrix[...] = 0
-        if poisoned:
+        if has_nonfinite:
             self._factors.clear()
-            for matrix in self._matrices if self._kept else ():
+            for matrix in self._matrices if self._has_residual else ():
                 matrix[~finite(matrix)] = 0
 
-    def _note(self, wire_bytes: int, count: int) -> None:
-        """Both allreduces send as many bytes for a number."""
+    def _record_report(self, wire_bytes: int, count: int) -> None:
+        """Records the feedback's report. wire_bytes: of the second allreduce, which has `count` elements.
+
+        The first one sends as many bytes per element.
+        """
         if self._feedback is None:
             return
         numbers = count + _count(self._p)
@@ -222,15 +233,15 @@ class _Run:
         report = {"wire_bytes": wire_bytes, "sent": numbers, "kept": elements, "dense_payloads": 0}
         self._feedback.note({**seconds, **report})
 
-    def _first_guess(self, how: PowerSGD) -> list[Any]:
-        random = np.random.Generator(np.random.Philox(how.seed))
+    def _first_guess(self, codec: PowerSGD) -> list[Any]:
+        random = np.random.Generator(np.random.Philox(codec.seed))
         return [
-            self._library.like(random.standard_normal((m.shape[1], how.rank), np.float32), m) if thin else None
-            for m, thin in zip(self._matrices, self._thin, strict=True)
+            self._library.like(random.standard_normal((m.shape[1], codec.rank), np.float32), m) if factored else None
+            for m, factored in zip(self._matrices, self._factored, strict=True)
         ]
 
-    def _joined(self, parts: list[Any]) -> tuple[Any, list[Any]]:
-        """One flat array with all parts, and views of it in their shapes."""
+    def _concatenated(self, parts: list[Any]) -> tuple[Any, list[Any]]:
+        """Returns one flat array with all parts, and views of it in their shapes."""
         if not parts:
             return self._library.like(np.empty(0, np.float32), self._matrices[0] if self._matrices else None), []
         flat = self._library.join([part.reshape(-1) for part in parts])
@@ -241,24 +252,24 @@ class _Run:
         return flat, views
 
     def result(self) -> Any:
-        """The array, or list of arrays, with the result; waits for it."""
+        """Waits, and returns the array, or list of arrays, with the result."""
         self.wait()
         return self._result
 
 
 def _checked_float32(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
-    """Inputs, outputs and the flat residual. Raises InvalidArgument."""
-    inputs, outputs = ([_plain(array, rank) for array in _listed(each)] for each in (x, out))
+    """Returns the inputs, the outputs and the flat residual. Raises InvalidArgument."""
+    inputs, outputs = ([_as_float32_array(array, rank) for array in _listed(each)] for each in (x, out))
     if [a.shape for a in inputs] != [a.shape for a in outputs]:
         raise InvalidArgument(f"allreduce: rank {rank} got out arrays whose shapes differ from the inputs'")
     if residual is None:
         return inputs, outputs, None
-    whole, count = _plain(residual, rank).reshape(-1), sum(map(_count, inputs))
-    if _count(whole) != count:
-        raise InvalidArgument(f"allreduce: rank {rank} got a residual of {_count(whole)} elements for {count}")
-    if _library_of([whole, *inputs]) is not _library_of(inputs):
+    flat_residual, count = _as_float32_array(residual, rank).reshape(-1), sum(map(_count, inputs))
+    if _count(flat_residual) != count:
+        raise InvalidArgument(f"allreduce: rank {rank} got a residual of {_count(flat_residual)} elements for {count}")
+    if _library_of([flat_residual, *inputs]) is not _library_of(inputs):
         raise InvalidArgument(f"allreduce: rank {rank} got a residual on another device than its arrays")
-    return inputs, outputs, whole
+    return inputs, outputs, flat_residual
 
 
 def _listed(x: Any) -> list[Any]:
@@ -266,7 +277,7 @@ def _listed(x: Any) -> list[Any]:
 
 
 class _NumPy:
-    """What is done to arrays in host memory, beside what arrays do by themselves."""
+    """The array functions that PowerSGD needs, for NumPy arrays."""
 
     join, finite, copy = np.concatenate, np.isfinite, np.copy
 
@@ -280,7 +291,7 @@ class _NumPy:
 
 
 class _Torch:
-    """The same of tensors on a CUDA device."""
+    """The array functions that PowerSGD needs, for torch tensors on a CUDA device."""
 
     finite, copy = methodcaller("isfinite"), methodcaller("clone")
 
@@ -301,8 +312,8 @@ def _library_of(arrays: list[Any]) -> type[_NumPy] | type[_Torch]:
     return _Torch if any(hasattr(array, "data_ptr") for array in arrays) else _NumPy
 
 
-def _plain(x: Any, rank: int) -> Any:
-    """An array of NumPy, or a tensor on a CUDA device."""
+def _as_float32_array(x: Any, rank: int) -> Any:
+    """Returns x as a NumPy array or a CUDA tensor. Raises InvalidArgument unless it is contiguous float32."""
     check_storage(f"allreduce with PowerSGD on rank {rank}", x)
     if hasattr(x, "data_ptr") and str(x.dtype) == "torch.float32":
         if x.is_cuda and x.is_contiguous():

@@ -12,7 +12,7 @@ class Schedule:
     """A value for each step, counting from 0."""
 
     def at(self, step: int) -> float:
-        """The value at step `step`."""
+        """Returns the value at step `step`."""
         raise NotImplementedError
 
 
@@ -35,6 +35,6 @@ class Warmup(Schedule, Versioned):
         check_whole("Warmup", "steps", self.steps, 1)
 
     def at(self, step: int) -> float:
-        """The ratio of step `step`."""
+        """Returns the ratio at step `step`."""
         stages = [stage for stage in self.stages if stage > self.ratio]
         return stages[step // self.steps] if step // self.steps < len(stages) else self.ratio

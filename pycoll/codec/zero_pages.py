@@ -21,7 +21,10 @@ _LEAST_MAPPED_BYTES = 1 << 20  # Smaller arrays are not worth a mapping of their
 
 
 def numpy_zeros(count: int, dtype: Any = np.float32) -> np.ndarray:
-    """NumPy's own zeros ask for huge pages, of which a single row would fill one."""
+    """Allocates zeros without huge pages.
+
+    np.zeros asks for those, and a single written row would commit a whole one.
+    """
     size = count * np.dtype(dtype).itemsize
     if size < _LEAST_MAPPED_BYTES:
         return np.zeros(count, dtype)
@@ -35,7 +38,7 @@ def numpy_zeros(count: int, dtype: Any = np.float32) -> np.ndarray:
 
 
 def torch_zeros(shape: tuple[int, ...], dtype: torch.dtype, device: Any) -> torch.Tensor:
-    """torch's own zeros are written."""
+    """Allocates a tensor of zeros whose pages are untouched, whereas torch.zeros writes them all."""
     import torch
 
     size = math.prod(shape) * dtype.itemsize
@@ -45,7 +48,7 @@ def torch_zeros(shape: tuple[int, ...], dtype: torch.dtype, device: Any) -> torc
 
 
 def used_parts(array: Any) -> list[Any]:
-    """Views that together have all elements with a bit set."""
+    """Returns views that together cover all elements with a bit set."""
     if (pages := _used_pages(array)) is None:
         return [array]
     return [array.reshape(-1)[run] for run in _runs(pages, array.itemsize)]
@@ -57,7 +60,7 @@ def clear(array: Any) -> None:
 
 
 def assign(target: Any, values: Any) -> None:
-    """target[...] = values, but for the pages in which both are zero."""
+    """Copies `values` into `target`, skipping the pages in which both are zero."""
     fits = (type(target), target.dtype, target.shape) == (type(values), values.dtype, values.shape)
     before, after = (_used_pages(target), _used_pages(values)) if fits else (None, None)
     if before is None or after is None:
@@ -68,7 +71,7 @@ def assign(target: Any, values: Any) -> None:
 
 
 def _used_pages(array: Any) -> np.ndarray | None:
-    """A flag for each page's worth of elements, or None if the array is short, has gaps or is not the host's."""
+    """Returns whether each page of the array is nonzero, or None if it is short, not contiguous or on a device."""
     if array.nbytes < _LEAST_MAPPED_BYTES:
         return None
     if isinstance(array, np.ndarray):
