@@ -1,1 +1,1 @@
-"""What the optimizers and the frameworks' hooks share."""
+"""Code that the optimizers and the frameworks' hooks share."""

@@ -1,4 +1,4 @@
-"""What the argument `codec` means to each front end. All functions raise InvalidArgument for what it cannot use."""
+"""Converts each front end's argument `codec` to a Compression. All functions raise InvalidArgument for a bad one."""
 
 from typing import Any, NamedTuple
 
@@ -12,7 +12,7 @@ from .compression import Compression
 
 
 def compression_of(codec: Any) -> Compression | None:
-    """Of a codec, its name, a Compression, or None."""
+    """Returns the Compression for a codec, a codec's name or a Compression, and None for None."""
     codec = named(codec)
     if codec is None or isinstance(codec, Compression):
         return codec
@@ -24,7 +24,10 @@ def compression_of(codec: Any) -> Compression | None:
 
 
 class OptimizerCodec(NamedTuple):
-    """compression: is for gradients. always_resets: every step takes error reset, which sends with `reset_codec`."""
+    """An optimizer's argument `codec`, parsed.
+
+    compression: applies to gradients. always_resets: every step uses error reset, which sends with `reset_codec`.
+    """
 
     compression: Compression | None
     always_resets: bool = False
@@ -32,7 +35,7 @@ class OptimizerCodec(NamedTuple):
 
 
 def optimizer_codec(caller: str, codec: Any, *, error_reset: bool) -> OptimizerCodec:
-    """Of a DistributedOptimizer, for torch or for Keras."""
+    """Parses the argument `codec` of a DistributedOptimizer, for torch or for Keras."""
     if is_auto(codec):
         return OptimizerCodec(Compression(AutoCodec(caller, error_reset=error_reset)))
     compression = compression_of(codec)
@@ -47,7 +50,7 @@ def optimizer_codec(caller: str, codec: Any, *, error_reset: bool) -> OptimizerC
 
 
 def drop_auto_in_shared_memory(compression: Compression | None, comm: Communicator) -> Compression | None:
-    """None for "auto" where all ranks share memory, so that no codec can pay. The user is told."""
+    """Returns `compression`, but None for "auto" if all ranks share memory, where no codec pays. It logs that."""
     if compression and isinstance(compression.codec, AutoCodec) and not is_networked(comm):
         compression.codec.announce(comm.rank, AVERAGING[0], "all ranks share memory")
         return None
@@ -55,7 +58,7 @@ def drop_auto_in_shared_memory(compression: Compression | None, comm: Communicat
 
 
 def hook_compression(codec: Any) -> Compression:
-    """Of the DDP hook, where None is refused."""
+    """Returns the Compression of the DDP hook, which refuses None."""
     compression = optimizer_codec("compress_hook", codec, error_reset=False).compression
     if compression is None or compression.momentum or compression.clip_norm:
         raise InvalidArgument(
@@ -70,7 +73,7 @@ def hook_compression_or_none(codec: Any) -> Compression | None:
 
 
 def shard_compression(caller: str, rank: int, argument: str, codec: Any) -> Compression | None:
-    """Of ShardedOptimizer and FSDP2, whose chunks must be able to travel by it."""
+    """Returns the Compression of ShardedOptimizer or FSDP2, whose codec must encode each chunk by itself."""
     got = f"{caller}: rank {rank} got {argument}={codec!r}"
     try:
         compression = compression_of(codec)
@@ -86,19 +89,25 @@ def shard_compression(caller: str, rank: int, argument: str, codec: Any) -> Comp
 
 
 def scatter_compression(caller: str, rank: int, codec: Any) -> Compression | None:
-    """Of a reduce-scatter. Its residual would be as large as the whole model, so "auto" has none."""
+    """Returns the Compression of a reduce-scatter.
+
+    "auto" has no residual there, which would be as large as the model.
+    """
     return without_residual(caller, "auto") if is_auto(codec) else shard_compression(caller, rank, "codec", codec)
 
 
 def replica_compression(caller: str, rank: int, codec: Any) -> Compression | None:
-    """Of HSDP's all-reduce, whose residual is sharded."""
+    """Returns the Compression of HSDP's all-reduce, whose residual is sharded."""
     if is_auto(codec):
         return Compression(AutoCodec(f"{caller}, between replicas"))
     return shard_compression(caller, rank, "replica_codec", codec)
 
 
 def without_residual(caller: str, name: str) -> Compression:
-    """What comes closest to the codec that PYCOLL_CODEC names. Elias cannot do without a residual."""
+    """Returns the Compression without feedback that is closest to the codec that PYCOLL_CODEC names.
+
+    Elias needs a residual, so int4 replaces it.
+    """
     if is_auto(name):
         return Compression(AutoCodec(caller, is_stochastic=True), feedback=False)
     return Compression(STOCHASTIC.get("int4" if name.startswith("elias") else name) or named(name), feedback=False)
@@ -114,5 +123,8 @@ def check_keeps_weights(caller: str, rank: int, compression: Compression | None)
 
 
 def block_of(compression: Compression | None) -> int:
-    """Elements that share a scale. Parameters begin at multiples of it, or a large one would round a small one away."""
+    """Returns the number of elements that share a scale.
+
+    Parameters begin at multiples of it, or a large one's scale would round a small one to zero.
+    """
     return int(getattr(compression.codec, "block", 1)) if compression else 1

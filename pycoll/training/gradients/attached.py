@@ -20,13 +20,13 @@ class ModelFeedback:
         _by_part.update(dict.fromkeys(map(id, self._parts), self))
 
 
-def feedback_of(things: Iterable[Any]) -> list[ModelFeedback]:
-    """The states of the models among `things`, in the order of their modules and parameters."""
-    models = [thing for thing in things if isinstance(thing, torch.nn.Module)] if _by_part else []
+def feedback_of(stateful: Iterable[Any]) -> list[ModelFeedback]:
+    """Returns the ModelFeedbacks of the models among `stateful`, in the order of their modules and parameters."""
+    models = [each for each in stateful if isinstance(each, torch.nn.Module)] if _by_part else []
     parts = (part for model in models for part in chain(model.modules(), model.parameters()))
     return list(dict.fromkeys(state for part in parts if (state := _by_part.get(id(part)))))
 
 
 def has_names(feedback: ModelFeedback) -> bool:
-    """Whether it knows its parameters' names, without which it cannot be saved."""
+    """Returns whether the feedback knows its parameters' names, without which it cannot be saved."""
     return feedback._has_names

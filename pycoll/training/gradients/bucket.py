@@ -48,12 +48,12 @@ class Bucket:
     is_hidden: bool = False
 
     def send(self, channel: Channel, *, wait: bool = False, **encoding: Any) -> Any:
-        """Starts its collective. encoding: the arguments that make it compress."""
+        """Starts the bucket's collective. encoding: the arguments that make it compress."""
         x = self.gradients
         if self.is_scattered:  # No front end scatters by a process group.
             comm: Any = channel
             return comm.reduce_scatter(x, self.out, **self.operator, counts=self.counts, wait=wait, **encoding)
-        if self.is_hidden and isinstance(channel, Communicator) and _trades_bytes(channel, encoding):
+        if self.is_hidden and isinstance(channel, Communicator) and _may_trade_bytes_for_latency(channel, encoding):
             arrays = x if isinstance(x, list) else [x]
             if arrays[0].is_cpu:
                 options = {**self.operator, **(encoding and chunk_encoding("allreduce", **encoding))}
@@ -61,7 +61,10 @@ class Bucket:
         return channel.allreduce(x, **self.operator, out=self.out, wait=wait, **encoding)
 
 
-def _trades_bytes(comm: Communicator, encoding: Mapping[str, Any]) -> bool:
-    """Whether an all-reduce may send more to save a round. With a sparse codec, that also keeps more entries."""
+def _may_trade_bytes_for_latency(comm: Communicator, encoding: Mapping[str, Any]) -> bool:
+    """Returns whether an all-reduce may send more to save a round.
+
+    With a sparse codec, that also keeps more entries.
+    """
     link = link_speed(comm)
     return not encoding or bool(link and link.round_trip and not encoding["codec"].is_sparse)

@@ -9,7 +9,7 @@ MIB = 1 << 20
 
 
 class _Default(int):
-    """It tells a script that leaves the size open from one that asks for the same number."""
+    """An int that marks the default size, to tell it from the same number given by a script."""
 
 
 #: The size of dense buckets, as in DDP.
@@ -28,17 +28,20 @@ def is_default(bucket_bytes: int) -> bool:
 
 
 def least_bytes(link: LinkSpeed, *, overlaps: bool = True) -> int:
-    """The smallest bucket that suits the link. overlaps: a collective can begin while an earlier one waits."""
+    """Returns the smallest bucket that suits the link. overlaps: a collective can begin while an earlier one waits."""
     round_trips = _ROUND_TRIPS if overlaps else _ROUND_TRIPS_IN_TURN
     return int(min(max(link.rate * link.round_trip * round_trips, MIB), DEFAULT_BYTES))
 
 
 def bucket_bytes(model_bytes: int, least: int = MIB, *, is_cpu: bool = True) -> int:
-    """least: as least_bytes() returns it."""
+    """Returns the bucket size for a model of `model_bytes`. least: the lower limit, from least_bytes()."""
     return max(min(model_bytes // _BUCKETS, _MOST_ON_CPU if is_cpu else DEFAULT_BYTES), least)
 
 
 def auto_bytes(model_bytes: int, latency_seconds: float, most: int) -> int:
-    """For the buckets of "auto" that bucket_bytes() does not size: an eighth of the model on a near link, or `most`."""
+    """Returns the size of the buckets of "auto" that bucket_bytes() does not size.
+
+    It is an eighth of the model on a link of low latency, and otherwise `most`.
+    """
     small = max(model_bytes // 8, MIB)
     return min(small, most) if latency_seconds < min(0.002 * small / MIB, 0.008) else most

@@ -73,9 +73,8 @@ class Compression(Versioned):
         return math.prod(parameter.shape) * width >= self.dense_below
 
 
-Compression.__module__ = (
-    "pycoll.optim.compression"  # Pickles name this, and torch.load compares its safe globals to it.
-)
+# Pickles name this module, and torch.load compares its safe globals to it.
+Compression.__module__ = "pycoll.optim.compression"
 
 
 def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | torch.Tensor | None = None) -> None:
@@ -88,7 +87,7 @@ def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | torch.T
     present = list(gradients)
     total = torch.nn.utils.get_total_norm(present)
     if scale is not None:
-        # A norm that overflows is to skip the step, and not to make it one of zeros.
+        # A norm that overflows must make the scaler skip the step, and must not turn the gradients into zeros.
         total = torch.where(total.isfinite(), total / scale, math.nan)
     factor = torch.clamp(norm / (total + 1e-6), max=1.0)
     for gradient in present:

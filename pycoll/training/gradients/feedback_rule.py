@@ -18,7 +18,7 @@ _SAMPLE = 4096  # So many elements show a codec's bits.
 
 # From two bits on, Elias adds this share of the residual, and keeps the rest for later. That spreads each error over
 # several steps, so that it inflates Adam's second moment less.
-_FEED = 0.25
+_FED_SHARE = 0.25
 
 
 # Below so many bits for each element of the matrices, biases and norms in float32 would be much of the traffic.
@@ -28,33 +28,37 @@ VECTOR_CODEC = Fp8("e5m2")
 
 
 class FeedbackRule(NamedTuple):
-    """bound: a residual is cleared where it is more than so many times as long as the gradient. 0 means never."""
+    """The rule by which a residual is added to the next gradient.
+
+    bound: a residual is cleared where its norm exceeds this multiple of the gradient's; 0 means never. feed: the share
+    of the residual that is added.
+    """
 
     bound: float = 0.0
     feed: float = 1.0
 
 
 def holds_back(codec: Codec) -> bool:
-    """True if its residual is rightly much longer than a gradient."""
+    """Returns whether the codec's residual is normally much larger than a gradient."""
     return codec.is_sparse or (codec.needs_matrices and not codec.bounds_residual) or codec.is_sign_only
 
 
 def rule_for(codec: Codec) -> FeedbackRule:
-    """The rule by which training feeds this codec's residual back."""
+    """Returns the rule by which training feeds this codec's residual back."""
     if codec.bounds_residual:  # The share is that of its narrow matrices.
-        return FeedbackRule(_BOUND, _FEED)
+        return FeedbackRule(_BOUND, _FED_SHARE)
     if codec.is_lossless or codec.is_sparse or codec.needs_matrices:
         return FeedbackRule()
     if codec.is_sign_only:
         return FeedbackRule(_SIGN_BOUND)
     if isinstance(codec, Elias) and not codec.wants_rotation:
-        return FeedbackRule(_BOUND, _FEED)
+        return FeedbackRule(_BOUND, _FED_SHARE)
     is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE) >= _SAMPLE
     return FeedbackRule(_FINE_BOUND if is_fine else _BOUND)
 
 
 def encoding_for(compression: Compression, feedback: Feedback, step: int) -> dict[str, Any]:
-    """The arguments that make a collective compress as training does. No other may be using `feedback`."""
+    """Returns the arguments that make a collective compress as training does. No pending one may use `feedback`."""
     codec = compression.codec.at(step)
     feedback._set_rule(*rule_for(codec))
     feedback._low_rank_rule = LATEST_RULE
@@ -62,12 +66,12 @@ def encoding_for(compression: Compression, feedback: Feedback, step: int) -> dic
 
 
 def rounds_vectors(codec: Any) -> bool:
-    """Whether training with this codec sends the gradients that it does not take as 8-bit floats."""
+    """Returns whether training with this codec sends the gradients that bypass it as 8-bit floats."""
     return bool(codec.has_encoded_factors and codec.bits < _VECTOR_CODEC_BELOW)
 
 
 def encoding_of_vectors(compression: Compression, codec: Codec, gradients: Any) -> dict[str, Any]:
-    """As encoding_for(), for an array or a list of gradients that `codec`, the present one, does not take."""
+    """Returns a collective's compression arguments for gradients that bypass `codec`, the present one."""
     dtype = (gradients[0] if isinstance(gradients, list) else gradients).dtype
     if rounds_vectors(codec) and str(dtype).removeprefix("torch.") in COMPRESSED_TYPES:
         return {"codec": VECTOR_CODEC, "feedback": None, "step": 0, "intra_node": compression.intra_node}

@@ -16,13 +16,13 @@ _RATIO, _MOST_PEERS = 0.135, 3  # A host sends its entries to all peers, so up t
 
 
 def fragment_of(tensor: Any, step: int) -> Any:
-    """A fragment has a share of each tensor's rows, so that all are of about the same size."""
+    """Returns the rows of `tensor` that are sent at `step`. Splitting each tensor keeps fragments about equal."""
     rows, fragment = tensor if tensor.ndim else tensor[None], step % FRAGMENTS
     return rows[len(rows) * fragment // FRAGMENTS : len(rows) * (fragment + 1) // FRAGMENTS]
 
 
 def codec_of_fragment(codec: Codec) -> Codec:
-    """A sparse codec's ratio is the share of the whole model that a step sends."""
+    """Returns the codec for one fragment. A sparse codec's ratio refers to the whole model, so it is scaled up."""
     ratio = getattr(codec, "ratio", 0)
     if not (codec.is_sparse and ratio and dataclasses.is_dataclass(codec)):
         return codec
@@ -61,7 +61,7 @@ class HostMean:
         self._host: Communicator | None = None
 
     def connect(self, comm: Communicator) -> None:
-        """Finds the neighbours among these ranks. It is collective whenever `comm` is a new one."""
+        """Forms the group of the ranks on this rank's host. It is collective whenever `comm` is a new one."""
         if comm is not self._comm:
             self.close()
             self._host = comm.split(node_of(comm)[comm.rank]) if _sends_by_host(comm) else None
@@ -85,14 +85,14 @@ class HostMean:
         return out
 
     def close(self) -> None:
-        """Neighbours that wait for this rank then return."""
+        """Closes the host's communicator, which ends the wait of neighbours for this rank."""
         if self._host is not None:
             self._host.close()
         self._comm = self._host = None
 
 
 def senders_of(comm: Communicator) -> int:
-    """How many payloads an exchange has: one for each host, or for each rank if there is only one host."""
+    """Returns the number of payloads in an exchange: one for each host, or for each rank if there is only one host."""
     return len(set(node_of(comm))) if _sends_by_host(comm) else comm.size
 
 

@@ -39,7 +39,7 @@ class FlatLayout:
 
     @classmethod
     def among(cls, parameters: Sequence[torch.Tensor], is_chosen: Callable[[torch.Tensor], bool]) -> FlatLayout:
-        """The chosen ones lie where they do among all, and the others leave gaps."""
+        """Returns a layout of the chosen parameters at their offsets among all, in which the others leave gaps."""
         whole = cls.without_gaps(parameters)
         return cls({key: offset for key, offset in whole._offsets.items() if is_chosen(key)}, whole.count)
 
@@ -48,7 +48,7 @@ class FlatLayout:
         return self._offsets.keys()
 
     def gaps(self) -> list[slice]:
-        """The elements that belong to no parameter."""
+        """Returns the ranges of elements that belong to no parameter."""
         begins, ends = self._offsets.values(), (offset + key.numel() for key, offset in self._offsets.items())
         return [slice(*gap) for gap in zip([0, *ends], [*begins, self.count], strict=True) if gap[0] < gap[1]]
 
@@ -63,14 +63,14 @@ class FlatLayout:
 
 
 class RowMajorLayout(FlatLayout):
-    """Ignores the parameters' strides, as the checkpoints of the DDP hook do."""
+    """A FlatLayout that ignores the parameters' strides, as the checkpoints of the DDP hook do."""
 
     def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
         return array.narrow(0, self._offsets[key], key.numel()).view(key.shape)
 
 
 class PartialLayout:
-    """Some spans of a RowMajorLayout, side by side. A parameter's other elements are read as zeros, and not written."""
+    """A layout that packs some spans of a RowMajorLayout. Other elements are read as zeros, and not written."""
 
     def __init__(self, whole: FlatLayout, spans: Sequence[slice]) -> None:
         self.whole, self._spans = whole, spans
@@ -97,7 +97,7 @@ class PartialLayout:
             array[place] = values.reshape(-1)[part]
 
     def _overlaps(self, begin: int, count: int) -> Iterator[tuple[slice, slice]]:
-        """For each span that has some of these elements: which they are, counted from `begin`, and where they lie."""
+        """Yields each span's overlap with these elements, as slices from `begin` and in the packed array."""
         packed = 0
         for span in self._spans:
             first, end = max(begin, span.start), min(begin + count, span.stop)
@@ -118,14 +118,14 @@ def is_dense(tensor: torch.Tensor) -> bool:
 
 
 def stored_shape(parameter: torch.Tensor) -> tuple[int, int]:
-    """The rows and columns of its gradient as that lies in a bucket."""
+    """Returns the rows and columns of the parameter's gradient as it is stored in a bucket."""
     sides = [(stride, size) for stride, size in zip(parameter.stride(), parameter.shape, strict=True) if size > 1]
     rows = max(sides, default=(1, 1))[1]
     return rows, parameter.numel() // rows
 
 
 def view_of(memory: torch.Tensor, begin: int, parameter: torch.Tensor) -> torch.Tensor:
-    """The parameter's place in flat memory, with its shape, and its strides where they leave no gaps."""
+    """Returns a view of flat memory with the parameter's shape, and with its strides if they leave no gaps."""
     # A gradient with its parameter's strides keeps the optimizer's elementwise loops fast.
     if is_dense(parameter):
         return memory.as_strided(parameter.shape, parameter.stride(), memory.storage_offset() + begin)

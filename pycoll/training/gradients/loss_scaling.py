@@ -23,11 +23,11 @@ class LossScaling:
     def __init__(self) -> None:
         watch_scalers()
         self._scaler: Any = None
-        self._iteration: list[Any] | None = None  # of the last average
-        self._steps = 0  # of that iteration, before the last average
+        self._iteration: list[Any] | None = None  # The scaler's iteration in which gradients were last averaged.
+        self._steps = 0  # The optimizer steps of that iteration before that average.
 
     def note_pass(self) -> None:
-        """Called in a backward pass. A rank that has none in some step goes by the scaler of its last one."""
+        """Records the scaler of the running backward pass. A rank without a pass in some step keeps its last scaler."""
         if in_backward_pass():
             self._scaler = scaler_of_pass()
 
@@ -37,7 +37,7 @@ class LossScaling:
         return self._scaler is not None
 
     def has_stepped(self, parameters: Container[torch.Tensor]) -> bool:
-        """True if the scaler was given an optimizer of one of these since the last average of this iteration."""
+        """Returns whether the scaler has stepped one of these parameters since this iteration's last average."""
         if self._iteration is None or self._iteration is not iterations.get(self._scaler):
             return False
         groups = (group for optimizer in self._iteration[self._steps :] for group in optimizer.param_groups)
@@ -54,13 +54,16 @@ class LossScaling:
         return float(self._scaler.get_scale())
 
     def scale_on_gpu(self) -> torch.Tensor | None:
-        """A copy, for which the host does not wait. None if the scaler is for another device."""
+        """Returns a GPU copy of the scale without blocking the host, or None if the scaler is for another device."""
         scale = scale_on_gpu(self._scaler)
         return None if scale is None else scale.clone()
 
 
 def share_overflow_(comm: Communicator, gradients: Sequence[torch.Tensor]) -> bool:
-    """For gradients that are not averaged: if any rank's are not finite, this rank's get a NaN. Collective."""
+    """Returns whether any rank's unaveraged gradients have overflowed, and then puts NaN in this rank's.
+
+    All ranks must call it.
+    """
     has_overflowed = bool(comm.allreduce(np.array([not all_finite(gradients)], np.uint8), "max")[0])
     for gradient in gradients[:1] if has_overflowed else ():
         gradient.mul_(math.nan)
@@ -68,7 +71,7 @@ def share_overflow_(comm: Communicator, gradients: Sequence[torch.Tensor]) -> bo
 
 
 def all_finite(means: Iterable[torch.Tensor]) -> bool:
-    """True if a scaler will step with these."""
+    """Returns whether all these gradients are finite, so that a scaler will step with them."""
     on_devices: dict[torch.device, list[torch.Tensor]] = {}  # Each answer that is read from a GPU blocks the host.
     for mean in means:
         is_finite = (mean._values() if mean.is_sparse else mean).isfinite().all()

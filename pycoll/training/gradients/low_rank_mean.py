@@ -43,7 +43,7 @@ class LowRankMean:
     def start(
         self, channel: Channel, overlap: BucketOverlap, zeros: ZeroWeights, bucket: Bucket, encoding: dict[str, Any]
     ) -> LowRankWork:
-        """Sends the short factors. `overlap` sends the long ones once those have come."""
+        """Sends the short factors. `overlap` sends the long ones once the short ones have arrived."""
         matrices = [matrix.view(shape) for matrix, shape in zip(bucket.matrices, self._shapes, strict=True)]
         found, feedback = zeros.of(self._parameters), encoding["feedback"]
         feedback._unfactored = {i for i, each in enumerate(found) if each.is_mask}
@@ -55,7 +55,7 @@ class LowRankMean:
         return work
 
     def _clear_masked(self, residual: torch.Tensor, gradients: list[torch.Tensor], found: list[Zeros]) -> None:
-        """What earlier gradients have left for a weight would move it after the script has masked it.
+        """Clears the residual of masked weights, which would otherwise move them after the script has masked them.
 
         A weight that is zero but has a gradient is not masked. It may need its residual in order to move at all.
         """
@@ -69,7 +69,7 @@ class LowRankMean:
 
 
 class LowRankWork:
-    """A bucket under way. Its products are computed by the thread that trains, so only a wait() ends it.
+    """A pending low-rank mean of one bucket. The training thread computes its products, so only wait() ends it.
 
     An error is kept for wait(), since a backward pass must not raise what the survivors of a failure recover from.
     """
@@ -78,7 +78,7 @@ class LowRankWork:
         self._run, self._channel, self._overlap = run, channel, overlap
         self._stream = stream_of(like)
         self._error: Error | None = None
-        self._calls: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
         self.is_sent = not isinstance(run, LowRankRun)  # A ContinuingCommunicator runs all of it on its own thread.
 
     def has_short(self) -> bool:
@@ -87,16 +87,19 @@ class LowRankWork:
     def send_long(self, duplicate: Channel | None) -> None:
         if not self.is_sent:
             self.is_sent = True
-            self._try(lambda: self._run.send_long(duplicate or self._channel))
+            self._run_keeping_error(lambda: self._run.send_long(duplicate or self._channel))
 
     def finish(self) -> None:
-        self._try(self._run.wait)
+        self._run_keeping_error(self._run.wait)
         self._run = None
-        while self._calls:
-            self._calls.pop()()
+        while self._callbacks:
+            self._callbacks.pop()()
 
     def wait(self, timeout: float | None = None) -> None:
-        """The all-reduces have the communicator's timeout."""
+        """Finishes the pending low-rank buckets, and raises this one's error.
+
+        Only the communicator's timeout applies.
+        """
         if not self.done():
             self._overlap.finish()
         if not self.done():
@@ -111,9 +114,9 @@ class LowRankWork:
         return self._error
 
     def _when_done(self, call: Callable[[], None]) -> None:
-        call() if self.done() else self._calls.append(call)
+        call() if self.done() else self._callbacks.append(call)
 
-    def _try(self, call: Callable[[], None]) -> None:
+    def _run_keeping_error(self, call: Callable[[], None]) -> None:
         try:
             if self._error is None:
                 with on_stream(self._stream):

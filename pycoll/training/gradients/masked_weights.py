@@ -25,7 +25,7 @@ class CommonFlags:
         self._is_first = True
 
     def post(self, comm: Communicator, find: Callable[[], np.ndarray]) -> None:
-        """find: returns this rank's flags. Collective."""
+        """Starts the exchange of this rank's flags, which find() returns. Collective."""
         if self._is_first:
             own = find()
             self._is_first, self._flags = False, np.ones_like(own)
@@ -51,7 +51,10 @@ class MaskedWeights(CommonFlags):
     """Flags where a mean and its residual must be cleared, because the codec has no code for zero, as Sign has none."""
 
     def start(self, comm: Communicator, codec: Codec | None, find: Callable[[], np.ndarray]) -> None:
-        """find: tells for each weight whether it is zero, and unchanged on this rank. Collective."""
+        """Starts the exchange of flags, unless the codec preserves zeros. Collective.
+
+        find: returns for each weight whether it is zero, and unchanged on this rank.
+        """
         if self._is_first and (codec is None or _keeps_zeros(codec)):
             self._is_first, self._flags = False, None
         self.post(comm, find)

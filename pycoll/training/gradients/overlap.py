@@ -16,7 +16,7 @@ from .compression import Compression
 
 
 class BucketOverlap:
-    """Owns that duplicate."""
+    """Owns the duplicate communicator, and decides which collectives run on it."""
 
     def __init__(self, compression: Compression | None) -> None:
         self._codec = compression.codec if compression else None
@@ -39,7 +39,10 @@ class BucketOverlap:
             weakref.finalize(self, self._pair[1].close).atexit = False  # Communicators close by themselves then.
 
     def channel_for(self, channel: Channel, bucket: int) -> Channel:
-        """Chooses by the bucket's number. The first stays on `channel`, where it meets a peer's differing call."""
+        """Returns the channel for this bucket number.
+
+        The first uses `channel`, so a peer's differing call is detected.
+        """
         return (self._duplicate() if bucket % 2 and self._alternates else None) or channel
 
     def _duplicate(self) -> Communicator | None:
@@ -50,7 +53,7 @@ class BucketOverlap:
         return duplicate
 
     def send_ready(self) -> None:
-        """Starts the long factors whose short ones have come.
+        """Starts the long factors whose short ones have arrived.
 
         It never waits, since another rank may start a bucket only in step(), after a collective of the script's own.
         """

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from .rotated_mean import RotatedMean
     from .zero_weights import ZeroWeights
 
-VERSION = 3  # It is that of the entry "feedback" in a state dict.
+VERSION = 3  # The version of the entry "feedback" in a state dict.
 
 
 class Reducer:
@@ -79,7 +79,7 @@ class Reducer:
         self._restore_own_state: Callable[[], None] | None = None
         self._means: weakref.WeakKeyDictionary[View, Any] = weakref.WeakKeyDictionary()
         self._zeros: ZeroWeights | None = None
-        self._choice = self.auto.choice if self.auto else None  # The residuals belong to it.
+        self._choice = self.auto.choice if self.auto else None  # The choice under which the residuals arose.
         self._token = object()  # The shared "auto" knows this reducer by it, and so keeps no residual alive.
         self._scaling = None
         if compression and not is_numpy:
@@ -130,7 +130,10 @@ class Reducer:
         return bucket.send(channel, wait=wait, **encoding)
 
     def _start_powersgd(self, channel: Channel, bucket: Bucket, encoding: dict[str, Any]) -> Any:
-        """All ranks must start its second all-reduce at the same place, which in a hook can only be here."""
+        """Starts a PowerSGD mean.
+
+        A hook also waits for it: all ranks must start its second all-reduce at the same place, which can only be here.
+        """
         work = start_powersgd(channel, bucket.matrices, encoding)
         if not self._is_hook:
             return work
@@ -149,7 +152,7 @@ class Reducer:
     # A pass.
 
     def note_gradient(self) -> None:
-        """Called in a backward pass, where its GradScaler can be found."""
+        """Records the GradScaler. It must be called in a backward pass, where that can be found."""
         if self._scaling:
             self._scaling.note_pass()
 
@@ -211,13 +214,13 @@ class Reducer:
         (view or self.store).step += 1
 
     def end_step(self) -> None:
-        """The optimizer has stepped, so no overflow can undo the passes so far."""
+        """Drops the state for a rollback: the optimizer has stepped, so no overflow can undo the passes so far."""
         if self._rolls_back:
             self.store.forget()
             self._restore_own_state = None
 
     def discard_step(self) -> None:
-        """The script has dropped the means of the last pass. Only a user's codec can ask to forget them."""
+        """Clears the residuals after the script has dropped the last pass's means, if a user's codec asks for that."""
         if self.compression and self.compression.codec.forgets_skipped_steps and not self._is_rolled_back:
             self.store.zero_residuals()
 
@@ -239,7 +242,7 @@ class Reducer:
         return self.auto.timer.note_bucket(contents.like, contents.elements, splits=contents.splits)
 
     def untimed(self) -> AbstractContextManager[None]:
-        """Surrounds a wait for the slowest rank after this rank's buckets, which would count as computation."""
+        """Returns a context for a wait for the slowest rank, which "auto" would otherwise count as computation."""
         return self.auto.timer.paused() if self.auto else nullcontext()
 
     def choose_first(
@@ -284,15 +287,15 @@ class Reducer:
 
             def measure() -> tuple[Any, ...]:
                 work = self._workload(buckets, describe)
-                measured = self.channel if channel is None else channel
-                return measured, work, auto.measure(measured, work)
+                target = self.channel if channel is None else channel
+                return target, work, auto.measure(target, work)
 
             if auto.count_step([matrix for each in buckets for matrix in each.matrices]):
                 choice = auto.decide(*repeat(measure))
         self.use(choice)
 
     def use(self, choice: Choice) -> None:
-        """Makes it the choice of "auto"."""
+        """Makes `choice` the present choice of "auto", and clears the residuals if it does not use them."""
         assert self.auto
         if choice != self._choice and (choice.error_reset or choice == AVERAGING[0]):
             self.store.zero_residuals()  # They are a rounding error of one gradient, and would come late.
@@ -301,7 +304,7 @@ class Reducer:
     # Checkpoints.
 
     def broadcast_rotations(self, comm: Communicator, root: int) -> None:
-        """Takes those of rank `root`, if the codec has any. Collective."""
+        """Gives all ranks the rotations of rank `root`, if the codec has any. Collective."""
         if self.compression and self._rotates(self.compression.codec):
             from .rotated_mean import RotatedMean
 
@@ -309,7 +312,7 @@ class Reducer:
                 self._mean(RotatedMean, view).broadcast(comm, view, root)
 
     def state_dict(self, *, has_scale: bool = True) -> dict[str, Any]:
-        """The entry "feedback": what a run needs besides its residuals to continue as it would have.
+        """Returns the entry "feedback": what a run needs besides its residuals to continue as it would have.
 
         has_scale: False for a front end that saves its residuals with their scale.
         """
@@ -317,7 +320,7 @@ class Reducer:
         return {"version": VERSION, **({"scale": scale} if scale else {})}
 
     def auto_entry(self) -> dict[str, Any]:
-        """A state dict's entry "auto", or nothing."""
+        """Returns a dict with a state dict's entry "auto", or an empty one without "auto"."""
         return {"auto": self.auto.state_dict()} if self.auto else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -339,6 +342,6 @@ def _spread_overflow(gradients: torch.Tensor | list[torch.Tensor]) -> None:
 
 
 def read_entry(saved: Entries) -> dict[str, Any]:
-    """The checked entry "feedback" of a rank's state. Raises InvalidArgument."""
+    """Checks and returns the entry "feedback" of a rank's state. Raises InvalidArgument."""
     entry = saved.part("feedback").versioned(VERSION)
     return {"scale": entry.positive("scale")} if "scale" in entry.state else {}

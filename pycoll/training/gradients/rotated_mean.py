@@ -42,11 +42,11 @@ class RotatedMean:
         """Rotates the gradients, and starts their all-reduce."""
         view, codec, step = bucket.view, encoding["codec"], encoding["step"]
         assert view
-        matrices = given = bucket.matrices
-        learns = _learns(step)
+        matrices = originals = bucket.matrices
+        learns = _updates_rotations(step)
         with CodecSpan("encode", codec):
-            if given[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
-                flat = torch.cat([matrix.view(-1) for matrix in given]).float()
+            if originals[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
+                flat = torch.cat([matrix.view(-1) for matrix in originals]).float()
                 bucket, matrices = replace(bucket, gradients=flat), flat.split(self._sizes)
             shaped = {
                 i: matrices[i].view(shape) for i, shape in self._shapes.items() if learns or self._rotation(view, i)
@@ -61,20 +61,20 @@ class RotatedMean:
                     rotation.apply_(matrix)
                     checksum = (31 * checksum + rotation.checksum) % 2**31
             # A new rotation has spread the residual, but a rank with neighbours on its host sends only a part of it.
-            if _learns(step - 1) and view.residual is not None:
+            if _updates_rotations(step - 1) and view.residual is not None:
                 bound, norm = rule_for(codec).bound, torch.linalg.vector_norm
                 for matrix, residual in zip(matrices, view.residual.split(self._sizes), strict=True):
                     matrix.view(-1).add_(residual.masked_fill_(~(norm(residual) <= bound * norm(matrix)), 0))
                 view.residual.zero_()
-        stream = stream_of(given[0])
+        stream = stream_of(originals[0])
 
         def finish() -> None:
             masks = {i: found for (i, found), is_masked in zip(zeros.items(), masked, strict=True) if is_masked}
             with on_stream(stream), CodecSpan("decode", codec):
                 for i, mean in shaped.items():
-                    self._undo(view, i, mean, masks.get(i), learns=learns)
-                if matrices is not given:
-                    for narrow, wide in zip(given, matrices, strict=True):
+                    self._unrotate_and_learn(view, i, mean, masks.get(i), learns=learns)
+                if matrices is not originals:
+                    for narrow, wide in zip(originals, matrices, strict=True):
                         narrow.view(-1).copy_(wide)
 
         parts = [channel.allreduce(masked, "min", wait=False)] if zeros else []
@@ -82,15 +82,15 @@ class RotatedMean:
         return RotatedWork([*parts, bucket.send(channel, **encoding | {"step": step + (checksum << 32)})], finish)
 
     def broadcast(self, comm: Communicator, view: View, root: int) -> None:
-        """Takes the rotations of rank `root`. Collective."""
+        """Gives all ranks the rotations of rank `root`. Collective."""
         own = view.feedback.factors["q"]
         sketches = comm.broadcast_object(list(own), root)
         for i in self._shapes:
             if not np.array_equal(sketches[i], own[i]):
-                self._change(view, i, sketches[i])
+                self._set_sketch(view, i, sketches[i])
 
     def _zero_weights(self, i: int) -> torch.Tensor | None:
-        """Where they lie in the gradient's matrix, or None if there is none."""
+        """Returns a mask of parameter i's zero weights, shaped like its gradient's matrix, or None if it has none."""
         weights = self._parameters[i].detach()
         if weights.count_nonzero() == weights.numel():
             return None
@@ -109,21 +109,23 @@ class RotatedMean:
         residual = view.residual
         return None if residual is None else residual.narrow(0, sum(self._sizes[:i]), self._sizes[i])
 
-    def _undo(self, view: View, i: int, mean: torch.Tensor, mask: torch.Tensor | None, *, learns: bool) -> None:
+    def _unrotate_and_learn(
+        self, view: View, i: int, mean: torch.Tensor, mask: torch.Tensor | None, *, learns: bool
+    ) -> None:
         if rotation := self._rotation(view, i):
             rotation.undo_(mean)
         if mask is None:
             sketch = None if not learns else rotation.next_sketch(mean) if rotation else first_sketch(mean)
             if sketch is not None:
-                self._change(view, i, sketch)
+                self._set_sketch(view, i, sketch)
         elif rotation:
-            self._change(view, i, None)
+            self._set_sketch(view, i, None)
             mean.masked_fill_(mask, 0)
             if (residual := self._residual(view, i)) is not None:
                 residual.masked_fill_(mask.view(-1), 0)
 
-    def _change(self, view: View, i: int, sketch: Any) -> None:
-        """Takes another rotation, or none, and turns the residual with it."""
+    def _set_sketch(self, view: View, i: int, sketch: Any) -> None:
+        """Replaces the rotation of matrix i with that of `sketch`, or with none, and rotates the residual to match."""
         old = self._rotation(view, i)
         view.feedback.factors["q"][i] = sketch
         if (residual := self._residual(view, i)) is not None:
@@ -136,7 +138,7 @@ class RotatedMean:
 
 
 class RotatedWork:
-    """All-reduces, and what turns their result back once they have ended."""
+    """The pending all-reduces of a rotated bucket, and the function that rotates their result back."""
 
     def __init__(self, parts: list[Any], finish: Callable[[], None]) -> None:
         self.parts = parts
@@ -152,17 +154,17 @@ class RotatedWork:
         self.finish()
 
     def finish(self) -> None:
-        """The first call after the end of all parts has the effect."""
+        """Rotates the result back, once all parts have ended. Later calls do nothing."""
         if finish := self._finish:
             self._finish = None
             finish()
 
 
-def _learns(step: int) -> bool:
+def _updates_rotations(step: int) -> bool:
     return step % _INTERVAL == 0 or step in _FIRST_STEPS
 
 
 def matrix_shape(parameter: torch.Tensor) -> tuple[int, int] | None:
-    """The rows and columns of a gradient as it lies in a bucket, if it is worth a rotation."""
+    """Returns the rows and columns of a gradient as it is stored in a bucket, or None if no rotation pays."""
     shape = stored_shape(parameter)
     return shape if min(shape) > 1 and parameter.numel() >= 4 * DIRECTIONS**2 else None

@@ -15,14 +15,14 @@ import torch
 from ... import _core
 from ...base.formats import check_version
 
-VERSION = 1  # It is that of a sketch, which has it in its first element.
+VERSION = 1  # The version of a sketch, which is stored in its first element.
 DIRECTIONS = 16
-_MEMORY = 0.5  # A sketch keeps this share of the one before.
-_LEAST = 2.0**-40  # Smaller numbers could depend on whether a thread flushes subnormal ones to zero.
+_SKETCH_DECAY = 0.5  # A sketch keeps this share of the one before.
+_LEAST_MAGNITUDE = 2.0**-40  # Smaller numbers could depend on whether a thread flushes subnormal ones to zero.
 
 
 def _add_product(out: torch.Tensor, a: torch.Tensor, b: torch.Tensor, *, is_transposed: bool = False) -> torch.Tensor:
-    """out += a @ b, or a.T @ b."""
+    """Adds a @ b, or a.T @ b, to `out`, and returns that."""
     if out.is_cuda:
         from ..._cuda import add_product
 
@@ -44,7 +44,7 @@ class _Basis:
         self.v, self.w, self.norms = (torch.from_numpy(x).to(device) for x in (v, w, norms))
 
     def leading(self) -> torch.Tensor:
-        """The columns `pivots`."""
+        """Returns the columns `pivots` of the orthogonal matrix."""
         unit = torch.zeros(self.v.shape, dtype=torch.float32, device="cpu")
         unit.numpy()[self.pivots, range(len(self.pivots))] = 1
         unit = unit.to(self.v.device)
@@ -60,19 +60,19 @@ class Rotation:
     def __init__(self, sketch: np.ndarray, rows: int, device: torch.device) -> None:
         self.sketch, self.checksum = sketch, zlib.crc32(sketch.data)
         self._left, self._right = _Basis(sketch[1 : 1 + rows], device), _Basis(sketch[1 + rows :], device)
-        self._places = torch.from_numpy(_places(self._left.pivots)).to(device).unbind()
+        self._permutation = torch.from_numpy(_row_permutation(self._left.pivots)).to(device).unbind()
 
     def apply_(self, x: torch.Tensor) -> None:
         left, right = self._left, self._right
         _add_product(x, left.v, _product(left.w, x, is_transposed=True))
         _add_product(x, _product(x, right.w), right.v.T.contiguous())
-        x.index_copy_(0, self._places[0], x.index_select(0, self._places[1]))
+        x.index_copy_(0, self._permutation[0], x.index_select(0, self._permutation[1]))
         self._swap_(x)
 
     def undo_(self, x: torch.Tensor) -> None:
         left, right = self._left, self._right
         self._swap_(x)
-        x.index_copy_(0, self._places[1], x.index_select(0, self._places[0]))
+        x.index_copy_(0, self._permutation[1], x.index_select(0, self._permutation[0]))
         _add_product(x, _product(x, right.v), right.w.T.contiguous())
         _add_product(x, left.w, _product(left.v, x, is_transposed=True))
 
@@ -88,10 +88,10 @@ class Rotation:
         others.copy_(kept)
 
     def next_sketch(self, mean: torch.Tensor) -> np.ndarray | None:
-        """One step of subspace iteration with this mean gradient. None if it is zero or not finite."""
+        """Returns the sketch after one step of subspace iteration, or None if `mean` is zero or not finite."""
         left, right = self._left.leading(), self._right.leading()
         before = torch.cat([left * self._left.norms, right * self._right.norms]).cpu().numpy()
-        return _sketch(mean, left, right, before * np.float32(_MEMORY))
+        return _sketch(mean, left, right, before * np.float32(_SKETCH_DECAY))
 
 
 def first_sketch(mean: torch.Tensor) -> np.ndarray | None:
@@ -103,7 +103,7 @@ def first_sketch(mean: torch.Tensor) -> np.ndarray | None:
 
 
 def is_sketch(sketch: Any, rows: int, columns: int) -> bool:
-    """False for what another codec has left in a checkpoint."""
+    """Returns whether this is a sketch for such a matrix, and not what another codec has left in a checkpoint."""
     shape = (1 + rows + columns, min(DIRECTIONS, rows, columns))
     return isinstance(sketch, np.ndarray) and sketch.shape == shape and sketch[0, 0] == VERSION
 
@@ -126,17 +126,17 @@ def _sketch(mean: torch.Tensor, left: torch.Tensor, right: torch.Tensor, before:
         _product(mean, _product(mean, right), is_transposed=True).cpu().numpy(),
     )
     largest = [np.abs(side).max() for side in sides]
-    if not all(_LEAST**2 < each < np.inf for each in largest):
+    if not all(_LEAST_MAGNITUDE**2 < each < np.inf for each in largest):
         return None
     # All steps weigh the same, whatever their loss scale, and also one with a spike.
     found = np.concatenate([side / each for side, each in zip(sides, largest, strict=True)]) + before
-    found[np.abs(found) < _LEAST] = 0
+    found[np.abs(found) < _LEAST_MAGNITUDE] = 0
     header = np.zeros_like(found[:1])
     header[0, 0] = VERSION
     return np.concatenate([header, found])
 
 
-def _places(pivots: np.ndarray) -> np.ndarray:
-    """Where rows go, and where they come from, so that the pivots are the first."""
+def _row_permutation(pivots: np.ndarray) -> np.ndarray:
+    """Returns the target and source indices of the rows that must move for the pivots to come first."""
     first = np.arange(len(pivots))
     return np.stack([[*first, *pivots[pivots >= len(pivots)]], [*pivots, *np.setdiff1d(first, pivots)]])

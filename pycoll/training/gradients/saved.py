@@ -24,11 +24,11 @@ from .store import FeedbackStore, Tensors
 
 BY_NAME = ("residuals", "velocities")  # the entries that have a tensor for each parameter's name
 
-Names = Mapping[Any, str]  # of parameters, by their keys in a store
+Names = Mapping[Any, str]  # the names of parameters, by their keys in a store
 
 
 class Position(Protocol):
-    """All that checkpoints need of a communicator."""
+    """A rank and a group size, which are all that checkpoints need of a communicator."""
 
     @property
     def rank(self) -> int: ...
@@ -38,7 +38,7 @@ class Position(Protocol):
 
 
 def header(rank: int, ranks: int, step: int) -> dict[str, Any]:
-    """The entries with which a rank's saved state begins."""
+    """Returns the entries with which a rank's saved state begins."""
     return {"version": VERSION, "rank": rank, "ranks": ranks, "step": step}
 
 
@@ -53,14 +53,14 @@ def by_key(tensors: Mapping[str, torch.Tensor], names: Names) -> Tensors:
 
 
 def common_feedback(comm: Position, store: FeedbackStore, names: Names) -> dict[str, Any]:
-    """The part of save_feedback() that is the same on all ranks."""
+    """Returns the part of save_feedback()'s result that is the same on all ranks."""
     step = store.views[-1].step if store.views else 0
     velocities = {name: velocity.clone() for name, velocity in by_name(store.dense_velocities, names).items()}
     return {**header(comm.rank, comm.size, step), "residuals": {}, "velocities": velocities}
 
 
 def save_feedback(comm: Position, reducer: Reducer, names: Names) -> dict[str, Any]:
-    """A DistributedOptimizer's residuals, velocities and factors on this rank, by parameter name."""
+    """Returns a DistributedOptimizer's residuals, velocities and factors on this rank, by parameter name."""
     store = reducer.store
     state = common_feedback(comm, store, names)
     state["residuals"] = by_name(store.save_unscaled(), names)
@@ -73,7 +73,7 @@ def save_feedback(comm: Position, reducer: Reducer, names: Names) -> dict[str, A
 def read_feedback(
     comm: Position, store: FeedbackStore, names: Names, states: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Our parts of a DistributedOptimizer's states, with this model's names for parameters. Changes nothing.
+    """Returns pycoll's parts of a DistributedOptimizer's states, with this model's parameter names. Changes nothing.
 
     Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over.
     """
@@ -101,9 +101,9 @@ def read_feedback(
 def read_residuals(
     rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Sequence[Any], own: Collection[str], caller: str
 ) -> list[dict[str, Any]]:
-    """As read_feedback(), of ranks' states that have no optimizer's state around them.
+    """Checks and returns ranks' saved residuals, as read_feedback() does, where no optimizer's state wraps them.
 
-    kept: the parameters that have residuals. own: the names of all. caller: opens warnings.
+    kept: the parameters that have residuals. own: the names of all. caller: the prefix of warnings.
     """
     parts = [entries_of(lift_feedback(state), rank).versioned() for state in states]
     saved = _read(caller, rank, parts, {"residuals": kept})
@@ -116,7 +116,7 @@ def read_residuals(
 def read_hook_states(
     rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any, own: Collection[str]
 ) -> list[dict[str, Any]]:
-    """As read_residuals(), of what the hook's load_state_dict() got."""
+    """Checks and returns the states given to the DDP hook's load_state_dict(), as read_residuals() does."""
     saved = read_residuals(rank, ranks, kept, [lift_hook(state) for state in states_of(states)], own, "state")
     parts = [entries_of(state, rank) for state in saved]
     return [{**part.state, "buckets": _buckets(part, own), "passes": part.whole("passes")} for part in parts]
@@ -125,7 +125,10 @@ def read_hook_states(
 def _read(
     caller: str, rank: int, parts: Sequence[Entries], kept: Mapping[str, Mapping[str, torch.Tensor]]
 ) -> list[dict[str, Any]]:
-    """kept: for each entry that names parameters, those of this model that it is wanted for."""
+    """Checks saved states, and returns them with this model's parameter names. Warns of tensors that match none.
+
+    kept: for each entry that names parameters, the parameters of this model that need it.
+    """
     for part in parts:
         check_rank(part)
         part.whole("step")
@@ -151,13 +154,15 @@ def _read(
                         f"'{name}', wanted {list(own[name].shape)}"
                     )
         if lost:
-            here = f"this model has {key} for {_some(own)}" if own else f"this model has no {key}"
-            warn_of_loss(caller, rank, f"drops the saved {key} of {_some(lost)}, which match no parameter: {here}")
+            here = f"this model has {key} for {_abbreviated(own)}" if own else f"this model has no {key}"
+            warn_of_loss(
+                caller, rank, f"drops the saved {key} of {_abbreviated(lost)}, which match no parameter: {here}"
+            )
     return saved
 
 
 def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
-    """PowerSGD's factors and the sketches of rotations, by this model's names. They are optional."""
+    """Returns the saved factors of PowerSGD and sketches of rotations, if any, by this model's names."""
     if "factors" not in part.state:
         return {}
     _check_names(part, "factors")
@@ -166,7 +171,7 @@ def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
 
 
 def _buckets(part: Entries, own: Collection[str]) -> list[list[str]]:
-    """This model's names in each of the hook's buckets."""
+    """Returns the parameters in each of the hook's saved buckets, by this model's names."""
     saved = part.get("buckets")
     if not isinstance(saved, list) or not all(
         isinstance(names, list) and all(isinstance(name, str) for name in names) for names in saved
@@ -187,14 +192,17 @@ def _check_names(part: Entries, key: str) -> None:
         raise part.wrong(key, "names of parameters")
 
 
-def _some(names: Collection[str]) -> str:
+def _abbreviated(names: Collection[str]) -> str:
     shown = ", ".join(repr(name) for name in sorted(names)[:3])
     return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"
 
 
 def inherited(rank: int, ranks: int, states: Sequence[dict[str, Any]], key: str) -> dict[str, torch.Tensor]:
-    """What rank `rank` of `ranks` takes over, by parameter name: the sum of what was saved by ranks that equal it
-    modulo `ranks`, weighted so that the mean over ranks stays the same."""
+    """Returns the saved tensors that rank `rank` of `ranks` takes over, by parameter name.
+
+    They are the sums over the saved ranks that equal it modulo `ranks`, weighted so that the mean over ranks stays the
+    same.
+    """
     mine = (state for state in states if heir_of(state["rank"], range(ranks)) == rank)
     return _weighted_sum((state[key], ranks / state["ranks"]) for state in mine)
 
@@ -202,7 +210,7 @@ def inherited(rank: int, ranks: int, states: Sequence[dict[str, Any]], key: str)
 def worker_residuals(
     saved: Sequence[Mapping[str, Any]], rank: int, workers: Sequence[int], *, averages: bool
 ) -> dict[str, torch.Tensor]:
-    """What a parameter server's worker takes over, by parameter name. Warns of what is lost.
+    """Returns the residuals that a parameter server's worker takes over, by parameter name. Warns of lost ones.
 
     averages: the servers apply the mean over workers rather than their sum, so it is the mean that has to be preserved.
     """
@@ -215,7 +223,7 @@ def worker_residuals(
 
 
 def heir_of(rank: int, present: Sequence[int]) -> int:
-    """The rank that takes over what `rank` has saved."""
+    """Returns the rank that takes over what `rank` has saved."""
     return rank if rank in present else present[rank % len(present)]
 
 

@@ -38,14 +38,14 @@ class View:
 
     def __init__(self, layout: Layout, dtypes: Mapping[Kind, torch.dtype], *, on_host: bool = False) -> None:
         self.layout = layout
-        self._take(
+        self._set_arrays(
             {kind: _host_zeros(layout, dtype) if on_host else layout.zeros(dtype) for kind, dtype in dtypes.items()}
         )
         self.step = 0  # of the next collective, for buckets that count their own
         self._backup = Kept()
         self._backup_progress = self.progress
 
-    def _take(self, arrays: dict[Kind, torch.Tensor]) -> None:
+    def _set_arrays(self, arrays: dict[Kind, torch.Tensor]) -> None:
         self.arrays = arrays
         self.residual, self.velocity = arrays.get("residuals"), arrays.get("velocities")
         self.feedback = Feedback(residual=self.residual)
@@ -53,13 +53,15 @@ class View:
     def move(self, device: torch.device | None) -> None:
         """Moves the arrays of a FlatLayout to a device. None replaces them with zeros in host memory."""
         factors, old = self.feedback.factors, self.arrays.items()
-        self._take({kind: array.to(device) if device else _host_zeros(self.layout, array.dtype) for kind, array in old})
+        self._set_arrays(
+            {kind: array.to(device) if device else _host_zeros(self.layout, array.dtype) for kind, array in old}
+        )
         self.feedback.factors = factors
         self.free_backup()
 
     @property
     def progress(self) -> _Progress:
-        """What a collective changes besides the arrays."""
+        """The step and the factors, which a collective changes besides the arrays."""
         return self.step, _copied(self.feedback.factors)
 
     @progress.setter
@@ -67,7 +69,10 @@ class View:
         self.step, self.feedback.factors = progress[0], _copied(progress[1])
 
     def load_factors(self, factors: Tensors) -> None:
-        """Matrices without a factor of their shape start from a random one."""
+        """Replaces the factors with copies of these.
+
+        Matrices without a factor of their shape start from a random one.
+        """
         found = (factors.get(key) for key in self.layout.keys)
         self.feedback.factors = {"q": [None if q is None else _as_numpy(q).copy() for q in found]}
 
@@ -94,7 +99,7 @@ class View:
 
 @dataclass
 class _Snapshot:
-    """A store before a step. It refers to layouts rather than views, so that the arrays of retired views are freed."""
+    """A copy of a store before a step. It refers to layouts, not views, so that retired views' arrays are freed."""
 
     views: dict[Layout, tuple[dict[Kind, torch.Tensor], _Progress]]
     unplaced: dict[Kind, Tensors]
@@ -112,7 +117,10 @@ class FeedbackStore:
     """
 
     def __init__(self, compression: Compression | None, *, is_numpy: bool = False) -> None:
-        """is_numpy: its layouts make NumPy's arrays. Such a store needs no torch, and does not roll back."""
+        """Creates an empty store.
+
+        is_numpy: its layouts make NumPy arrays, so it needs no torch, and cannot roll back.
+        """
         self.dtypes: dict[Kind, Any] = {}
         name = "bfloat16" if compression and compression.residual == "bf16" else "float32"
         if compression and compression.feedback:
@@ -134,7 +142,7 @@ class FeedbackStore:
 
     @property
     def scale(self) -> float | None:
-        """By which the state is multiplied at present. If a GPU follows it, reading it waits for that."""
+        """The loss scale by which the state is now multiplied. If it is on a GPU, reading it waits for that."""
         return None if self._scale is None else float(self._scale)
 
     @scale.setter
@@ -186,7 +194,7 @@ class FeedbackStore:
         return {key: unplaced.pop(key) for key in keys if key in unplaced}
 
     def dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
-        """The velocity of a parameter whose gradient is not compressed. The first call allocates it."""
+        """Returns the velocity of a parameter whose gradient is not compressed. The first call allocates it."""
         from .layout import FlatLayout
 
         if parameter not in self.dense_velocities:
@@ -195,19 +203,19 @@ class FeedbackStore:
         return self.dense_velocities[parameter]
 
     def tensors(self) -> list[torch.Tensor]:
-        """The residuals and velocities that differ between ranks; not copies."""
+        """Returns the residuals and velocities that differ between ranks, without copying them."""
         placed = [array for view in self.views for array in view.arrays.values()]
         return [*placed, *(tensor for each in self._unplaced.values() for tensor in each.values())]
 
     def residual_norm(self, view: View, dtype: torch.dtype) -> float:
-        """The Euclidean norm without the loss scale, computed in `dtype`."""
+        """Returns the Euclidean norm of the view's residual without the loss scale, computed in `dtype`."""
         norm = 0.0 if view.residual is None else float(_torch().linalg.vector_norm(view.residual, dtype=dtype))
         return norm / (self.scale or 1.0)
 
     # Checkpoints.
 
     def save_unscaled(self) -> Tensors:
-        """Copies of the residuals in host memory, without the loss scale."""
+        """Returns copies of the residuals in host memory, without the loss scale."""
         scale = self.scale
         if scale is None or math.frexp(scale)[0] == 0.5:
             saved = self.save("residuals")
@@ -219,7 +227,7 @@ class FeedbackStore:
         return saved
 
     def save(self, kind: Kind) -> Tensors:
-        """Copies in host memory, in the shapes of the parameters."""
+        """Returns copies of the residuals or the velocities in host memory, in the shapes of the parameters."""
         if kind not in self.dtypes:
             return {}
         saved = {key: _host_copy(tensor) for key, tensor in self._unplaced[kind].items()}
@@ -236,13 +244,13 @@ class FeedbackStore:
             self._unplaced[kind] = {key: tensor for key, tensor in saved.items() if key not in self._view_of}
 
     def zero_residuals(self) -> None:
-        """No rollback brings them back."""
+        """Clears the residuals, so that not even a rollback restores them."""
         scale = self.scale
         self.load("residuals", {})
         self.scale = scale
 
     def save_factors(self) -> Tensors:
-        """PowerSGD's factors in host memory."""
+        """Returns PowerSGD's factors in host memory."""
         factors = dict(self._factors)
         for view in self.views:
             factors.update(_factors_by_key(view.layout, view.feedback.factors))
@@ -308,16 +316,17 @@ class FeedbackStore:
         self.scale, self._snapshot = None, None
 
     def rescale(self, scale: float | None) -> None:
-        """Follows the scale of the next gradients, instead of begin() and commit()."""
+        """Brings the state to the loss scale of the next gradients. It is the alternative to begin() and commit()."""
         factor, self.scale = (scale or 1.0) / (self.scale or 1.0), scale
         for tensor in self._scaled() if factor != 1 else ():
             for part in used_parts(tensor):
                 part *= factor
 
     def follow(self, scale: float | torch.Tensor) -> None:
-        """As rescale(). A scaler lowers its scale when it skips a step, and nothing of that step is to be sent later.
+        """Rescales the state, and clears the residuals if the scale has dropped.
 
-        scale: a tensor only if is_on() its GPU. That then decides, and touches the state only if the scale has changed.
+        A scaler lowers its scale when it skips a step, and nothing of that step may be sent later.
+        scale: may be a tensor if all state is on its GPU, which then touches the state only if the scale has changed.
         """
         if isinstance(scale, float):
             if scale < (self.scale or 0):
@@ -330,7 +339,7 @@ class FeedbackStore:
             payloads.rescale(tensor, factor)
 
     def is_on(self, device: torch.device) -> bool:
-        """Whether all state is there, and in one piece."""
+        """Returns whether all state is on this device, and contiguous."""
         return all(tensor.device == device and tensor.is_contiguous() for tensor in self._scaled())
 
     def _scaled(self) -> list[torch.Tensor]:

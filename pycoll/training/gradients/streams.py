@@ -8,13 +8,17 @@ import torch
 
 
 def stream_of(like: torch.Tensor) -> Any:
-    """The current stream of the tensor's GPU, or None on the CPU."""
+    """Returns the current stream of the tensor's GPU, or None on the CPU."""
     return torch.cuda.current_stream(like.device) if like.is_cuda else None
 
 
 @contextmanager
 def on_stream(stream: Any) -> Iterator[None]:
-    """torch reuses memory in the order of the stream that allocated it, so all work stays on the first stream."""
+    """Runs the block on `stream`, in order with the current stream.
+
+    torch reuses memory in the order of the stream that allocated it, so all of a bucket's work stays on its first
+    stream.
+    """
     if stream is None or stream == (current := torch.cuda.current_stream(stream.device)):
         yield
         return

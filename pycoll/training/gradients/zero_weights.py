@@ -13,7 +13,7 @@ _STRAY_ZEROS = {4: 2.0**-16, 2: 2.0**-12}
 
 
 class Zeros(NamedTuple):
-    """The weights of a matrix that are zero. is_mask: factors would give some of them a gradient.
+    """Describes the zero weights of a matrix. is_mask: factors would give some of them a gradient.
 
     rows: otherwise the rows that are all zero, such as a table's for padding, if there are any. Factors keep those.
     """
@@ -34,7 +34,7 @@ class ZeroWeights:
         self._is_stale = True
 
     def of(self, matrices: Sequence[torch.Tensor]) -> list[Zeros]:
-        """The first call of a pass searches all matrices that it has seen."""
+        """Returns the Zeros of each matrix. The first call of a pass searches all known matrices again."""
         due = [*(self._found if self._is_stale else ()), *(each for each in matrices if each not in self._found)]
         self._is_stale = False
         for matrix, count in zip(due, _count_nonzero(due) if due else (), strict=True):
@@ -58,6 +58,6 @@ def _classify(matrix: torch.Tensor, number: int) -> Zeros:
 
 
 def as_stored(matrix: torch.Tensor) -> torch.Tensor:
-    """Its elements as those of its gradient lie in a bucket."""
+    """Returns the weights as a matrix in the order in which their gradient is stored in a bucket."""
     rows, columns = stored_shape(matrix)
     return (matrix if is_dense(matrix) else matrix.contiguous()).as_strided((rows, columns), (columns, 1))

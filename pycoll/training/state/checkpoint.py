@@ -14,50 +14,53 @@ from .state_dicts import Entries
 from .torch_checkpoint import unpack
 
 State = dict[str, Any]
-_EVERY = "pycoll_ranks"  # in a full state: for each rank, the entries that are its own
+_RANKS_KEY = "pycoll_ranks"  # A full state has each rank's own entries under this key.
 
 
 def gather_states(comm: Communicator, state: State, own: Collection[str], root: int) -> State | None:
-    """The full state on `root`, None on the others. Collective. own: the keys that differ from rank to rank."""
+    """Returns the full state on `root`, and None on the others. Collective. own: the keys that differ by rank."""
     mine = tree_map_only(Tensor, Tensor.cpu, {key: state[key] for key in own if key in state and key != BY_RANK})
     return full_state(state, comm.gather_object(mine, root))
 
 
-def full_state(state: State, every: list[State] | None) -> State | None:
-    """Of one rank's state and each rank's own entries; None without these."""
-    if every is None:
+def full_state(state: State, by_rank: list[State] | None) -> State | None:
+    """Returns a full state made of one rank's state and each rank's own entries, or None if `by_rank` is None."""
+    if by_rank is None:
         return None
     state = {key: value for key, value in state.items() if key != BY_RANK}
-    return {**state, _EVERY: every} if any(every) else state
+    return {**state, _RANKS_KEY: by_rank} if any(by_rank) else state
 
 
 def states_of(saved: State | Sequence[State]) -> list[State]:
-    """A state for each rank that it has. saved: one rank's, a list of these, a full one, or what
-    torch.distributed.checkpoint has loaded into a per_rank() one."""
+    """Returns a state for each rank in `saved`.
+
+    saved: one rank's state, a list of these, a full one, or what torch.distributed.checkpoint has loaded into a
+    per_rank() one.
+    """
     saved = unpack(saved)
     if isinstance(saved, Iterable) and not isinstance(saved, (Mapping, str, bytes, Tensor)):
         return [dict(each.state) for each in dicts_in(entries_of({"states": list(saved)}), "states")]
     whole = entries_of(saved)
-    common = {key: value for key, value in whole.state.items() if key != _EVERY}
-    if _EVERY not in whole.state:
+    common = {key: value for key, value in whole.state.items() if key != _RANKS_KEY}
+    if _RANKS_KEY not in whole.state:
         return [common]
     (whole.part("pycoll") if "pycoll" in common else whole).versioned()
-    return [{**common, **own.state} for own in dicts_in(whole, _EVERY)]
+    return [{**common, **own.state} for own in dicts_in(whole, _RANKS_KEY)]
 
 
 def state_of(saved: State | Sequence[State], rank: int) -> State:
-    """That of this rank, or of another one where it has none."""
+    """Returns this rank's state in `saved`, or another rank's if it has none there."""
     states = states_of(saved)
     return states[rank % len(states)]
 
 
 def entries_of(state: Any, rank: int | None = None) -> Entries:
-    """What load_state_dict() got, to be checked."""
+    """Wraps the argument of load_state_dict() in Entries, which check it."""
     return Entries("load_state_dict", state, rank)
 
 
 def dicts_in(saved: Entries, key: str, least: int = 1) -> list[Entries]:
-    """An entry that is a list of dicts."""
+    """Returns the Entries of each dict in the list under `key`. Raises InvalidArgument unless it is such a list."""
     got = saved.get(key)
     if not isinstance(got, (list, tuple)) or len(got) < least:
         raise saved.wrong(key, "a list of dicts that is not empty" if least else "a list of dicts")
@@ -65,7 +68,7 @@ def dicts_in(saved: Entries, key: str, least: int = 1) -> list[Entries]:
 
 
 def check_groups(saved: Entries) -> list[int]:
-    """The number of parameters in each group of an optimizer's state."""
+    """Checks the groups of an optimizer's state, and returns the number of parameters in each."""
     groups = dicts_in(saved, "param_groups")
     for group in groups:
         if not isinstance(group.get("params"), (list, tuple)):
@@ -86,7 +89,7 @@ def check_rank(saved: Entries) -> None:
 
 
 def warn_of_loss(caller: str, rank: int, what: str) -> None:
-    """For a checkpoint that is loaded, but not whole."""
+    """Warns that a part of a checkpoint could not be loaded."""
     warnings.warn(f"{caller}: rank {rank} {what}", RuntimeWarning, level_of_program())
 
 
@@ -98,7 +101,7 @@ def check_residuals(caller: str, rank: int, ranks: int, states: Sequence[State])
 
 
 def warn_of_residuals(caller: str, rank: int, lacking: Collection[int]) -> None:
-    """lacking: ranks of the time when the checkpoint was saved."""
+    """Warns that the residuals of the ranks `lacking`, numbered as when they were saved, are lost."""
     if lacking:
         ranks = ", ".join(map(str, sorted(lacking)))
         cause = f"continues without the residuals of rank {ranks}, so their unsent gradients are lost"

@@ -27,7 +27,7 @@ class Checksums:
         self.reset()
 
     def reset(self) -> None:
-        """All ranks call it at the same step, so that new ones count as the others do."""
+        """Restarts the interval. All ranks call it at the same step, so that new ranks count as the others do."""
         self.may_differ = False  # All ranks know that the tensors must be compared.
         self._interval = INTERVAL
         self._steps = 1  # The checksums are then ready in the step before a comparison.
@@ -42,15 +42,15 @@ class Checksums:
             self._names, self._sums = _checksums(named)
 
     def latest(self) -> dict[str, int]:
-        """By the tensors' names."""
+        """Returns the latest checksums, by the tensors' names."""
         return {} if self._sums is None else dict(zip(self._names, self._sums.tolist(), strict=True))
 
     def discard(self) -> None:
-        """The latest ones have served."""
+        """Drops the latest checksums, once they have been compared."""
         self._sums, self.may_differ = None, False
 
     def note_repair(self) -> None:
-        """equalize() has sent tensors."""
+        """Doubles the interval, after equalize() has sent tensors."""
         self._interval = min(2 * self._interval, _LONGEST_INTERVAL)
 
 
@@ -63,14 +63,16 @@ def equalize(caller: str, comm: Communicator, named: Sequence[tuple[str, torch.T
     if all_equal(comm.allreduce(extremes_of(own), "max")):
         return False
     by_tensor = list(zip(*comm.allgather_object(own), strict=True))
-    far = [i for i, values in enumerate(by_tensor) if len(set(values)) > 1 and not _repair(comm, named[i][1].detach())]
-    if parted := sorted(set().union(*comm.allgather_object(far))):
-        raise divergence(caller, comm, [named[i][0] for i in parted], by_tensor[parted[0]])
+    unrepaired = [
+        i for i, values in enumerate(by_tensor) if len(set(values)) > 1 and not _repair(comm, named[i][1].detach())
+    ]
+    if diverged := sorted(set().union(*comm.allgather_object(unrepaired))):
+        raise divergence(caller, comm, [named[i][0] for i in diverged], by_tensor[diverged[0]])
     return True
 
 
 def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
-    """One for each. It waits for their device."""
+    """Returns a checksum for each tensor. It waits for their device."""
     _, sums = _checksums((str(i), tensor) for i, tensor in enumerate(tensors))
     return [] if sums is None else sums.tolist()
 
@@ -82,18 +84,18 @@ def divergence(
     values: Sequence[object],
     advice: str = "load or edit weights on all ranks alike, or before the optimizer is wrapped",
 ) -> MismatchError:
-    """The error for tensors that differ. values: each rank's checksum of the first one."""
+    """Returns the error for tensors that differ between ranks. values: each rank's checksum of the first one."""
     usual = Counter(values).most_common(1)[0][0]  # A tie goes to the lowest rank.
-    odd = named_ranks(comm.world_rank(rank) for rank, value in enumerate(values) if value != usual)
+    outliers = named_ranks(comm.world_rank(rank) for rank, value in enumerate(values) if value != usual)
     more = f", and {counted(len(names) - 1, 'other tensor')} too" if names[1:] else ""
     return MismatchError(
-        f"{caller}: the ranks' models have diverged: '{names[0]}' on {odd} differs from that on the other "
+        f"{caller}: the ranks' models have diverged: '{names[0]}' on {outliers} differs from that on the other "
         f"{counted(values.count(usual), 'rank')}{more}; {advice} (see docs/optimizers.md#replica-check)"
     )
 
 
 def rounding_of(epsilon: float) -> float:
-    """The share of a tensor's magnitude by which rounding may part replicas. epsilon: of its type.
+    """Returns the share of a tensor's magnitude by which replicas may differ through rounding. epsilon: of its type.
 
     1e-4 is a last bit of float32 in each step of the longest interval. A type of 16 bits is rounded from float32, so
     that its own last bit seldom differs.
@@ -102,7 +104,7 @@ def rounding_of(epsilon: float) -> float:
 
 
 def _repair(comm: Communicator, tensor: torch.Tensor) -> bool:
-    """Takes rank 0's values if they are close to this rank's, and says so. Collective."""
+    """Takes rank 0's values if they are close to this rank's, and returns whether they were. Collective."""
     import torch
 
     first = tensor.clone(memory_format=torch.contiguous_format)
@@ -115,7 +117,7 @@ def _repair(comm: Communicator, tensor: torch.Tensor) -> bool:
 
 
 def _checksums(named: Iterable[tuple[str, torch.Tensor]]) -> tuple[list[str], torch.Tensor | None]:
-    """The names, and their checksums on the first tensor's device."""
+    """Returns the tensors' names, and their checksums on the first tensor's device."""
     import torch
 
     by_name = {name: _checksum(tensor.detach()) for name, tensor in named}
@@ -124,7 +126,7 @@ def _checksums(named: Iterable[tuple[str, torch.Tensor]]) -> tuple[list[str], to
 
 
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
-    """The sum of the elements' bits as integers, with overflow. It is exact, so its order does not matter."""
+    """Returns the wrapping sum of the elements' bits as integers. It is exact, so its order does not matter."""
     import torch
 
     real = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor

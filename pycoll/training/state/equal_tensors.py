@@ -12,19 +12,19 @@ from ..._core import block_digest
 from ...comm.channel import Channel
 
 # These are bytes.
-_LEAST_TENSOR, _LEAST = 256, 32 << 10  # Less is sent without a look.
-_CHEAP = 32 << 20  # So much is compared in milliseconds, which is not worth timing the link for.
+_LEAST_TENSOR, _LEAST_TOTAL = 256, 32 << 10  # Smaller tensors and broadcasts are sent without comparing.
+_CHEAP_BYTES = 32 << 20  # So much is compared in milliseconds, which is not worth timing the link for.
 _CHUNK = 16 << 20  # So much of a GPU's tensor is in host memory at a time.
-_SAMPLES = 64  # The link is timed with one byte in so many.
-_GAIN = 2.0  # Comparing must be so many times as fast as sending.
-_FIRST_PAUSE, _LONGEST_PAUSE = 8, 1024  # Where it was not, it is tried again after so many broadcasts.
+_SAMPLE_DIVISOR = 64  # The link is timed with one byte in so many.
+_LEAST_SPEEDUP = 2.0  # Comparing must be so many times as fast as sending.
+_FIRST_PAUSE, _LONGEST_PAUSE = 8, 1024  # Where it was not, comparing is retried after so many broadcasts.
 
 Send = Callable[[list[torch.Tensor]], object]
 
 
 @dataclass
 class _History:
-    """Of broadcasts with the same sizes. `resumes` is the next of them that compares."""
+    """Records whether comparing has paid for broadcasts of the same sizes. `resumes` is the next call that compares."""
 
     calls: int = 0
     resumes: int = 0
@@ -33,52 +33,62 @@ class _History:
 
 
 class EqualTensors:
-    """For the broadcasts of one group between hosts. Its decisions rest on numbers that all ranks share."""
+    """Broadcasts tensors in one group between hosts, skipping equal ones. It decides by numbers all ranks share."""
 
     def __init__(self) -> None:
         self._histories: dict[tuple[int, ...], _History] = {}
 
     def broadcast(self, comm: Channel, tensors: Sequence[torch.Tensor], send: Send) -> None:
-        """Has the result of send(tensors). Collective."""
+        """Has the effect of send(tensors), but may skip those that all ranks have already. Collective."""
         large = [each for each in tensors if is_plain(each) and each.nbytes >= _LEAST_TENSOR]
         sizes, done = tuple(each.nbytes for each in large), []
-        if sum(sizes) >= _LEAST:
+        if sum(sizes) >= _LEAST_TOTAL:
             history = self._histories.setdefault(sizes, _History())
             history.calls += 1
             if history.calls == 1:
-                done = _equal(comm, large) if sum(sizes) <= _CHEAP or _is_slow(comm, large, send) else []
+                done = (
+                    _equal_on_all_ranks(comm, large)
+                    if sum(sizes) <= _CHEAP_BYTES or _is_link_slow(comm, large, send)
+                    else []
+                )
             elif history.calls >= history.resumes:
-                done = _again(comm, large, send, history)
+                done = _compare_again(comm, large, send, history)
         ids = set(map(id, done))
         if rest := [each for each in tensors if id(each) not in ids]:
             send(rest)
 
 
-def _again(comm: Channel, large: list[torch.Tensor], send: Send, history: _History) -> list[torch.Tensor]:
-    """A broadcast that recurs, as that of DDP's buffers does, is timed once in both ways."""
-    comparing, equal = _timed(large, lambda: _equal(comm, large))
-    if sum(each.nbytes for each in equal) < _LEAST:
+def _compare_again(comm: Channel, large: list[torch.Tensor], send: Send, history: _History) -> list[torch.Tensor]:
+    """Returns the equal tensors of a recurring broadcast, such as that of DDP's buffers.
+
+    It times comparing against sending, and pauses the comparisons if they do not pay.
+    """
+    comparing, equal = _timed(large, lambda: _equal_on_all_ranks(comm, large))
+    if sum(each.nbytes for each in equal) < _LEAST_TOTAL:
         history.pays = False
     elif not history.pays:
-        history.pays = _is_faster(comm, comparing, _timed(large, lambda: send(equal))[0])
+        history.pays = _is_comparing_faster(comm, comparing, _timed(large, lambda: send(equal))[0])
     if not history.pays:
         history.resumes, history.pause = history.calls + history.pause, min(2 * history.pause, _LONGEST_PAUSE)
     return equal
 
 
-def _is_slow(comm: Channel, large: list[torch.Tensor], send: Send) -> bool:
-    count = min(sum(each.nbytes for each in large) // _SAMPLES, _CHUNK)
+def _is_link_slow(comm: Channel, large: list[torch.Tensor], send: Send) -> bool:
+    count = min(sum(each.nbytes for each in large) // _SAMPLE_DIVISOR, _CHUNK)
     noise = np.random.default_rng(0).integers(256, size=count, dtype=np.uint8)  # Lossless compression leaves it whole.
     sample = torch.from_numpy(noise).to(large[0].device)
     comparing = min(_timed(large, lambda: digest_of(sample))[0] for _ in range(3))
     comm.allreduce(np.zeros(1), "max")  # No rank's time is to include another's delay.
-    return _is_faster(comm, comparing, _timed(large, lambda: send([sample]))[0])
+    return _is_comparing_faster(comm, comparing, _timed(large, lambda: send([sample]))[0])
 
 
-def _is_faster(comm: Channel, comparing: float, sending: float) -> bool:
-    """The last rank to compare has waited for none, and the last to receive ends a broadcast."""
+def _is_comparing_faster(comm: Channel, comparing: float, sending: float) -> bool:
+    """Returns whether comparing is clearly faster than sending. Collective.
+
+    The shortest comparison counts, since its rank has waited for none, and the longest broadcast.
+    """
     least, most = comm.allreduce(np.array([-comparing, sending]), "max")
-    return bool(-least * _GAIN < most)
+    return bool(-least * _LEAST_SPEEDUP < most)
 
 
 def _timed(tensors: list[torch.Tensor], call: Callable[[], Any]) -> tuple[float, Any]:
@@ -91,15 +101,15 @@ def _timed(tensors: list[torch.Tensor], call: Callable[[], Any]) -> tuple[float,
     return now() - begin, result
 
 
-def _equal(comm: Channel, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Those with the same bits on all ranks."""
+def _equal_on_all_ranks(comm: Channel, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns the tensors that have the same bits on all ranks. Collective."""
     digests = np.array(list(map(digest_of, tensors)), np.uint64).view(np.int64)
     most, inverted_least = comm.allreduce(np.stack([digests, ~digests]), "max")
     return [each for each, is_equal in zip(tensors, most == ~inverted_least, strict=True) if is_equal]
 
 
 def digest_of(tensor: torch.Tensor) -> int:
-    """A 64-bit hash of its bytes."""
+    """Returns a 64-bit hash of the tensor's bytes."""
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
     # Tensor.numpy() would forbid a later resize_().
     digests = [block_digest(np.from_dlpack(chunk.cpu())) for chunk in flat.split(_CHUNK)]
@@ -107,6 +117,6 @@ def digest_of(tensor: torch.Tensor) -> int:
 
 
 def is_plain(tensor: torch.Tensor) -> bool:
-    """Whether digest_of() takes it."""
+    """Returns whether this is an ordinary strided tensor on the CPU or a CUDA device, as digest_of() requires."""
     is_strided = type(tensor.detach()) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_quantized
     return is_strided and (tensor.is_cpu or tensor.is_cuda)

@@ -9,7 +9,7 @@ from ...runtime.torch_internals.heap import instances_of
 
 
 def holders_of(parameters: Iterable[torch.Tensor]) -> list[torch.nn.Module]:
-    """The modules that have one of the parameters, or a submodule that has. Their order may differ between ranks.
+    """Returns the modules that hold one of the parameters, or whose submodules do. Their order may differ by rank.
 
     It searches the heap, which takes some tens of milliseconds.
     """
@@ -29,12 +29,12 @@ def holders_of(parameters: Iterable[torch.Tensor]) -> list[torch.nn.Module]:
 
 
 def outermost(modules: list[torch.nn.Module]) -> list[torch.nn.Module]:
-    """Those that are no submodule of another. Of holders_of(), these are the whole models."""
+    """Returns the modules that are no submodule of another. Among those of holders_of(), they are the whole models."""
     inner = {id(child) for module in modules for _, child in members_of(module, "_modules")}
     return [module for module in modules if id(module) not in inner]
 
 
 def members_of(module: torch.nn.Module, kind: str) -> list[tuple[str, Any]]:
-    """The items of its "_parameters", "_buffers" or "_modules", which it lacks until its constructor has run."""
+    """Returns the items of a module's "_parameters", "_buffers" or "_modules"; none before its constructor has run."""
     members = vars(module).get(kind)
     return [] if members is None else list(members.items())

@@ -6,7 +6,7 @@ _WRAPPERS = ("module", "_orig_mod")  # what DistributedDataParallel and torch.co
 
 
 def match_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
-    """The model's name for each saved name that has one.
+    """Returns the model's name for each saved name that has one.
 
     A model may itself have a part called "module". Names that differ only by such parts are paired by length.
     """

@@ -22,69 +22,69 @@ class StoredArray(np.ndarray):
 
 
 def stored(array: Any) -> np.ndarray:
-    """A copy for a state dict."""
+    """Returns a copy of the array for a state dict, as a StoredArray."""
     return np.asarray(array).copy().view(StoredArray)
 
 
 class Entries:
     """A state dict that `operation` is loading. Each method returns an entry, or raises InvalidArgument naming it."""
 
-    def __init__(self, operation: str, state: Any, rank: int | None = None, way: str = "") -> None:
-        self._operation, self._rank, self._way = operation, rank, way
+    def __init__(self, operation: str, state: Any, rank: int | None = None, prefix: str = "") -> None:
+        self._operation, self._rank, self._prefix = operation, rank, prefix
         if not isinstance(state, Mapping):
-            raise self.damaged(f"{repr(way[:-1]) if way else 'it'} is {_shown(state)}, wanted a dict")
+            raise self.damaged(f"{repr(prefix[:-1]) if prefix else 'it'} is {_described(state)}, wanted a dict")
         self.state = state
 
     def versioned(self, newest: int = VERSION) -> Entries:
-        """Itself, unless a later release has written it."""
+        """Returns self, or raises InvalidArgument if a later release has written the state."""
         check_version(self._operation, "the state dict", self.state.get("version", 1), newest, rank=self._rank)
         return self
 
     def damaged(self, cause: str) -> InvalidArgument:
-        """The error for what no release has written."""
+        """Returns the error for a state that no release has written."""
         return damaged(self._operation, "the state dict", cause, rank=self._rank)
 
     def get(self, key: Any) -> Any:
-        """An entry of any kind."""
+        """Returns the entry `key`, whatever its type."""
         if key not in self.state:
-            raise self.damaged(f"it has no '{self._way}{key}'")
+            raise self.damaged(f"it has no '{self._prefix}{key}'")
         return self.state[key]
 
     def part(self, key: Any) -> Entries:
-        """A dict within the dict."""
+        """Returns the entry `key`, which must be a dict."""
         return self.within(key, self.get(key))
 
     def within(self, key: Any, state: Any) -> Entries:
-        """A dict that lies deeper, in a list for example; `key` is the way there."""
-        return Entries(self._operation, state, self._rank, f"{self._way}{key}.")
+        """Returns the Entries of a nested dict, in a list for example. `key` is its path in error messages."""
+        return Entries(self._operation, state, self._rank, f"{self._prefix}{key}.")
 
     def whole(self, key: Any, least: int = 0) -> int:
-        """A whole number."""
+        """Returns the entry `key`, which must be a whole number of at least `least`."""
         if not _is_whole(got := self.get(key)) or got < least:
             raise self.wrong(key, f"a whole number of at least {least}")
         return int(got)
 
     def wholes(self, key: Any, below: int) -> list[int]:
-        """A list of whole numbers from 0 on."""
+        """Returns the entry `key`, which must be a list of whole numbers from 0 to `below` - 1."""
         got = self.get(key)
         if not isinstance(got, (list, tuple)) or not all(_is_whole(each) and 0 <= each < below for each in got):
             raise self.wrong(key, f"a list of whole numbers from 0 to {below - 1}")
         return [int(each) for each in got]
 
     def flag(self, key: Any) -> bool:
-        """True or False."""
+        """Returns the entry `key`, which must be True or False."""
         if (got := self.get(key)) not in (False, True):
             raise self.wrong(key, "True or False")
         return bool(got)
 
     def positive(self, key: Any) -> float:
-        """A finite number above 0."""
+        """Returns the entry `key`, which must be a finite number above 0."""
         if not isinstance(got := self.get(key), Real) or not 0 < float(got) < np.inf:
             raise self.wrong(key, "a finite number above 0")
         return float(got)
 
     def array(self, key: Any, size: int | None = None) -> np.ndarray:
-        """A copy of a flat array, tensor or list of floats, as a NumPy array."""
+        """Returns a NumPy copy of the entry `key`, which must be a flat array, tensor or list of floats."""
         got = self.get(key)
         try:
             array = np.array(got.detach().cpu().numpy() if hasattr(got, "detach") else got)
@@ -95,15 +95,15 @@ class Entries:
         return array
 
     def wrong(self, key: Any, wanted: str) -> InvalidArgument:
-        """The error for an entry that is not what is `wanted`."""
-        return self.damaged(f"'{self._way}{key}' is {_shown(self.state[key])}, wanted {wanted}")
+        """Returns the error for an entry that is not what is `wanted`."""
+        return self.damaged(f"'{self._prefix}{key}' is {_described(self.state[key])}, wanted {wanted}")
 
 
 def _is_whole(got: Any) -> bool:
     return isinstance(got, Integral) and not isinstance(got, bool)
 
 
-def _shown(got: Any) -> str:
+def _described(got: Any) -> str:
     if hasattr(got, "shape") and hasattr(got, "dtype"):
         return f"{str(got.dtype).removeprefix('torch.')}{list(got.shape)}"
     return repr(got)[:40] if got is None or isinstance(got, (Real, str)) else f"a {type(got).__name__}"

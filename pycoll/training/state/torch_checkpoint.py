@@ -23,7 +23,7 @@ State = dict[str, Any]
 
 
 def pack(state: State, parameters: Sequence[torch.Tensor] = (), *, has_own_state: bool = False) -> State:
-    """per_rank() for an optimizer.
+    """Marks an optimizer's state as differing by rank, as per_rank() does, in a form that get_state_dict() keeps.
 
     parameters: given if they and the wrapped optimizer's state differ between ranks. has_own_state: only that does.
     """
@@ -48,20 +48,20 @@ def pack(state: State, parameters: Sequence[torch.Tensor] = (), *, has_own_state
 
 
 def pack_optional(state: State, key: str) -> State:
-    """As pack(), for a torch optimizer's state with a further entry that a checkpoint may lack. Ranks are alike."""
+    """Packs a torch optimizer's state whose extra entry `key` a checkpoint may lack. All ranks have the same."""
     if get_state_dict_options() is None:
         return {**state, key: per_rank({**state[key], OPTIONAL: True})}
     return pack(state)
 
 
 def unpack_optional(state: State, key: str) -> Any:
-    """That entry of a loaded state, or None."""
+    """Returns the entry `key` of a loaded state that pack_optional() has packed, or None."""
     entry: Any = state.get(key)
     return unpack(entry)[0] if is_loaded(entry) and isinstance(entry[BY_RANK], Mapping) else entry or None
 
 
 def unpack(saved: Any) -> Any:
-    """The list of ranks' states in what torch has made of pack() or per_rank(). Anything else is returned as it is."""
+    """Returns the ranks' states from what torch has loaded of pack() or per_rank(), and anything else unchanged."""
     if is_loaded(saved) and isinstance(saved[BY_RANK], Mapping):
         return [state for (state,) in saved[BY_RANK].values()]
     match saved:

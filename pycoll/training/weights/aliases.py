@@ -26,7 +26,7 @@ def tied_groups(count: int, ties_by_rank: Iterable[dict[int, int]]) -> list[list
 
 
 def overlapping(tensors: Sequence[Tensor], ties: dict[int, int]) -> set[int]:
-    """The tensors whose address ranges intersect, other than by a tie, and those that may overlap themselves."""
+    """Returns the tensors whose address ranges intersect, other than by a tie, or that may overlap themselves."""
     found = {i for i, x in enumerate(tensors) if _repeats_memory(x)}
     reach, furthest = ("", 0), -1
     extents = ((x.extent(), i) for i, x in enumerate(tensors) if i not in ties and x.bits.nbytes)
@@ -39,7 +39,7 @@ def overlapping(tensors: Sequence[Tensor], ties: dict[int, int]) -> set[int]:
 
 
 def in_shared_memory(tensors: Sequence[Tensor]) -> set[int]:
-    """The tensors that another process may write: those in a shared mapping, and those on a device, by CUDA IPC."""
+    """Returns the tensors that another process may write: those in a shared mapping, or on a device (CUDA IPC)."""
     try:
         maps = Path("/proc/self/maps").read_bytes()
     except OSError:

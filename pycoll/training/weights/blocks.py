@@ -27,7 +27,7 @@ class Block:
         self.width = math.gcd(views[0].itemsize, 4)
 
     def read(self) -> np.ndarray:
-        """The bytes in row-major order: the block's own memory if it is contiguous and on the host, else a copy."""
+        """Returns the bytes in row-major order: the block's memory if it is contiguous and on the host, else a copy."""
         return _bytes_of(self._views[0])
 
     def write(self, content: np.ndarray) -> None:
@@ -35,7 +35,7 @@ class Block:
             _write(view, content)
 
     def patch(self, patch: bytes, sign: int, digest: int) -> None:
-        """A sign of -1 undoes the patch. digest: that of the right result, which a damaged patch does not give.
+        """Applies a patch, or undoes it if `sign` is -1. digest: that of the right result, to detect a damaged patch.
 
         A patch must not be added twice, so shared memory gets only a result that has been checked.
         """
@@ -59,7 +59,7 @@ class Block:
 
 
 def blocks_of(tensors: Sequence[Tensor], groups: Sequence[Sequence[int]], ties: dict[int, int]) -> list[Block]:
-    """The blocks of each group of tied tensors. ties: those of this rank."""
+    """Returns the blocks of each group of tied tensors. ties: those of this rank."""
     blocks, overlaps, shared = [], overlapping(tensors, ties), in_shared_memory(tensors)
     for group in groups:
         tied = [tensors[i] for i in group]
@@ -70,7 +70,7 @@ def blocks_of(tensors: Sequence[Tensor], groups: Sequence[Sequence[int]], ties: 
 
 
 def _cut(x: Any) -> list[Any]:
-    """Cuts by the shape alone, since strides may differ between ranks."""
+    """Cuts an array into blocks by its shape alone, since strides may differ between ranks."""
     if x.nbytes <= BLOCK_BYTES or not x.ndim:
         return [x] if x.nbytes else []
     if rows := BLOCK_BYTES * len(x) // x.nbytes:

@@ -76,7 +76,7 @@ def broadcast_weights(weights: Any, root: int = 0, *, comm: Any = None, key: str
 
 
 class _Call:
-    """`state` is a key of _STATES. It outlasts an attempt that the survivors of a failure repeat."""
+    """One call of broadcast_weights(). `state`, a key of _STATES, persists when survivors repeat an attempt."""
 
     def __init__(self, weights: Any, root: int, key: str | None) -> None:
         self._weights, self._root, self._key = weights, root, key
@@ -144,8 +144,8 @@ class _Call:
         groups = tied_groups(len(tensors), comm.allgather_object(ties))
         with agreement(comm, _NAME):
             blocks = blocks_of(tensors, groups, ties)
-            if comm.rank == self._root and (odd := next((each for each in blocks if not each.views_agree()), None)):
-                raise MismatchError(f"{_NAME}: {odd.name} are tied on a receiver, but differ on the root")
+            if comm.rank == self._root and (unequal := next((each for each in blocks if not each.views_agree()), None)):
+                raise MismatchError(f"{_NAME}: {unequal.name} are tied on a receiver, but differ on the root")
         return layout if self._key is None else self._key, blocks
 
     def _role(self, comm: Communicator, key: object, blocks: list[Block]) -> Sender | Receiver:

@@ -20,10 +20,10 @@ class Receiver:
         self._current = list(self._old)
         self._wanted: list[int] = []
         self._log: list[Callable[[], None]] = []
-        self._room = max(LEAST_LOG_BYTES, LOG_SHARE * sum(block.nbytes for block in blocks))
+        self._log_bytes_left = max(LEAST_LOG_BYTES, LOG_SHARE * sum(block.nbytes for block in blocks))
 
     def apply(self, i: int, delta: Delta) -> None:
-        """Is called for every block, in order."""
+        """Applies the delta of block i if its old digest matches. It must be called for every block, in order."""
         block = self._blocks[i]
         self._wanted.append(delta.new)
         if delta.patch and self._has(i, delta.old):
@@ -33,14 +33,14 @@ class Receiver:
 
     def replace(self, i: int, content: np.ndarray) -> None:
         block = self._blocks[i]
-        if self._room >= 0:
+        if self._log_bytes_left >= 0:
             saved = block.save()
             self._record(partial(block.restore, saved), len(saved) * block.nbytes)
         block.write(content)
         self._current[i] = block.digests()
 
     def missing(self) -> list[bool]:
-        """For each block, whether it differs from the root's."""
+        """Returns for each block whether it differs from the root's."""
         for i, (block, digest) in enumerate(zip(self._blocks, self._wanted, strict=False)):
             if block.is_shared and set(self._current[i]) != {digest}:  # Another receiver may have finished it since.
                 self._current[i] = block.digests()
@@ -58,7 +58,7 @@ class Receiver:
                     raise_version(tensor.given)
 
     def roll_back(self) -> bool:
-        """Returns whether the old weights are restored."""
+        """Undoes the logged updates, and returns whether the old weights are restored."""
         while self._log:
             self._log.pop()()
         return all(block.digests() == old for block, old in zip(self._blocks, self._old, strict=True))
@@ -69,6 +69,6 @@ class Receiver:
 
     def _record(self, undo: Callable[[], None], nbytes: int) -> None:
         self._log.append(undo)
-        self._room -= nbytes
-        if self._room < 0:
+        self._log_bytes_left -= nbytes
+        if self._log_bytes_left < 0:
             self._log.clear()

@@ -30,13 +30,13 @@ class Sender:
         self._digests: dict[int, int] = {}  # Only blocks whose copy is complete have one.
 
     def content(self, batch: Sequence[int]) -> np.ndarray:
-        """The bytes of these blocks, whose numbers ascend. It is a view if they are consecutive."""
+        """Returns the bytes of these blocks, whose numbers ascend. It is a view if they are consecutive."""
         if batch[-1] - batch[0] == len(batch) - 1:
             return self._copy[self._begins[batch[0]] : self._begins[batch[-1] + 1]]
         return np.concatenate([self.content([i]) for i in batch])
 
     def deltas(self, blocks: Sequence[Block]) -> Iterator[Delta]:
-        """Brings the copy up to date, block by block."""
+        """Yields the Delta of each block, and brings the copy up to date."""
         scratch = np.empty(BLOCK_BYTES // 2, np.uint8)
         for i, block in enumerate(blocks):
             copy, old, length = self.content([i]), self._digests.pop(i, None), None

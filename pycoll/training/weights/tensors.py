@@ -25,14 +25,17 @@ class Tensor(NamedTuple):
     strides: tuple[int, ...]  # In bytes.
 
     def extent(self) -> tuple[str, int, int]:
-        """The device, the lowest address, and the address after the highest."""
+        """Returns the device, the lowest address, and the address after the highest."""
         reaches = [(n - 1) * stride for n, stride in zip(self.bits.shape, self.strides, strict=True)]
         below, above = sum(min(reach, 0) for reach in reaches), sum(max(reach, 0) for reach in reaches)
         return self.device, self.address + below, self.address + above + self.bits.itemsize
 
 
 def tensors_of(weights: Any, *, writable: bool) -> list[Tensor]:
-    """Sorted by name, without the prefixes of DDP and torch.compile, which often wrap only the trainer's model."""
+    """Returns the tensors of a model or a state dict, sorted by name.
+
+    Names lose the prefixes of DDP and torch.compile, which often wrap only the trainer's model.
+    """
     torch = sys.modules.get("torch")
     model = weights if torch and isinstance(weights, torch.nn.Module) else None
     state = weights if model is None else model.state_dict(keep_vars=True)

@@ -22,7 +22,7 @@ _LEAST_MESSAGE_BYTES, _MESSAGE_BYTES, _IN_FLIGHT_BYTES = 64 << 10, 1 << 20, 2 <<
 
 
 class Transfer:
-    """One rank's part. `nbytes` counts what the root has sent, or what a receiver has received."""
+    """One rank's side of a broadcast of weights. `nbytes` counts what it has sent as the root, or received."""
 
     def __init__(self, comm: Communicator, root: int, blocks: Sequence[Block]) -> None:
         self._comm, self._root, self._blocks = comm, root, blocks

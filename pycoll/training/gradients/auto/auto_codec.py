@@ -24,27 +24,28 @@ from .messages import advice_to_delay, cause_of, duration, explanation_of
 from .step_model import Step, choose, first_step_needs_factors, shared_step, unseen_step
 from .step_timer import StepTimer
 
-VERSION = 1  # It is that of the entry "auto" in a state dict.
+VERSION = 1  # The version of the entry "auto" in a state dict.
 #: These are unbiased, and so need no residual.
 STOCHASTIC = {"int8": Int8(rounding="stochastic"), "int4": Int4(rounding="stochastic")}
 
-_FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # They follow these steps.
+_FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # The first decisions follow these steps.
 # A probe precedes the first step if its gradients should take so long, or on an unknown link if they are so many.
 _EARLY_PROBE_SECONDS, _EARLY_PROBE_ELEMENTS = 0.2, 1 << 23
-_INTERVAL_STEPS, _MOST_INTERVALS = 8, 4  # Later ones are so many steps apart, or several times that if latency is high.
+# Later decisions are so many steps apart, or several times that if latency is high.
+_INTERVAL_STEPS, _MOST_INTERVALS = 8, 4
 _HIGH_LATENCY_SECONDS = 0.008
 _PROBE_TIME_FRACTION = 0.01  # Routine probes take at most this share of the time.
 _UNUSUAL_FACTOR = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
 # Another choice must promise to save this share. The first steps allocate and compile, and so say little.
 _HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
-# In doubt gradients stay exact. Among quantizers, a shorter step is more certain than its further steps are.
+# Ties go to exact gradients, and then to the smaller quantizer: its shorter step is more certain than its extra steps.
 _PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])), *FACTORED)
 _BACKOFF_FACTOR = 8  # A choice that did not pay is not tried until the run is so many times as long.
 _TRIAL_STEPS, _CLEAR_LOSS_FACTOR = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
 
 
 class _Change(NamedTuple):
-    """One that has not paid yet: the codec and the steps before it, and the number of the step that it followed."""
+    """A change of codec that has not paid off yet: the former codec, its step times, and the step of the change."""
 
     codec: str
     step: Step
@@ -52,8 +53,9 @@ class _Change(NamedTuple):
 
 
 class Measured(NamedTuple):
-    """is_new: the link is not the one of the last decision. since: when measuring began, by this rank's clock.
+    """The link and the step times on which a decision is based.
 
+    is_new: the link is not the one of the last decision. since: when measuring began, by this rank's clock.
     is_alarm: the probe was made because collectives took an unusual time.
     """
 
@@ -66,20 +68,20 @@ class Measured(NamedTuple):
 
 
 def is_auto(codec: Any) -> bool:
-    """Whether this argument is "auto"."""
+    """Returns whether the argument `codec` is "auto"."""
     return isinstance(codec, str) and codec.strip().lower() == "auto"
 
 
 def is_networked(comm: Channel) -> bool:
-    """False if all ranks share memory, where no codec pays."""
+    """Returns whether the ranks communicate over a network. In shared memory, no codec pays."""
     return comm.size > 1 and comm.transport != "shm"
 
 
 class AutoCodec(Codec):
-    """Stands for the codec that was chosen last, and has the measurements for the next choice. caller: opens its lines.
+    """A codec that delegates to the one chosen last, and keeps the measurements for the next choice.
 
     error_reset: the program allows that rule. It gives each rank its own weights, which changes what a script means.
-    is_stochastic: there is no residual.
+    is_stochastic: there is no residual. caller: the prefix of its log lines.
     """
 
     block = Int8.block  # It is a multiple of Int4's.
@@ -90,7 +92,7 @@ class AutoCodec(Codec):
             {NONE: None, **STOCHASTIC} if is_stochastic else {name: named(name) for name, _ in AVERAGING}
         )
         self.choice = CHOICES[0]
-        self.optimizers: Iterable[Any] = ()  # Those that are known to take the gradients.
+        self.optimizers: Iterable[Any] = ()  # The optimizers that are known to take the gradients.
         #: What each reducer that shares this choice has sent in the present step, by the number of the bucket.
         self.sent: dict[object, dict[int, Contents]] = {}
         self._announced: Choice | None = None
@@ -101,48 +103,55 @@ class AutoCodec(Codec):
         return '"auto"'
 
     def at(self, step: int) -> Any:
-        """None stands for no codec."""
+        """Returns the chosen codec, or None for no compression."""
         return self._codecs[self.choice.codec] if self.choice in AVERAGING else named(self.choice.codec)
 
     @property
     def allows_error_reset(self) -> bool:
-        """Unless the program allows it, error reset only goes on where a checkpoint had chosen it."""
+        """Whether error reset may be chosen: if the program allows it, or a checkpoint's choice still uses it."""
         return self._error_reset or self.choice.error_reset
 
     def fresh(self) -> AutoCodec:
-        """Another with the same settings, which chooses by itself."""
+        """Returns a new AutoCodec with the same settings, which chooses independently."""
         return AutoCodec(self.caller, error_reset=self._error_reset, is_stochastic=self._is_stochastic)
 
     def restart(self) -> None:
         """Forgets all measurements. All ranks call it at the same step, so that new ones count as the others do."""
-        self._steps, self._due, self._probed = 0, 1, 0  # The last two are the steps of a decision and of a probe.
-        self._alarmed: int | None = None  # It is the step of the last alarm.
+        # The step count, the step of the next decision, and that of the last probe.
+        self._steps, self._decision_step, self._probe_step = 0, 1, 0
+        self._alarm_step: int | None = None  # The last step whose collectives took an unusual time.
         self._link: LinkEstimate | None = None
         self.timer, self._factors = StepTimer(), FactorWatch()
         self._forget_link()
 
     def add_model(self) -> None:
-        """Another model shares the choice from now on, so earlier steps say little. All ranks call it at once."""
+        """Restarts the measurements, because another model shares the choice from now on.
+
+        All ranks call it together.
+        """
         if self._steps:
             self.restart()
 
     def _forget_link(self) -> None:
-        self._usual: tuple[float, float] | None = None  # The present choice's collectives have taken this range.
-        self._before: _Change | None = None
+        self._usual_send_range: tuple[float, float] | None = None  # in seconds, under the present choice
+        self._unproven_change: _Change | None = None
         self._retry_at: dict[str, int] = {}
         self._hysteresis, self._tried = _HYSTERESIS, set[Choice]()
 
     # Measuring.
 
     def noted(self) -> list[Contents]:
-        """The buckets that the present step has sent so far."""
+        """Returns the buckets that the present step has sent so far."""
         return [each for buckets in self.sent.values() for each in buckets.values()]
 
     def count_step(self, matrices: Sequence[Any] = ()) -> bool:
-        """True if all ranks are now to call measure() and decide(). matrices: as a Workload has them."""
+        """Counts a step, and returns whether all ranks must now call measure() and decide().
+
+        matrices: as in Workload.
+        """
         self._steps += 1
         self._note_weights(matrices)
-        return self._steps >= self._due
+        return self._steps >= self._decision_step
 
     def _note_weights(self, matrices: Sequence[Any]) -> None:
         if matrices and not self._is_stochastic and (self._steps <= 1 or (self._link and self._link.is_slow)):
@@ -154,9 +163,9 @@ class AutoCodec(Codec):
         return self._factors.costs(work.matrices, are_used=are_used) if is_wanted else None
 
     def measure(self, comm: Channel, work: Workload) -> Measured:
-        """What the ranks have seen since the last decision. Collective. It changes nothing, so it can be repeated."""
+        """Returns what the ranks have measured since the last decision. Collective, and safe to repeat."""
         steps, since, old = self.timer.steps(), time.perf_counter(), self._link
-        if _obstacle(comm, work):
+        if _reason_against_codecs(comm, work):
             return Measured(None, Step(0.0, 0.0, 0.0, 0.0, 0.0, {}), False, False, since)
         step = shared_step(comm, work, steps, old, self.choice, self._factor_costs(old, work))
         is_hidden = self.choice == CHOICES[0] and step.sending <= EXACT_WORTH * step.seconds
@@ -168,7 +177,7 @@ class AutoCodec(Codec):
         return Measured(link, step, True, is_new, since, is_alarm)
 
     def _probe(self, comm: Channel, work: Workload, *, is_stale: bool) -> tuple[LinkEstimate, bool]:
-        """The link, and whether it is another than that of the last decision. Collective."""
+        """Probes the link. Returns its estimate, and whether it has changed since the last decision. Collective."""
         old = self._link
         # Later probes look for a change, and groups that decide together must try equal lengths.
         speed = None if old or work.across else link_speed(comm)
@@ -181,33 +190,36 @@ class AutoCodec(Codec):
         return link, is_new
 
     def _is_stale(self, step: Step) -> bool:
-        """Short payloads may not show a faster link. Dense ones do, so probes then only correct noise, and thin out."""
+        """Returns whether a routine probe is due.
+
+        Short payloads may not show a faster link. Dense ones do, so probes then only correct noise, and become rarer.
+        """
         if self._link is None:
             return True
-        is_due = self.choice != CHOICES[0] or self._steps >= 4 * self._probed
-        return is_due and (self._steps - self._probed) * step.seconds * _PROBE_TIME_FRACTION > self._link.cost
+        is_due = self.choice != CHOICES[0] or self._steps >= 4 * self._probe_step
+        return is_due and (self._steps - self._probe_step) * step.seconds * _PROBE_TIME_FRACTION > self._link.cost
 
     def _is_in_doubt(self) -> bool:
-        """Whether to check the rate that was found after an alarm. The checks' distances double.
+        """Returns whether to recheck the rate that was found after an alarm. The intervals between checks double.
 
         On a busy machine, a fast link can look slow to a probe, and the codec's steps then show nothing unusual.
         """
-        if self._alarmed is None or self.choice == CHOICES[0]:
+        if self._alarm_step is None or self.choice == CHOICES[0]:
             return False
-        return self._steps - self._probed >= self._probed - self._alarmed
+        return self._steps - self._probe_step >= self._probe_step - self._alarm_step
 
-    def _sending_by(self, link: LinkEstimate, work: Workload) -> tuple[float, float]:
-        """The seconds of the present codec's collectives, by a probe: with their overlap, and without any."""
+    def _probed_send_seconds(self, link: LinkEstimate, work: Workload) -> tuple[float, float]:
+        """Returns the seconds that a probe predicts for the present codec's collectives, with and without overlap."""
         in_turn = sum(link.latency + size * link.seconds[self.choice.codec] for size in work.sizes)
         return in_turn - link.latency * (len(work.sizes) - 1) * work.overlaps, in_turn
 
     def _is_unusual(self, step: Step, work: Workload) -> bool:
-        if self._usual is not None:
-            least, most = self._usual
+        if self._usual_send_range is not None:
+            least, most = self._usual_send_range
         elif self._link and self._steps > 2 and self.choice in AVERAGING:
             # The link may have changed since the probe, and these steps would then become the usual ones.
             # A probe keeps its fastest times, so real steps are expected to be slower than it, but not faster.
-            least, most = self._sending_by(self._link, work)
+            least, most = self._probed_send_seconds(self._link, work)
             most *= _UNUSUAL_FACTOR
         else:
             return False
@@ -223,8 +235,8 @@ class AutoCodec(Codec):
         return self.choice == CHOICES[0] and not self._steps
 
     def first_choice(self, comm: Channel, work: Workload) -> Choice:
-        """For the first step, before it sends anything. Collective. The caller carries it out."""
-        if _obstacle(comm, work) or not _may_take_long(comm, work):
+        """Returns the choice for the first step, before that sends anything. The caller applies it. Collective."""
+        if _reason_against_codecs(comm, work) or not _may_take_long(comm, work):
             return self.choice
         since = time.perf_counter()
         link = self._link = self._link or self._probe(comm, work, is_stale=True)[0]
@@ -232,7 +244,7 @@ class AutoCodec(Codec):
         factors = self._factor_costs(link, work) if first_step_needs_factors(link, work) else None
         step = unseen_step(comm, work, link, factors)
         if (
-            choice := choose(link, self._weighed(step), work._replace(allows_error_reset=False), self.choice)
+            choice := choose(link, self._with_hysteresis(step), work._replace(allows_error_reset=False), self.choice)
         ) != self.choice:
             cause = f"sending a step's gradients would take about {duration(step.sending)} without compression"
             self.announce(comm.rank or (work.across.rank if work.across else 0), choice, cause)
@@ -243,44 +255,48 @@ class AutoCodec(Codec):
         """Returns the next choice, which the caller carries out and assigns to `choice`. Does not communicate."""
         link, step = measured.link, measured.step
         present, is_first = self.choice, self._steps == 1
-        self._remember(measured, work)
-        regret = self._check_change(step)
+        self._record_measurement(measured, work)
+        revert_reason = self._check_change(step)
         # The first step may not start error reset. Nor may it end the choice of a checkpoint.
         work = work._replace(allows_error_reset=work.allows_error_reset and not is_first)
-        choice = present if is_first and present != CHOICES[0] else choose(link, self._weighed(step), work, present)
+        choice = (
+            present if is_first and present != CHOICES[0] else choose(link, self._with_hysteresis(step), work, present)
+        )
         if choice != present:
             self._note_change(choice, step)
         is_sure = self._steps > (2 if link and link.is_slow and choice == CHOICES[0] else 1)
         if choice != present or is_sure:
             rank = comm.rank or (work.across.rank if work.across else 0)
-            self.announce(rank, choice, _obstacle(comm, work) or regret or cause_of(link, step, choice))
-        is_settled = choice == present and not (choice.error_reset or self._before) and self._steps > 2
+            self.announce(
+                rank, choice, _reason_against_codecs(comm, work) or revert_reason or cause_of(link, step, choice)
+            )
+        is_settled = choice == present and not (choice.error_reset or self._unproven_change) and self._steps > 2
         may_suggest = link and is_settled and work.may_delay and not (work.is_delayed or self._is_stochastic)
         if may_suggest and comm.rank == 0 and not self._has_suggested and (advice := advice_to_delay(step)):
             self._has_suggested = True
             log.warning("%s: %s", self.caller, advice)
-        self._due = self._next_decision(link, step)
+        self._decision_step = self._next_decision(link, step)
         self.timer.reset(time.perf_counter() - measured.since)
         return choice
 
-    def _remember(self, measured: Measured, work: Workload) -> None:
+    def _record_measurement(self, measured: Measured, work: Workload) -> None:
         link, sending = measured.link, measured.step.sending
         if measured.is_new:
             self._forget_link()
         if measured.is_probed:
-            self._link, self._probed = link, self._steps
+            self._link, self._probe_step = link, self._steps
         if measured.is_alarm:
-            self._alarmed = self._steps
-        if measured.is_alarm and not measured.is_new:  # It was false, so such steps raise no further one.
-            least, most = self._usual or (sending, sending)
-            self._usual = min(least, sending), max(most, sending)
-        elif self._usual is None and self._steps > 2:
+            self._alarm_step = self._steps
+        if measured.is_alarm and not measured.is_new:  # It was a false alarm, so such steps raise no further one.
+            least, most = self._usual_send_range or (sending, sending)
+            self._usual_send_range = min(least, sending), max(most, sending)
+        elif self._usual_send_range is None and self._steps > 2:
             # Some of these steps may have had a faster link than the probe, which must not hide a return to that.
-            probed = self._sending_by(link, work)[0] if link and self.choice in AVERAGING else 0.0
-            self._usual = max(sending, probed), sending
+            probed = self._probed_send_seconds(link, work)[0] if link and self.choice in AVERAGING else 0.0
+            self._usual_send_range = max(sending, probed), sending
 
     def _next_decision(self, link: LinkEstimate | None, step: Step) -> int:
-        """The step that it follows. A decision costs a round trip, so decisions are rarer at high latency."""
+        """Returns the step of the next decision. Each costs a round trip, so they are rarer at high latency."""
         intervals = 1
         if link and link.latency > _HIGH_LATENCY_SECONDS:
             intervals = math.ceil(
@@ -293,38 +309,38 @@ class AutoCodec(Codec):
         if choice in self._tried:  # The link is the same, so noise has misled one of the decisions.
             self._hysteresis = min(2 * self._hysteresis, _MOST_HYSTERESIS)
         self._tried.add(self.choice)
-        self._usual = self._before = None
+        self._usual_send_range = self._unproven_change = None
         is_ruled_out = self.choice in FACTORING and self.choice.codec not in step.predicted
         if not (choice.error_reset or self.choice.error_reset or is_ruled_out):
-            self._before = _Change(self.choice.codec, step, self._steps)
+            self._unproven_change = _Change(self.choice.codec, step, self._steps)
 
     def _check_change(self, step: Step) -> str:
-        """Rules out a new choice if even its fastest step has lost to the usual one before it, and then says so."""
-        if not self._before or self.choice.error_reset:
+        """Suspends a new choice if even its fastest step is worse than the former usual one. Returns why, or ""."""
+        if not self._unproven_change or self.choice.error_reset:
             return ""
-        codec, (former, before, number) = self.choice.codec, self._before
+        codec, (former, before, number) = self.choice.codec, self._unproven_change
         # A busier machine, or a larger batch, would have lengthened the former steps too.
         seconds = before.seconds + before.compute * max(step.outside / max(before.outside, 1e-6) - 1, 0)
         loss = cost_of(codec, step.fastest, step.extra_steps) / max(cost_of(former, seconds, step.extra_steps), 1e-6)
         if loss <= 1:
-            self._before = None
+            self._unproven_change = None
         if loss <= 1 or self._steps - number < (2 if loss > _CLEAR_LOSS_FACTOR else _TRIAL_STEPS):
             return ""
         self._retry_at |= {codec: _BACKOFF_FACTOR * self._steps, former: 0}
         now, then = duration(step.seconds), duration(before.seconds)
         return f"{self.choice} did not pay off: a step took {now}, compared with {then} before the change"
 
-    def _weighed(self, step: Step) -> Step:
-        """Without the codecs that did not pay, and in favour of the present one."""
+    def _with_hysteresis(self, step: Step) -> Step:
+        """Returns `step` with predictions that favour the present codec, and omit those that did not pay off."""
         steps = {codec: each for codec, each in step.predicted.items() if self._retry_at.get(codec, 0) <= self._steps}
-        if self.choice.codec not in steps and self._before:
-            steps = {self._before.codec: self._before.step.seconds}
+        if self.choice.codec not in steps and self._unproven_change:
+            steps = {self._unproven_change.codec: self._unproven_change.step.seconds}
         elif not self.choice.error_reset:
             steps = {codec: each / (1 - self._margin(codec)) for codec, each in steps.items()}
         return step._replace(predicted=steps)
 
     def _margin(self, codec: str) -> float:
-        """The share of a step that a change to it must save. A margin in one direction suffices against flapping."""
+        """Returns the share of a step that a change to `codec` must save. A one-sided margin prevents flapping."""
         present = self.choice.codec
         if codec == present:
             return 0.0
@@ -344,7 +360,7 @@ class AutoCodec(Codec):
     # Checkpoints.
 
     def state_dict(self) -> dict[str, Any]:
-        """The present choice."""
+        """Returns the present choice, for a checkpoint."""
         return {"version": VERSION, **self.choice._asdict()}
 
     def resume(self, rank: int, choice: Choice) -> None:
@@ -355,14 +371,14 @@ class AutoCodec(Codec):
             self.announce(rank, choice, cause)
 
     def resume_averaging(self, choice: Choice | None) -> None:
-        """For a front end without error reset. Its strongest codec stands in for a choice that it lacks."""
+        """Takes a checkpoint's choice in a front end without error reset, or the strongest codec if it lacks that."""
         if choice:
             own = list(map(Choice, self._codecs))
             self.choice = choice if choice in own or (choice in FACTORING and not self._is_stochastic) else own[-1]
 
 
 def read_choice(state: Entries, key: str = "auto") -> Choice | None:
-    """Of the entry with an AutoCodec's state_dict(), if there is one. Raises InvalidArgument."""
+    """Returns the choice in a saved AutoCodec.state_dict(), or None if `key` is missing. Raises InvalidArgument."""
     if key not in state.state:
         return None
     saved = state.part(key)
@@ -372,7 +388,7 @@ def read_choice(state: Entries, key: str = "auto") -> Choice | None:
     return choice
 
 
-def _obstacle(comm: Channel, work: Workload) -> str:
+def _reason_against_codecs(comm: Channel, work: Workload) -> str:
     if not (work.is_networked or is_networked(comm)):
         return "all ranks share memory"
     if not any(work.sizes):
@@ -381,7 +397,7 @@ def _obstacle(comm: Channel, work: Workload) -> str:
 
 
 def _may_take_long(comm: Channel, work: Workload) -> bool:
-    """Whether a step's dense gradients may take longer than a probe."""
+    """Returns whether a step's dense gradients may take longer than a probe."""
     if speed := None if work.across else link_speed(comm):
         return bool(sum(work.sizes) * work.like.itemsize >= _EARLY_PROBE_SECONDS * speed.rate)
     return sum(work.sizes) >= _EARLY_PROBE_ELEMENTS

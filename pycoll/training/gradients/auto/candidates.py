@@ -7,18 +7,18 @@ from typing import Any, NamedTuple
 import numpy as np
 
 NONE = "none"
-#: The further steps that each needs to reach the dense loss: the mean of the training suite's twelve tasks
+#: The extra steps that each codec needs to reach the dense loss: the mean of the training suite's twelve tasks
 #: (docs/performance/training.md). By falling size. Below two bits, rotation would move elements without a gradient.
 EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.03, "elias:3": 0.01, "elias:2": 0.08}
-#: The same for the suite's task with Muon, which suffers far more from a codec's noise than the others.
+#: The extra steps in the suite's task with Muon, which suffers far more from a codec's noise than the others.
 MUON_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.17, "elias:3": 0.15, "elias:2": 0.29}
 #: Those tasks have two or four ranks. On more hosts, Elias needs this multiple of its extra steps, as measured against
 #: two. Those of int4 do not grow.
 HOST_FACTORS = {4: 1.0, 8: 2.0, 32: 2.1}
-#: Those of low-rank factors, from the suite's transformer of width 256 on two hosts. More hosts add what they add to
-#: "elias:2". With Muon they are unmeasured, and so no candidates.
+#: The extra steps of low-rank factors, from the suite's transformer of width 256 on two hosts. More hosts add as much
+#: as for "elias:2". With Muon they are unmeasured, and so no candidates.
 FACTORED = {"lowrank:0.5": 0.09, "lowrank:0.25": 0.17, "lowrank:0.125": 0.29, "lowrank:0.0625": 0.44}
-#: Those of all candidates in the suite's fine-tuning tasks, which tolerate far fewer bits.
+#: The extra steps of all candidates in the suite's fine-tuning tasks, which tolerate far fewer bits.
 FINE_TUNING_EXTRA_STEPS = {NONE: 0.0, "int8": 0.0, "int4": 0.05, "elias:3": 0.0, "elias:2": 0.01}
 FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.03, "lowrank:0.125": 0.06, "lowrank:0.0625": 0.11}
 #: A run counts as fine-tuning while no step has changed a typical matrix by this share of its norm. Adam's first step
@@ -28,7 +28,7 @@ FINE_TUNING_MOVEMENT = 0.001
 _LEAST_FACTORED, _LEAST_WIDTH = 1 << 20, 256
 #: The steps that delay=1 adds to fine-tuning, and to 900 steps of the suite's transformer on 2 and on 8 hosts.
 FINE_TUNING_DELAY_STEPS, DELAY_STEPS = 0.01, 0.22
-DELAY_EXTRA_COMPUTE = 0.08  # It is an allowance for the second optimizer step and the copies.
+DELAY_EXTRA_COMPUTE = 0.08  # The share of computation added by the second optimizer step and the copies.
 _LEAST_DELAY_GAIN = 1.15
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
@@ -37,7 +37,7 @@ WORTHWHILE = {4: 2.1, 2: 1.35}
 
 
 class Choice(NamedTuple):
-    """The arguments of DistributedOptimizer that train in the same way."""
+    """A candidate of "auto", given as the arguments of DistributedOptimizer that train in the same way."""
 
     codec: str
     error_reset: bool = False
@@ -49,44 +49,49 @@ class Choice(NamedTuple):
 AVERAGING = tuple(map(Choice, EXTRA_STEPS))
 RESETTING = tuple(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015"))
 FACTORING = tuple(map(Choice, FACTORED))
-#: Keras's checkpoints store a place in this, so new choices go at the end.
+#: Keras's checkpoints store an index into this, so new choices go at the end.
 CHOICES = (*AVERAGING[:3], *RESETTING, *AVERAGING[3:], *FACTORING)
 
 
 def is_muon(optimizer: Any) -> bool:
-    """Muon has many implementations. They are known by a class's name, or by the usual flag of their groups."""
+    """Returns whether this is one of the many Muon optimizers, by its class names or its groups' usual flag."""
     names = [kind.__name__.lower() for kind in type(optimizer).__mro__]
     groups = getattr(optimizer, "param_groups", ())
     return any("muon" in name for name in names) or any(group.get("use_muon") for group in groups)
 
 
 def is_sgd(optimizer: Any) -> bool:
-    """SGD and its variants, which diverge with a delay. They are known by a class's name."""
+    """Returns whether this is SGD or a variant, by its class names. These diverge with a delay."""
     return any(word in kind.__name__.lower() for kind in type(optimizer).__mro__ for word in ("sgd", "lars"))
 
 
 def typical_shape(shapes: Sequence[tuple[int, int]]) -> tuple[int, int]:
-    """Half of the elements are in matrices that are at least as wide."""
+    """Returns the median shape by elements: half of them are in matrices that are at least as wide."""
     ordered = sorted(shapes, key=lambda shape: (min(shape), max(shape)))
     ends = np.cumsum([math.prod(shape) for shape in ordered])
     return ordered[int(np.searchsorted(ends, ends[-1] / 2))]
 
 
 def factors_suit(shapes: Sequence[tuple[int, int]]) -> bool:
-    """Whether low-rank factors are candidates for a model with these matrices."""
+    """Returns whether low-rank factors are candidates for a model with these matrices."""
     return sum(map(math.prod, shapes)) >= _LEAST_FACTORED and min(typical_shape(shapes)) >= _LEAST_WIDTH
 
 
 def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool = False) -> Mapping[str, float]:
-    """A host's ranks add their gradients before they encode, so only hosts count. More than 32 count as 32."""
+    """Returns each codec's share of extra steps on so many hosts. More than 32 count as 32.
+
+    A host's ranks add their gradients before they encode, so only hosts count.
+    """
     factor = float(np.interp(math.log2(hosts), np.log2(list(HOST_FACTORS)), list(HOST_FACTORS.values())))
-    few = MUON_EXTRA_STEPS if has_muon else FINE_TUNING_EXTRA_STEPS if is_fine_tuning else EXTRA_STEPS | FACTORED
-    growing = {codec: few["elias:2"] if codec in FACTORED else few[codec] * codec.startswith("elias") for codec in few}
-    return {codec: extra + (factor - 1) * growing[codec] for codec, extra in few.items()}
+    table = MUON_EXTRA_STEPS if has_muon else FINE_TUNING_EXTRA_STEPS if is_fine_tuning else EXTRA_STEPS | FACTORED
+    growing = {
+        codec: table["elias:2"] if codec in FACTORED else table[codec] * codec.startswith("elias") for codec in table
+    }
+    return {codec: extra + (factor - 1) * growing[codec] for codec, extra in table.items()}
 
 
 def delay_gain(step: float, compute: float, exchange: float, delay_steps: float) -> float:
-    """How many times as fast delay=1 should reach a loss, or 0 if it gains too little.
+    """Returns how many times as fast delay=1 should reach a loss, or 0 if it gains too little.
 
     exchange: the seconds that a step's collectives take if nothing overlaps them.
     """
@@ -95,10 +100,10 @@ def delay_gain(step: float, compute: float, exchange: float, delay_steps: float)
 
 
 def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_STEPS) -> float:
-    """The seconds in which it makes the progress of one dense step, if its own take so long."""
+    """Returns the seconds that `codec` needs for the progress of one dense step, if its own take `step` seconds."""
     return step if codec == NONE else step * (1 + extra_steps.get(codec, math.inf) + EXACT_WORTH)
 
 
 def best_of(steps: Mapping[str, float], extra_steps: Mapping[str, float] = EXTRA_STEPS) -> str:
-    """steps: the seconds of a step with some of the codecs."""
+    """Returns the codec that reaches the dense loss soonest. steps: the seconds of a step with each candidate."""
     return min(steps, key=lambda codec: cost_of(codec, steps[codec], extra_steps))

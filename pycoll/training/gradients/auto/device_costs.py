@@ -16,7 +16,7 @@ _MOST_FACTORED, _MOST_FACTORED_ON_GPU = 1 << 22, 1 << 25
 
 
 def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
-    """For each element of a bucket of `count`, on the GPU that has `like`. It waits for that GPU.
+    """Returns the codec's seconds per element of a bucket of `count`, timed on the GPU of `like`, and waits for it.
 
     In an all-reduce, a rank encodes as many elements as it has, and decodes up to twice as many.
     """
@@ -36,7 +36,7 @@ def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
 
 
 def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
-    """For each element, all the arithmetic that "lowrank" does for such a matrix: its products and its elimination.
+    """Returns the seconds per element of all arithmetic of "lowrank" for such a matrix: products and elimination.
 
     like: a tensor of torch with the gradients' type and device.
     """
@@ -62,7 +62,7 @@ def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
 
 
 def _least_seconds(call: Callable[[], object], like: Any) -> float:
-    """A GPU's own clock leaves out the time that its host takes to notice the end."""
+    """Returns the shortest of a few runs of `call`. On a GPU it uses events, which leave out the host's delay."""
     import torch
 
     seconds = []

@@ -13,8 +13,9 @@ _SAMPLED_MATRICES, _SAMPLE = 8, 128
 
 
 class FactorCosts(NamedTuple):
-    """Both are by codec. bits: for each compressed element. seconds: of a step's arithmetic on this rank.
+    """The traffic and the arithmetic that each low-rank codec would cost for a model.
 
+    bits: by codec, for each compressed element. seconds: by codec, of a step's arithmetic on this rank.
     are_allowed: "auto" may choose them. movement: the largest share of its norm by which a step has changed a matrix.
     """
 
@@ -25,7 +26,7 @@ class FactorCosts(NamedTuple):
 
 
 class FactorWatch:
-    """Watches the parameters whose gradients could travel as factors. They are torch's."""
+    """Watches the torch parameters whose gradients could be sent as factors."""
 
     def __init__(self) -> None:
         self._seconds: dict[tuple[Any, ...], float] = {}  # for each element, by codec and shape
@@ -48,7 +49,10 @@ class FactorWatch:
             self._movement = moved if self._movement is None else torch.fmax(self._movement, moved)
 
     def costs(self, matrices: Sequence[Any], *, are_used: bool) -> FactorCosts | None:
-        """None where the shapes rule factors out, which all ranks find alike. are_used: a checkpoint may have them."""
+        """Returns the costs of factors, or None if the shapes rule them out, which all ranks find alike.
+
+        are_used: factors are the present choice, perhaps from a checkpoint, so the shapes do not rule them out.
+        """
         if not matrices:
             return None
         from ....runtime.torch_internals.module_hooks import has_gradient_hook
@@ -58,7 +62,7 @@ class FactorWatch:
         shapes = [stored_shape(matrix) for matrix in matrices]
         if not (are_used or factors_suit(shapes)):
             return None
-        unmasked = [shape for shape, its in zip(shapes, ZeroWeights().of(matrices), strict=True) if not its.is_mask]
+        unmasked = [shape for shape, zeros in zip(shapes, ZeroWeights().of(matrices), strict=True) if not zeros.is_mask]
         count, typical = sum(map(math.prod, shapes)), typical_shape(shapes)
         bits, seconds = {}, {}
         for name in FACTORED:

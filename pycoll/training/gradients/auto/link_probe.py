@@ -29,9 +29,11 @@ _NETWORK_SECONDS_PER_BYTE = 1e-9  # The network stack takes a processor for abou
 
 
 class Workload(NamedTuple):
-    """What a front end sends. sizes: the compressed elements of each bucket. like: has their type and device.
+    """Describes the gradients that a front end sends in a step, and how it sends them.
 
-    senders: those that send a payload of error reset. is_compiled: the step is one compiled call, as in Keras.
+    sizes: the compressed elements of each bucket. like: has their type and device.
+    senders: the number of ranks or hosts that send a payload of error reset.
+    is_compiled: the step is one compiled call, as in Keras.
     blocks: the backward pass waits for each collective. scatters: these are reduce-scatters.
     across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
     is_networked: one of those groups is. has_muon, has_sgd: this rank has seen such an optimizer take the gradients.
@@ -65,9 +67,10 @@ class Workload(NamedTuple):
 
 
 class LinkEstimate(NamedTuple):
-    """seconds: by codec, what each element adds to a collective. processor: what of that a rank's processor works,
-    or a GPU and its host together.
+    """A probe's result: the time that each codec takes on this link.
 
+    seconds: by codec, what each element adds to a collective. processor: the part of that in which a rank's processor
+    works, or a GPU and its host together.
     latency: of an empty collective. cost: the seconds that the probe took. itemsize: of a dense element.
     """
 
@@ -79,35 +82,38 @@ class LinkEstimate(NamedTuple):
 
     @property
     def is_slow(self) -> bool:
-        return self._gains(1)
+        return self._some_codec_gains(1)
 
     @property
     def is_marginal(self) -> bool:
         """Whether noise may have decided is_slow."""
-        return self._gains(1 / _NOISE_FACTOR) and not self._gains(_NOISE_FACTOR)
+        return self._some_codec_gains(1 / _NOISE_FACTOR) and not self._some_codec_gains(_NOISE_FACTOR)
 
-    def _gains(self, factor: float) -> bool:
+    def _some_codec_gains(self, factor: float) -> bool:
         return self.seconds[NONE] > factor * WORTHWHILE[self.itemsize] * min(self.seconds.values())
 
     def has_rate(self, dense: float) -> bool:
-        """Whether so many seconds for each dense element are of this link, but for noise."""
+        """Returns whether `dense`, in seconds per dense element, matches this link within noise."""
         return self.seconds[NONE] / _CHANGE_FACTOR <= dense <= self.seconds[NONE] * _CHANGE_FACTOR
 
     def best(self, later: LinkEstimate) -> LinkEstimate:
-        """Of two probes of the same link. Noise only ever adds time."""
+        """Returns the lower times of this and a later probe of the same link, since noise only adds time."""
         pairs = (self.seconds, later.seconds), (self.processor, later.processor)
         seconds, processor = ({codec: min(old[codec], new[codec]) for codec in old} for old, new in pairs)
         return LinkEstimate(seconds, processor, min(self.latency, later.latency), later.cost, self.itemsize)
 
 
 def reduced(comm: Channel, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
-    """Over all ranks that decide together. Collective. Of groups that share a link, a step waits for the last."""
+    """Reduces `numbers` over all ranks that decide together. Collective.
+
+    Between groups that share a link it takes the maximum, since a step waits for the last of them.
+    """
     result = comm.allreduce(np.array(numbers, np.float64), op)
     return result if across is None else across.allreduce(result, "max")
 
 
 def latency_of(comm: Channel, across: Communicator | None = None) -> float:
-    """The seconds of an empty all-reduce; the same on all ranks. Collective."""
+    """Returns the seconds of an empty all-reduce, the same on all ranks. Collective."""
     times = [_timed(lambda: comm.allreduce(np.zeros(1), "max")) for _ in range(4)]
     return float(reduced(comm, across, times, "avg").min())
 
@@ -115,8 +121,9 @@ def latency_of(comm: Channel, across: Communicator | None = None) -> float:
 def probe(
     comm: Channel, work: Workload, codecs: Mapping[str, Codec | None], known: LinkEstimate | None, rate: float
 ) -> LinkEstimate:
-    """The result is the same on all ranks. Collective. known: is returned at once if its rate still holds.
+    """Times each codec on the link, and returns the same estimate on all ranks. Collective.
 
+    known: an earlier estimate, which is returned at once if its rate still holds.
     rate: the bytes a second that the link is believed to carry, or 0. It saves trials that would be too short.
     Times are means over the ranks, since a late rank finds its data waiting, and an early one waits as much longer.
     """
@@ -173,7 +180,7 @@ def without_noise(seconds: np.ndarray, widths: np.ndarray, kinds: Sequence[type]
 
 
 class _Trial:
-    """One collective, which is run again and again."""
+    """A collective of synthetic gradients, which is timed repeatedly."""
 
     def __init__(self, comm: Channel, work: Workload, codec: Codec | None, count: int) -> None:
         count += -count % comm.size if work.scatters else 0
@@ -186,7 +193,7 @@ class _Trial:
         self._options: dict[str, Any] = {"codec": codec, "feedback": self._feedback} if codec else {}
 
     def run(self) -> tuple[float, float]:
-        """Its seconds, and those of encoding and decoding."""
+        """Runs the collective, and returns its seconds in all and those of encoding and decoding."""
         if self._across:  # Groups that share the link must use it at the same time, as they do in a step.
             self._across.barrier()
         whole, report = _timed(self._call), self._feedback.report

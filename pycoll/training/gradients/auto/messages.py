@@ -6,7 +6,7 @@ from .step_model import Step
 
 
 def cause_of(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
-    """Why it has made this choice."""
+    """Returns a clause that says why "auto" has made this choice."""
     if link is None:
         return f"communication takes only {duration(step.sending)} of a step of {duration(step.seconds)}"
     if not link.is_slow:
@@ -30,7 +30,7 @@ def explanation_of(choice: Choice) -> str:
 
 
 def advice_to_delay(step: Step) -> str:
-    """ "" unless a delay would reach a loss clearly sooner."""
+    """Returns a suggestion to use delay=1 if that would reach a loss clearly sooner, else ""."""
     if not (gain := delay_gain(step.seconds, step.compute, step.exchange, step.delay_steps)):
         return ""
     return (

@@ -27,7 +27,7 @@ from .factor_costs import FactorCosts
 from .link_probe import LinkEstimate, Workload, reduced
 from .step_timer import StepTime
 
-_MOST_SLOWER = 2.0  # A bucket that takes still longer than the probe is taken to have waited for a straggler.
+_MOST_SLOWDOWN = 2.0  # A bucket that is slower than the probe by more is assumed to have waited for a straggler.
 _FACTOR_BASE = "elias:2"  # Factors take as long for each bit as this codec does.
 _DELAY_MARGIN = 1.1  # A delayed exchange begins only after the last one's update.
 # Nothing is known of the first step, so it is taken to compute for so many seconds. It gets factors only if two bits
@@ -37,8 +37,8 @@ _FIRST_COMPUTE, _FIRST_FACTORS_SECONDS = 0.2, 4.0
 # These are about error reset.
 _RESET_EXTRA_STEPS = 0.2  # It needs about so many more steps on the training suite.
 _SWAP_SECONDS = 5e-9  # It takes about so long for each element on a CPU.
-_OVERLAP = 0.5  # Its exchange may take this share of a step.
-_MARGIN = 1.4  # A milder codec must also suit a link that is so much slower, or noise would cause flapping.
+_RESET_OVERLAP = 0.5  # Its exchange may take this share of a step.
+_RESET_MARGIN = 1.4  # A milder codec must also suit a link that is so much slower, or noise would cause flapping.
 
 
 class Step(NamedTuple):
@@ -66,10 +66,13 @@ def shared_step(
     work: Workload,
     steps: Sequence[StepTime],
     link: LinkEstimate | None,
-    of: Choice,
+    ran_under: Choice,
     factors: FactorCosts | None = None,
 ) -> Step:
-    """The same on all ranks. Collective. of: the choice under which the steps ran."""
+    """Returns the times of the latest steps and each codec's predicted step, the same on all ranks. Collective.
+
+    ran_under: the choice under which the steps ran.
+    """
     # The longest step may have allocated, or have paused for an evaluation.
     usual = sorted(steps, key=lambda step: step.seconds)[: max(len(steps) - 1, 1)] or [StepTime(0.0, 0.0, [])]
     sending = [max(sum(bucket.seconds or 0 for bucket in step.buckets), step.waited) for step in usual]
@@ -77,15 +80,15 @@ def shared_step(
     own = [seconds, usual[0].seconds, seconds - (fmean(sending) if work.blocks else waited), -fmean(sending)]
     own.append(seconds - waited - fmean(step.buckets[-1].ready if step.buckets else 0 for step in usual))
     own.append(work.has_muon)  # A rank without inputs has never stepped its optimizer.
-    own.append(
-        factors.movement if factors and not work.has_sgd else math.inf
-    )  # SGD's steps are short from scratch too.
+    # SGD moves the weights little even from scratch, so its movement does not show fine-tuning.
+    own.append(factors.movement if factors and not work.has_sgd else math.inf)
     codecs, exchange = [], 0.0
     if link:
         costs = _Costs(link, work, factors)
-        codecs, exchange = list(costs.link.seconds) * link.is_slow, 0.0 if of.error_reset else costs.exchange(of.codec)
+        codecs = list(costs.link.seconds) * link.is_slow
+        exchange = 0.0 if ran_under.error_reset else costs.exchange(ran_under.codec)
         own += [
-            fmean(costs.replay(step, of, codec) for step in usual) if costs.allows(codec) else math.inf
+            fmean(costs.replay(step, ran_under, codec) for step in usual) if costs.allows(codec) else math.inf
             for codec in codecs
         ]
     # The slowest rank sets the pace, and it is the one that waits for the link alone.
@@ -99,7 +102,7 @@ def shared_step(
 
 
 def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, factors: FactorCosts | None) -> Step:
-    """The first step, before it has run. The same on all ranks. Collective.
+    """Predicts the first step before it has run, with the same result on all ranks. Collective.
 
     It favours dense gradients: those overlap all of the computation, and a codec's overlap none of it.
     """
@@ -121,13 +124,13 @@ def _candidates(codecs: Sequence[str], seconds: Sequence[float], extra_steps: Ma
 
 
 class _Costs:
-    """What each codec takes of the link and of this rank. No probe times factors, since their bits are known."""
+    """The link time and the computation that each codec costs. No probe times factors, as their bits are known."""
 
     def __init__(self, link: LinkEstimate, work: Workload, factors: FactorCosts | None) -> None:
         self.link, self._work, self._factors = link, work, factors
         if factors:
-            for_each_bit = link.seconds[_FACTOR_BASE] / named(_FACTOR_BASE).bits
-            seconds = {codec: bits * for_each_bit for codec, bits in factors.bits.items()}
+            seconds_per_bit = link.seconds[_FACTOR_BASE] / named(_FACTOR_BASE).bits
+            seconds = {codec: bits * seconds_per_bit for codec, bits in factors.bits.items()}
             self.link = link._replace(
                 seconds={**link.seconds, **seconds}, processor={**link.processor, **dict.fromkeys(seconds, 0.0)}
             )
@@ -136,39 +139,47 @@ class _Costs:
         return codec not in FACTORED or bool(self._factors and self._factors.are_allowed)
 
     def arithmetic(self, codec: str) -> float:
-        """The seconds that factors take of the thread that trains."""
+        """Returns the seconds that the training thread spends on the codec's factors in a step."""
         return self._factors.seconds.get(codec, 0.0) if self._factors else 0.0
 
     def exchange(self, codec: str) -> float:
-        """The seconds of a step's collectives, if all buckets are there at once."""
+        """Returns the seconds of a step's collectives if all buckets are ready at once."""
         return self.link.latency * (1 + (codec in FACTORED)) + sum(self._work.sizes) * self.link.seconds[codec]
 
-    def replay(self, step: StepTime, of: Choice, codec: str) -> float:
-        """The seconds that a step, which ran under the choice `of`, would have taken with `codec`."""
-        link, work, present = self.link, self._work, of.codec
-        if of.error_reset:  # It has no buckets, so none is known to overlap the backward pass.
+    def replay(self, step: StepTime, ran_under: Choice, codec: str) -> float:
+        """Returns the seconds that a step, which ran under the choice `ran_under`, would have taken with `codec`."""
+        link, work, present = self.link, self._work, ran_under.codec
+        if ran_under.error_reset:  # It has no buckets, so none is known to overlap the backward pass.
             return step.seconds - step.waited + self.exchange(codec) + self.arithmetic(codec)
         if present in FACTORED:  # Its buckets all end with the last one.
             step = step._replace(buckets=[bucket._replace(seconds=None) for bucket in step.buckets])
-        more = self.arithmetic(codec) - self.arithmetic(present)
+        extra = self.arithmetic(codec) - self.arithmetic(present)
         if work.is_delayed:
-            more += sum(work.sizes) * (link.processor[codec] - link.processor[present])
+            extra += sum(work.sizes) * (link.processor[codec] - link.processor[present])
             step = step._replace(buckets=[bucket._replace(ready=0.0) for bucket in step.buckets])
-            exchange = _end(step, link, work, present, codec) + link.latency * (codec in FACTORED)
-            return max(step.seconds - step.waited + more, _DELAY_MARGIN * (exchange + self.arithmetic(codec)))
-        more += link.latency * ((codec in FACTORED) - (present in FACTORED))  # The long factors follow the short ones.
-        return step.seconds + more + _end(step, link, work, present, codec) - _end(step, link, work, present, present)
+            exchange = _finish_time(step, link, work, present, codec) + link.latency * (codec in FACTORED)
+            return max(step.seconds - step.waited + extra, _DELAY_MARGIN * (exchange + self.arithmetic(codec)))
+        extra += link.latency * ((codec in FACTORED) - (present in FACTORED))  # The long factors follow the short ones.
+        return (
+            step.seconds
+            + extra
+            + _finish_time(step, link, work, present, codec)
+            - _finish_time(step, link, work, present, present)
+        )
 
 
-def _end(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec: str) -> float:
-    """When the last collective would end. They share the link, and what they compute delays the later gradients."""
+def _finish_time(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec: str) -> float:
+    """Returns when the step's last collective would end with `codec`.
+
+    The collectives share the link, and what they compute delays the later gradients.
+    """
     ready = done = delay = 0.0
     more_latency = link.latency * ((codec != NONE) - (present != NONE))
     for bucket in step.buckets:
         before, after = (bucket.elements * link.seconds[each] for each in (present, codec))
         took = link.latency + before if bucket.seconds is None else bucket.seconds
         # Dense buckets may share the link with other traffic, or travel by the script's own, slower backend.
-        factor = min(max((took - link.latency) / before, 1), _MOST_SLOWER) if present == NONE and before else 1
+        factor = min(max((took - link.latency) / before, 1), _MOST_SLOWDOWN) if present == NONE and before else 1
         changed = took + factor * (after - before) + bucket.splits * more_latency
         takes = took if codec == present else max(changed, after)
         ready = max(ready, bucket.ready + delay)
@@ -180,7 +191,10 @@ def _end(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec
 
 
 def choose(link: LinkEstimate | None, step: Step, work: Workload, present: Choice) -> Choice:
-    """A pure function of numbers that all ranks share, so that all decide alike. link: None if no codec could pay."""
+    """Returns the best choice. link: None if no codec could pay.
+
+    It is a pure function of numbers that all ranks share, so that all decide alike.
+    """
     must_reset = work.is_compiled and present.error_reset  # Error reset cannot end within a compiled step.
     if link is None or not link.is_slow:
         return RESETTING[0] if must_reset else Choice(NONE)
@@ -191,17 +205,19 @@ def choose(link: LinkEstimate | None, step: Step, work: Workload, present: Choic
         must_reset or (work.allows_error_reset and resetting < cost_of(best, step.predicted[best], step.extra_steps))
     ):
         return Choice(best)
-    for_each_byte = link.seconds[NONE] / work.like.itemsize
-    least, most = (_resetting(each * for_each_byte, step.compute, work) for each in (1, _MARGIN))
+    seconds_per_byte = link.seconds[NONE] / work.like.itemsize
+    least, most = (_mildest_reset_codec(each * seconds_per_byte, step.compute, work) for each in (1, _RESET_MARGIN))
     return RESETTING[max(least, min(RESETTING.index(present), most)) if present.error_reset else least]
 
 
-def _resetting(for_each_byte: float, compute: float, work: Workload) -> int:
-    """The place of the mildest codec under which the exchange of error reset is hidden."""
+def _mildest_reset_codec(seconds_per_byte: float, compute: float, work: Workload) -> int:
+    """Returns the index in RESETTING of the mildest codec whose exchange overlaps fully, or else of the fastest."""
     times = []
     for choice in RESETTING:
         codec = codec_of_fragment(named(choice.codec))
         # A host sends its entries to each peer, while a dense all-reduce sends 2 (P - 1) / P times the array.
         copies = work.senders / 2 if codec.is_sparse else 1
-        times.append(max(copies * most_bytes(codec, sum(work.sizes) // FRAGMENTS) * for_each_byte, _OVERLAP * compute))
+        times.append(
+            max(copies * most_bytes(codec, sum(work.sizes) // FRAGMENTS) * seconds_per_byte, _RESET_OVERLAP * compute)
+        )
     return times.index(min(times))

@@ -16,8 +16,9 @@ _KEPT_STEPS = 8  # Only so many of the latest steps count.
 
 
 class BucketTime(NamedTuple):
-    """elements: those that a codec would take. splits: the others would then need a collective of their own.
+    """The size and the timing of one bucket in a step.
 
+    elements: those that a codec would take. splits: the others would then need a collective of their own.
     ready: seconds after the step's first bucket. seconds: of its collective, without the wait for earlier ones, or
     None if its end was not seen.
     """
@@ -29,7 +30,10 @@ class BucketTime(NamedTuple):
 
 
 class StepTime(NamedTuple):
-    """seconds: all of a step, with loading, accumulation and the optimizer. waited: after its last bucket was ready."""
+    """The timing of one step.
+
+    seconds: all of it, with loading, accumulation and the optimizer. waited: after its last bucket was ready.
+    """
 
     seconds: float
     waited: float
@@ -54,7 +58,7 @@ class _Step:
 
 
 class StepTimer:
-    """A point in time is a number of the host's clock, or an event on the current stream once a bucket was on a GPU."""
+    """Times steps and their buckets, by the host's clock or, once a bucket was on a GPU, by CUDA events."""
 
     def __init__(self) -> None:
         self._device: torch.device | None = None
@@ -63,7 +67,10 @@ class StepTimer:
         self._begin, self._paused = self._now(), 0.0
 
     def note_bucket(self, like: Any, elements: int, *, splits: bool = False) -> Callable[[], None]:
-        """Called when a collective starts. Any thread calls the result at its end. like: is on the same device."""
+        """Records the start of a bucket's collective, and returns a function that any thread calls at its end.
+
+        like: an array on the bucket's device.
+        """
         if self._device is None and getattr(like, "is_cuda", False):
             self._device, self._buckets = like.device, []
             self._begin, self._paused = self._now(), self._begin - time.perf_counter() + self._paused
@@ -72,20 +79,23 @@ class StepTimer:
         return lambda: setattr(bucket, "end", self._now())
 
     def end_step(self) -> None:
-        """Called where no bucket is under way. The first call after a step's buckets counts."""
+        """Records the end of a step, while no bucket is pending. Only the first call after a step's buckets counts."""
         if self._buckets:
             now = self._now()
             self._steps.append(_Step(self._begin, now, self._paused, self._buckets))
             self._begin, self._paused, self._buckets = now, 0.0, []
 
     def note_wait(self, seconds: float) -> None:
-        """The last step's buckets travelled during the next step, which has waited only so long for them."""
+        """Records the seconds that the next step has waited for the last step's delayed buckets."""
         if self._steps:
             self._steps[-1].waited = seconds
 
     def steps(self) -> list[StepTime]:
-        """Since the last reset(). It waits for the device to reach the last one's end, but not for later work."""
-        return [_read(step) for step in self._steps]
+        """Returns the steps since reset().
+
+        It waits for the device to reach the last one's end, but not for later work.
+        """
+        return [_times_of(step) for step in self._steps]
 
     def reset(self, paused: float) -> None:
         """Forgets the steps that have ended. paused: seconds of the present one that were not spent on training."""
@@ -94,7 +104,7 @@ class StepTimer:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """For a wait that is neither computation nor a bucket's. On a GPU, the device may be computing meanwhile."""
+        """Excludes a wait that is neither computation nor a bucket's. Not on a GPU, which may compute meanwhile."""
         begin = time.perf_counter()
         yield
         if self._device is None:
@@ -110,7 +120,7 @@ class StepTimer:
         return event
 
 
-def _read(step: _Step) -> StepTime:
+def _times_of(step: _Step) -> StepTime:
     first, done, times = step.buckets[0].ready, 0.0, []
     whole = _seconds(first, step.end)
     for bucket in step.buckets:
