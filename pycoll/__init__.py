@@ -79,8 +79,8 @@ def algorithms(kind: str = "allreduce") -> list[str]:
     return _core.algorithms(kind)
 
 
-# Imported when first used: torch, and what else they need, is only for those who use them.
-_LATER = {
+# These are imported on first use, so that only their users need torch and their other dependencies.
+_LAZY_EXPORTS = {
     "cli.run.function": ("launch",),
     "codec": (
         "Cast",
@@ -112,7 +112,7 @@ _LATER = {
 
 migrations.serve_pickled_modules()
 
-_attribute = lazy.attributes(__name__, _LATER)
+_attribute = lazy.attributes(__name__, _LAZY_EXPORTS)
 
 
 def __getattr__(name: str) -> Any:
@@ -125,7 +125,7 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    """The other modules are attributes too. They are left out, so that help() imports none of them."""
+    """Lists the public names. Other modules are attributes too, but are left out so that help() imports none."""
     return sorted({*__all__, "torch"})
 
 

@@ -1,4 +1,4 @@
-"""What pycoll raises: one class a kind of failure, one sentence a message. See docs/errors.md."""
+"""pycoll's exceptions: one class for each kind of failure, one sentence for each message. See docs/errors.md."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -56,7 +56,7 @@ class DeviceError(Error):
 
 @contextmanager
 def error_context(what: str, kinds: tuple[type[Error], ...] = (PeerFailed, Timeout)) -> Iterator[None]:
-    """Errors of these kinds that leave the block open with `what`; their classes and attributes stay."""
+    """Prefixes `what` to the messages of these errors when they leave the block. Their classes and attributes stay."""
     try:
         yield
     except kinds as error:

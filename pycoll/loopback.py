@@ -14,18 +14,18 @@ from .runtime.monitor.journal import begin_thread
 
 
 class ThreadRendezvous(Rendezvous):
-    """One of `size` threads that share a table."""
+    """The rendezvous of one of `size` threads, which exchange their values through a shared table."""
 
-    def __init__(self, rank: int, table: list[bytes], meeting: threading.Barrier) -> None:
+    def __init__(self, rank: int, table: list[bytes], barrier: threading.Barrier) -> None:
         self.rank, self.size = rank, len(table)
-        self._table, self._meeting = table, meeting
+        self._table, self._barrier = table, barrier
 
     def allgather(self, mine: bytes) -> list[bytes]:
         self._table[self.rank] = mine
         try:
-            self._meeting.wait()
+            self._barrier.wait()
             gathered = list(self._table)
-            self._meeting.wait()  # nobody writes before all have read
+            self._barrier.wait()  # nobody writes before all have read
         except threading.BrokenBarrierError:
             raise Timeout(f"init: rank {self.rank}: not all {self.size} threads arrived before the timeout") from None
         return gathered
@@ -50,23 +50,25 @@ def run[T](size: int, function: Callable[[Communicator], T], timeout: float | No
     """
     check_whole("loopback", "size", size, 1)
     settings = Settings.from_environment(timeout, "shm")
-    table, meeting = [b""] * size, threading.Barrier(size, timeout=wait_limit(settings.timeout))
+    table, barrier = [b""] * size, threading.Barrier(size, timeout=wait_limit(settings.timeout))
     results: list[T | None] = [None] * size
     errors: list[BaseException] = []
 
-    def be(rank: int) -> None:
+    def run_rank(rank: int) -> None:
         begin_thread()
         try:
             # A thread's first operation sets torch's thread pool up, and in a fork it fails if another thread is doing
             # so. This call does it under the GIL.
             getattr(sys.modules.get("torch"), "get_num_threads", int)()
-            with Communicator(make_group(ThreadRendezvous(rank, table, meeting), settings)) as comm:
+            with Communicator(make_group(ThreadRendezvous(rank, table, barrier), settings)) as comm:
                 results[rank] = function(comm)
         except BaseException as error:
             errors.append(error)
-            meeting.abort()
+            barrier.abort()
 
-    threads = [threading.Thread(target=be, args=(rank,), name=f"rank {rank}", daemon=True) for rank in range(size)]
+    threads = [
+        threading.Thread(target=run_rank, args=(rank,), name=f"rank {rank}", daemon=True) for rank in range(size)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:

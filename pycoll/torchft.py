@@ -19,7 +19,7 @@ class ProcessGroupPycoll(ProcessGroupWrapper):
     milliseconds: their operations raise PeerFailed, and errored() says so until the next configure().
 
     Args:
-        timeout: of meeting, and of every operation.
+        timeout: limits the rendezvous, and every operation.
     """
 
     def __init__(self, timeout: timedelta = timedelta(seconds=60)) -> None:
@@ -30,19 +30,19 @@ class ProcessGroupPycoll(ProcessGroupWrapper):
         return "torchft-pycoll"
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Of what comes from now on."""
+        """Sets the timeout of later operations."""
         super().set_timeout(timeout)
         if self._pg is not None:
             self._pg.set_timeout(timeout)
 
     def errored(self) -> Exception | None:
-        """What operations raise, if the group cannot be used any more."""
+        """Returns an error if the group can no longer be used, else None."""
         if self._pg is None or not self._pg.communicator.failed:
             return None
         return RuntimeError("pycoll: the group has lost a rank, and was aborted")
 
     def shutdown(self) -> None:
-        """Leaves; the others' operations raise PeerFailed."""
+        """Leaves the group. The other ranks' operations then raise PeerFailed."""
         if self._pg is not None:
             self._pg.shutdown()
         super().shutdown()
@@ -51,7 +51,7 @@ class ProcessGroupPycoll(ProcessGroupWrapper):
         return make_group(store, rank, world_size, self._timeout.total_seconds(), "torchft")
 
     def _opts_hook(self, opts: Any) -> Any:
-        """torchft gives a bare operation, too."""
+        """Wraps a bare ReduceOp, which torchft may pass instead of options, in AllreduceOptions."""
         if not isinstance(opts, (dist.ReduceOp, dist.ReduceOp.RedOpType)):
             return opts
         options = dist.AllreduceOptions()

@@ -1,1 +1,1 @@
-"""What every layer may use. Nothing here is public."""
+"""Utilities that every layer may use. Nothing here is public."""

@@ -12,7 +12,7 @@ _LONGEST_WAIT = 2e6  # seconds, 23 days: poll(2) takes its milliseconds as a 32-
 def check_whole(
     operation: str, what: str, got: Any, least: int, most: int | None = None, *, rank: int | None = None
 ) -> int:
-    """A whole number from `least` to `most`, both included; a NumPy integer becomes an int."""
+    """Checks for a whole number from `least` to `most`, both included, and returns it as an int."""
     if isinstance(got, Integral) and not isinstance(got, bool):
         number = int(got)
         if least <= number and (most is None or number <= most):
@@ -32,7 +32,7 @@ def check_number(
     below: float | None = None,
     rank: int | None = None,
 ) -> float:
-    """A number within the limits that are given: `least` and `most` belong to the range, `above` and `below` do not.
+    """Checks for a number within the given limits: `least` and `most` are inclusive, `above` and `below` are not.
 
     NaN is never within them.
     """
@@ -46,7 +46,7 @@ def check_number(
 
 
 def check_name(operation: str, what: str, got: Any, names: Iterable[str], *, rank: int | None = None) -> str:
-    """One of `names`."""
+    """Checks that `got` is one of `names`, and returns it."""
     known = list(names)
     if not isinstance(got, str) or got not in known:
         *others, last = known
@@ -55,14 +55,14 @@ def check_name(operation: str, what: str, got: Any, names: Iterable[str], *, ran
 
 
 def check_flag(operation: str, what: str, got: Any, *, rank: int | None = None) -> bool:
-    """True or False, and nothing that only counts as one of them."""
+    """Checks that `got` is True or False, and not only truthy or falsy, and returns it."""
     if not isinstance(got, bool):
         raise _invalid(operation, what, got, "True or False", rank)
     return got
 
 
 def wait_limit(seconds: float | None) -> float | None:
-    """A timeout as sockets, locks, queues and futures take it: None for one too long for them, such as infinity."""
+    """Returns the timeout for sockets, locks, queues and futures: None if it is too long for them, as infinity is."""
     return None if seconds is None or seconds > _LONGEST_WAIT else seconds
 
 

@@ -16,12 +16,12 @@ _DOS_FOLDER = 0x10  # torch leaves the tensor of a member with this attribute un
 
 
 def with_checksum(text: str) -> str:
-    """The text of a JSON object that is not empty, with a last entry that holds its checksum, and a line end."""
+    """Returns the text of a non-empty JSON object with its checksum as the last entry, and a line end."""
     return "".join(closed_with_checksum([text.removesuffix("}").rstrip()]))
 
 
 def closed_with_checksum(parts: Iterable[str]) -> Iterator[str]:
-    """As with_checksum(), for the parts of a text that lacks its closing brace."""
+    """Yields the parts of a JSON object that lacks its closing brace, and then its checksum and that brace."""
     crc = 0
     for part in parts:
         crc = zlib.crc32(part.encode(), crc)
@@ -78,7 +78,10 @@ def check_zip(stream: IO[bytes]) -> None:
 
 
 def _member_count(stream: IO[bytes]) -> int:
-    """As the end record gives it, which zipfile does not compare. The layouts are in PKWARE's APPNOTE, 4.3.14 to 16."""
+    """Returns the number of members in the archive's end record, which zipfile does not check.
+
+    The layouts are in PKWARE's APPNOTE, 4.3.14 to 16.
+    """
     stream.seek(max(stream.seek(0, os.SEEK_END) - (1 << 17), 0))
     tail = stream.read(1 << 17)
     end = tail.rfind(b"PK\5\6", 0, -18)

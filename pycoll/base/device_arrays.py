@@ -1,4 +1,4 @@
-"""Arrays on CUDA devices, whoever's they are: what their libraries are asked for."""
+"""Inspects and allocates arrays on CUDA devices, whether they are torch's, CuPy's or another library's."""
 
 import functools
 import sys
@@ -13,13 +13,13 @@ BUILD_KERNELS = "PYCOLL_CUDA=pypi pip install ."  # It needs no CUDA toolkit.
 
 def is_on_device(x: Any) -> bool:
     """True of a torch CUDA tensor, a CuPy array, or anything else with a __cuda_array_interface__."""
-    torch = torch_of(x)  # whose interface raises where a gradient is wanted
+    torch = torch_of(x)  # A tensor's __cuda_array_interface__ raises if it requires grad.
     return bool(x.is_cuda) if torch else hasattr(x, "__cuda_array_interface__")
 
 
 @functools.cache
 def has_kernels() -> bool:
-    """Whether pycoll was built with CUDA: without it, collectives take no arrays on devices."""
+    """Returns whether pycoll was built with CUDA, without which collectives take no arrays on devices."""
     try:
         from .. import _cuda  # noqa: F401
     except ImportError:
@@ -28,7 +28,7 @@ def has_kernels() -> bool:
 
 
 def torch_of(x: Any) -> Any:
-    """torch if x is a tensor of it. Not imported for this: who has a tensor has torch."""
+    """Returns the module torch if x is a tensor, else None. It never imports torch, which any tensor implies."""
     torch = sys.modules.get("torch")
     return torch if torch is not None and isinstance(x, torch.Tensor) else None
 
@@ -60,7 +60,7 @@ def is_sharded(x: Any) -> bool:
 
 
 def lacks_storage(x: Any) -> str:
-    """Of a torch tensor whose elements do not lie in memory of its own: what it is, and what is wanted. Else ""."""
+    """Returns an error clause if x is a torch tensor whose elements are not in memory of its own, else ""."""
     torch = torch_of(x)
     if torch is None:
         return ""
@@ -74,7 +74,7 @@ def lacks_storage(x: Any) -> str:
     if x.is_meta:
         return "a tensor on meta, wanted one in CPU memory or on a CUDA device"
     if not (x.is_cpu or x.is_cuda):
-        return ""  # Who cannot reach the device says so.
+        return ""  # The code that cannot access this device reports it.
     wanted = "wanted a tensor with plain storage of its own"
     try:
         storage = x.untyped_storage()
@@ -114,7 +114,7 @@ def cupy_of(x: Any) -> Any:
 
 
 def new_like(operation: str, name: str, like: Any, count: int, dtype: str) -> Any:
-    """A new array on the device of `like`, of its library."""
+    """Allocates a flat array with the device and the library of `like`."""
     if torch := torch_of(like):
         return torch.empty(count, dtype=getattr(torch, dtype), device=like.device)
     if cupy := cupy_of(like):

@@ -48,11 +48,11 @@ _SIGNATURES = {
     rb"\x80[\x04\x05]\x95|\x80[\x02\x03][c\]}(]": "a pickle",
 }
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
-_STEPS = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
+_DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
 
 
 def encoding_of(head: bytes | bytearray) -> str:
-    """UTF-8, UTF-16 or UTF-32, by the first bytes of a file. The codec removes a byte order mark."""
+    """Returns a file's encoding, UTF-8, UTF-16 or UTF-32, by its first bytes. The codec removes a byte order mark."""
     found = json.detect_encoding(head)
     # Without a mark, the byte order rests on one NUL byte, with which a log or a binary file may begin too.
     if found.endswith(("-le", "-be")) and not re.fullmatch("[\x01-\xff]+", head[:16].decode(found, "replace")):
@@ -61,7 +61,7 @@ def encoding_of(head: bytes | bytearray) -> str:
 
 
 def decode(data: bytes | bytearray) -> str:
-    """The text of a whole file. Raises UnicodeDecodeError for damaged UTF-16 or UTF-32."""
+    """Returns the text of a whole file. Raises UnicodeDecodeError for damaged UTF-16 or UTF-32."""
     try:
         return data.decode(encoding_of(data))
     except UnicodeDecodeError as error:
@@ -71,49 +71,49 @@ def decode(data: bytes | bytearray) -> str:
 
 
 def binary_format(head: bytes) -> str | None:
-    """What a file that begins with these bytes is, such as "a tar archive", if it has the signature of a format."""
+    """Returns the format that a file's first bytes show, such as "a tar archive", or None."""
     return next((name for pattern, name in _SIGNATURES.items() if re.match(pattern, head, re.DOTALL)), None)
 
 
 def read_text(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES, rank: int | None = None) -> str:
-    """The text of a file or pipe of at most `limit` bytes, without a byte order mark and with "\\n" as its line end.
+    """Returns the text of a file or pipe of at most `limit` bytes, with no byte order mark and "\\n" as line end.
 
     It may be UTF-8, UTF-16, UTF-32 or else Windows-1252, and may be compressed with gzip. Raises InvalidArgument,
     whose `__cause__` is the OSError if the file cannot be read.
     """
     try:
-        return _text(path, limit).replace("\r\n", "\n").replace("\r", "\n")
+        return _load_text(path, limit).replace("\r\n", "\n").replace("\r", "\n")
     except (OSError, ValueError, MemoryError) as error:
-        raise _refusal(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
+        raise _read_error(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
 
 
 def read_json(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES, rank: int | None = None) -> Any:
-    """The value in a JSON file that `read_text` can read and that nests at most MOST_DEPTH deep."""
-    return _json(operation, path, limit, rank)[1]
+    """Returns the value in a JSON file that `read_text` can read and that nests at most MOST_DEPTH deep."""
+    return _load_json(operation, path, limit, rank)[1]
 
 
 def read_checked_json(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES) -> tuple[Any, bool]:
-    """The value without its checksum, and whether that matches if the file has one.
+    """Returns a JSON file's value without its checksum, and False if it has a checksum that does not match.
 
     The caller refuses a mismatch after its own checks, which can name a later version or the entry that is wrong.
     """
-    text, value = _json(operation, path, limit, None)
+    text, value = _load_json(operation, path, limit, None)
     return value, take_checksum(text.replace("\r\n", "\n"), value)
 
 
-def _json(operation: str, path: str | os.PathLike[str], limit: int, rank: int | None) -> tuple[str, Any]:
+def _load_json(operation: str, path: str | os.PathLike[str], limit: int, rank: int | None) -> tuple[str, Any]:
     try:
-        text = _text(path, limit)
+        text = _load_text(path, limit)
         if not text or text.isspace():
             raise ValueError("is empty, wanted JSON")
         return text, parse_json(text)
     except (OSError, ValueError, MemoryError) as error:
-        raise _refusal(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
+        raise _read_error(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
 
 
 @contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Where to write what takes the file's place at the block's end. Raises OSError, also for a device or a pipe."""
+    """Yields a temporary path, which replaces `path` at the block's end. Raises OSError, also for a device or pipe."""
     path = path.resolve()
     if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "Not a regular file", str(path))
@@ -128,7 +128,7 @@ def replacing(path: Path) -> Iterator[Path]:
 
 @contextmanager
 def folder_lock(folder: Path) -> Iterator[None]:
-    """For a short block that looks at a file and replaces it. It runs unlocked where no lock is to be had in time."""
+    """Locks a folder for a short block that reads and replaces a file. Without a lock in time, it runs unlocked."""
     with ExitStack() as stack:
         with suppress(OSError):
             stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY))
@@ -151,7 +151,7 @@ def sync(path: Path) -> None:
 
 
 def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:
-    """As json.loads. The message of its ValueError continues a sentence whose subject is the text."""
+    """Parses JSON with a limit on its depth. A ValueError's message continues a sentence whose subject is the text."""
     if len(text) > depth and text.count("[") + text.count("{") > depth and _too_deep(text, depth):
         raise ValueError(f"nests arrays and objects more than {depth} deep, which is the limit")
     try:
@@ -170,12 +170,12 @@ def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:
 def _too_deep(text: str, depth: int) -> bool:
     plain = text.encode("ascii", "ignore").replace(b"\\\\", b"").replace(b'\\"', b"")
     # Dropping two quotes in a row keeps every bracket on its side of the strings, and leaves little to split.
-    marks = plain.translate(_STEPS, _NOT_STRUCTURE).replace(b'""', b"")
+    marks = plain.translate(_DEPTH_CHANGES, _NOT_STRUCTURE).replace(b'""', b"")
     steps = memoryview(b"".join(marks.split(b'"')[::2])).cast("b")
     return depth + 1 in itertools.accumulate(steps)
 
 
-def _refusal(operation: str, path: str | os.PathLike[str], error: Exception, rank: int | None) -> InvalidArgument:
+def _read_error(operation: str, path: str | os.PathLike[str], error: Exception, rank: int | None) -> InvalidArgument:
     cause = str(error)
     if isinstance(error, OSError):
         cause = f"cannot be read: {error.strerror or error}"
@@ -186,7 +186,7 @@ def _refusal(operation: str, path: str | os.PathLike[str], error: Exception, ran
     return InvalidArgument(f"{operation}: {'' if rank is None else f'on rank {rank} '}{os.fspath(path)} {cause}")
 
 
-def _text(path: str | os.PathLike[str], limit: int) -> str:
+def _load_text(path: str | os.PathLike[str], limit: int) -> str:
     blocks = _blocks(path, limit)
     data = bytearray(next(blocks, b""))
     head = bytes(data[:HEAD])
@@ -200,7 +200,7 @@ def _text(path: str | os.PathLike[str], limit: int) -> str:
 
 
 def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
-    """The content of a file, unpacked if it is compressed with gzip."""
+    """Yields the content of a file in blocks, unpacked if it is compressed with gzip."""
     with Path(path).open("rb") as file:
         stored = os.fstat(file.fileno()).st_size  # 0 for a pipe
         packed = file.peek(2).startswith(b"\x1f\x8b")
@@ -221,5 +221,5 @@ def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
 
 
 def trimmed(secret: str) -> str:
-    """A secret without the white space and byte order mark of its file. A blank one stays, so its job has a key."""
+    """Strips a secret of its file's white space and byte order mark. A blank one is kept, so that its job has a key."""
     return secret.strip(string.whitespace + "\ufeff\xa0") or secret

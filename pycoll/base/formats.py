@@ -10,7 +10,7 @@ _VERSION_KEY = "__version__"
 
 
 def check_version(operation: str, source: object, got: Any, newest: int, *, rank: int | None = None) -> int:
-    """The version that `source`, a file or "the state dict", says it has. All from 1 to `newest` are read.
+    """Checks and returns the version `got` of `source`, a file or "the state dict". 1 to `newest` are valid.
 
     Raises InvalidArgument for one of a later release, and for anything that is no version.
     """
@@ -23,7 +23,7 @@ def check_version(operation: str, source: object, got: Any, newest: int, *, rank
 
 
 def damaged(operation: str, source: object, cause: str, *, rank: int | None = None) -> InvalidArgument:
-    """The error for stored data that no release has written in this form."""
+    """Returns the error for stored data that no release has written in this form."""
     return InvalidArgument(f"{operation}: {_where(rank)}{source} is damaged: {cause}")
 
 

@@ -18,12 +18,12 @@ from _pycoll_startup.state import imports_lazily
 
 
 def is_eager() -> bool:
-    """False within a call of the package that torch knows by its entry point."""
+    """Returns whether to import everything at once. It is False while torch's entry point is importing pycoll."""
     return not imports_lazily.get()
 
 
 def attributes(package: str, exports: Mapping[str, tuple[str, ...]]) -> Callable[[str], Any]:
-    """A `__getattr__` that imports a package's modules, and the names that it exports from them."""
+    """Returns a `__getattr__` that imports a package's modules, and the names that it exports from them."""
     homes = {name: home for home, names in exports.items() for name in names}
 
     def attribute(name: str) -> Any:
@@ -41,7 +41,10 @@ def attributes(package: str, exports: Mapping[str, tuple[str, ...]]) -> Callable
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Imports make many objects and little garbage. A full collection among them would visit all of torch's objects."""
+    """Pauses the garbage collector during imports.
+
+    They make many objects and little garbage, and a full collection would visit all of torch's objects.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:

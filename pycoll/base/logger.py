@@ -15,14 +15,14 @@ from itertools import groupby
 from types import FrameType
 
 log = logging.getLogger("pycoll")
-_RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID")
+_RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID")
 FORMATS = ("text", "json")
 _rank: int | None = None
 _generation = 0
 
 
 def set_rank(rank: int) -> None:
-    """What lines call this process; until then, what its launcher does."""
+    """Sets the rank that log lines show. Until then, they show the launcher's."""
     global _rank
     _rank = rank
 
@@ -33,12 +33,12 @@ def set_generation(generation: int) -> None:
 
 
 def set_format(name: str) -> None:
-    """One of FORMATS."""
+    """Sets the format of log lines to one of FORMATS."""
     _handler.setFormatter(_Json() if name == "json" else _TEXT)
 
 
 def named_ranks(ranks: Iterable[int]) -> str:
-    """ "rank 3", "ranks 0-2, 5"."""
+    """Formats ranks for a message, as in "rank 3" or "ranks 0-2, 5"."""
     ordered = sorted(ranks)
     runs = ([rank for _, rank in run] for _, run in groupby(enumerate(ordered), lambda at: at[1] - at[0]))
     spans = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
@@ -46,7 +46,7 @@ def named_ranks(ranks: Iterable[int]) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """ "1 node", "2 nodes"."""
+    """Formats a number with its noun, as in "1 node" or "2 nodes"."""
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
@@ -60,7 +60,7 @@ def level_of_program() -> int:
 
 
 def _add_origin(record: logging.LogRecord) -> bool:
-    given = (int(os.environ[name]) for name in _RANKS if os.environ.get(name, "").isdecimal())
+    given = (int(os.environ[name]) for name in _RANK_VARIABLES if os.environ.get(name, "").isdecimal())
     record.rank = next(given, 0) if _rank is None else _rank
     record.generation, record.host = _generation, socket.gethostname()
     record.origin = f"rank {vars(record)['rank']}" + (f" generation {_generation}" if _generation else "")
@@ -68,13 +68,13 @@ def _add_origin(record: logging.LogRecord) -> bool:
 
 
 class _Json(logging.Formatter):
-    """A record may bring more as extra={"fields": ...}."""
+    """Formats a record as a line of JSON, with any further entries given as extra={"fields": ...}."""
 
     def format(self, record: logging.LogRecord) -> str:
         origin = {name: getattr(record, name) for name in ("rank", "generation", "host")}
         time = datetime.fromtimestamp(record.created).astimezone().isoformat("T", "milliseconds")
-        said = {"time": time, "level": record.levelname.lower(), "message": super().format(record)}
-        return json.dumps(origin | said | getattr(record, "fields", {}))
+        entry = {"time": time, "level": record.levelname.lower(), "message": super().format(record)}
+        return json.dumps(origin | entry | getattr(record, "fields", {}))
 
 
 class _Handler(logging.Handler):

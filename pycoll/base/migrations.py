@@ -18,7 +18,7 @@ State = Mapping[str, Any]
 
 
 def _is_before(state: Any, version: int, key: str = "version") -> bool:
-    """Whether it is a dict of an earlier version. The first ones have no number."""
+    """Returns whether `state` is a dict of a version before `version`. The first versions have no number."""
     return isinstance(state, Mapping) and type(got := state.get(key, 1)) is int and 1 <= got < version
 
 
@@ -88,7 +88,7 @@ def lift_local_steps(state: State, ranks: int, watches: Sequence[State]) -> Stat
 
 
 def _no_resets(watch: State) -> State:
-    """A fragment's entry "resets" that has nothing replaced or frozen, and that fits any model."""
+    """Returns a fragment's entry "resets" that has nothing replaced or frozen, and that fits any model."""
     norms = watch["norms"].clone()
     norms[1] = math.inf  # The last step went so far that no difference from the sample is an edit.
     sets: State = {key: [] for key in ("replaced", "changed", "deferred", "frozen", "pinned", "stale")}

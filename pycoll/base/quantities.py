@@ -37,19 +37,19 @@ _SECONDS = {
 
 
 def parse_bytes(text: str) -> int:
-    """Bytes: "64K" and "64KiB" are 65536, "64KB" is 64000, "1.5 GB" is 1500000000."""
+    """Parses a number of bytes: "64K" and "64KiB" are 65536, "64KB" is 64000, "1.5 GB" is 1500000000."""
     return int(_quantity(text, _BYTES, "a number of bytes such as 4096, 64K, 256MB or 1.5GiB"))
 
 
 def parse_byte_list(text: str) -> list[int]:
-    """Sizes with commas between them, and perhaps after them."""
+    """Parses comma-separated sizes in bytes. A trailing comma is allowed."""
     if re.search(r"\d,0\d\d", text):
         raise ValueError("wanted comma-separated sizes without thousands separators")
     return [parse_bytes(part) for part in [part for part in text.split(",") if part.strip()] or [""]]
 
 
 def parse_count(text: str) -> int:
-    """A number of things: "1M" is 1000000, and "7B", "7G" and "7e9" are the same."""
+    """Parses a count: "1M" is 1000000, and "7B", "7G" and "7e9" are the same."""
     wanted = "a whole number such as 25000000, 25e6, 25M or 7B"
     if (number := _quantity(text, _COUNTS, wanted)).denominator > 1:
         raise ValueError(f"wanted {wanted}")
@@ -57,7 +57,7 @@ def parse_count(text: str) -> int:
 
 
 def parse_rate(text: str) -> float:
-    """Bytes a second: "1G" and "1GB/s" are 1e9; "8Gbit", "8Gb/s" and "8Gbps" are the same, in bits."""
+    """Parses a rate into bytes a second: "1G" and "1GB/s" are 1e9, as are "8Gbit", "8Gb/s" and "8Gbps"."""
     wanted = "bytes per second such as 1.25e9, 1.25G or 1.25GB/s, or bits such as 10Gbit/s"
     # Only here does case matter, between b and B.
     spelled = re.sub(r"bps$|(?<=[KMGTP])(i?)b(?=$|/)", r"\1bit", text.strip())
@@ -67,13 +67,13 @@ def parse_rate(text: str) -> float:
 
 
 def in_mbit(rate: float) -> str:
-    """Bytes a second as a number of Mbit/s, with two digits at least: "0.95", "9.6", "941"."""
+    """Formats bytes a second as a number of Mbit/s, with two digits at least: "0.95", "9.6", "941"."""
     mbit = rate * 8e-6
     return f"{mbit:.0f}" if mbit >= 10 else f"{mbit:.2g}"
 
 
 def parse_seconds(text: str) -> float:
-    """Seconds: "5", "5s", "500ms", "2min", "1h"; "inf" is infinite."""
+    """Parses a duration into seconds: "5", "5s", "500ms", "2min", "1h"; "inf" is infinite."""
     if text.strip().lower().removeprefix("+") in ("inf", "infinity"):
         return math.inf
     exact = _quantity(text, _SECONDS, "seconds such as 30 or 0.5, or a duration such as 500ms, 5s, 2min or 1h", None)

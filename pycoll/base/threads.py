@@ -12,12 +12,12 @@ from ..errors import TransportError
 
 P = ParamSpec("P")
 
-#: The system does not say which of them has refused a thread.
+#: The advice when a thread cannot start. The system does not say which of these limits was reached.
 THREAD_LIMITS = "wanted a higher `ulimit -u`, pids.max of the cgroup, or `ulimit -v`"
 
 
 def start_thread(caller: str, work: Callable[[], object]) -> threading.Thread:
-    """A thread that runs `work`, named `caller`. A daemon: a program that ends with an exception does not wait for it.
+    """Starts a thread named `caller` that runs `work`. It is a daemon, so a failing program does not wait for it.
 
     It has the caller's CUDA device in torch, so that its tensors make no context on device 0, which may be another
     rank's. Raises TransportError where the system gives no thread.
@@ -48,9 +48,9 @@ def once[**P](function: Callable[P, None]) -> Callable[P, None]:
     locks: dict[int, threading.Lock] = {}  # By process, since a fork lacks the thread that may hold its parent's.
 
     @functools.wraps(cached)
-    def call(*given: P.args, **named: P.kwargs) -> None:
+    def call(*args: P.args, **kwargs: P.kwargs) -> None:
         with locks.setdefault(os.getpid(), threading.Lock()):
-            cached(*given, **named)
+            cached(*args, **kwargs)
 
     return call
 
@@ -60,16 +60,16 @@ class PerProcess[T]:
 
     def __init__(self, abandon: Callable[[T], object]) -> None:
         self.made: T | None = None
-        self._abandon, self._making = abandon, threading.Lock()
+        self._abandon, self._lock = abandon, threading.Lock()
         os.register_at_fork(after_in_child=self._forget)
 
     def get(self, make: Callable[[], T]) -> T:
-        with self._making:
+        with self._lock:
             self.made = self.made or make()
             return self.made
 
     def _forget(self) -> None:
-        made, self.made, self._making = self.made, None, threading.Lock()
+        made, self.made, self._lock = self.made, None, threading.Lock()
         if made:
             with suppress(OSError):
                 self._abandon(made)

@@ -7,13 +7,13 @@ _reported: BaseException | None = None
 
 
 def end_with(error: BaseException) -> None:
-    """Has exit handlers treat an error as uncaught, which the program has reported by itself."""
+    """Makes exit handlers treat an error as uncaught, although the program has reported it by itself."""
     global _reported
     _reported = error
 
 
 def uncaught_exception() -> BaseException | None:
-    """The exception that has ended the main program, if any has.
+    """Returns the exception that has ended the main program, or None.
 
     pytest, notebooks and interactive prompts set sys.last_value too, for exceptions that they have handled. Such a
     traceback begins at the frame that handled it, and not at the bottom of the stack.

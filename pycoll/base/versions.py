@@ -4,5 +4,5 @@ import re
 
 
 def release_of(version: str) -> tuple[int, ...]:
-    """(2, 9) of "2.9.0a0+git1"."""
+    """Returns the major and minor numbers of a version, such as (2, 9) for "2.9.0a0+git1"."""
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
