@@ -1,4 +1,4 @@
-"""An import hook's way to act when a module has been imported."""
+"""Runs a callback after a module has been imported, for import hooks."""
 
 import sys
 
@@ -7,8 +7,8 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-def find_and_then(act: Any, finder: Any, name: str, path: Any, target: Any) -> Any:
-    """The spec that the finders after `finder` give. Its loader calls act(module) once the module has run."""
+def find_and_then(callback: Any, finder: Any, name: str, path: Any, target: Any) -> Any:
+    """Returns the spec that the finders after `finder` give, whose loader then ends with callback(module)."""
     later = (each for each in sys.meta_path[sys.meta_path.index(finder) + 1 :] if hasattr(each, "find_spec"))
     spec: Any = next(filter(None, (each.find_spec(name, path, target) for each in later)), None)
     if execute := spec and getattr(spec.loader, "exec_module", None):
@@ -16,7 +16,7 @@ def find_and_then(act: Any, finder: Any, name: str, path: Any, target: Any) -> A
         def exec_module(module: Any) -> None:
             execute(module)
             if module.__name__ == name:
-                act(module)
+                callback(module)
 
         spec.loader.exec_module = exec_module
     return spec

@@ -21,7 +21,7 @@ def watch() -> None:
 
 
 def initialize() -> None:
-    """JAX calls this just before it makes its backends."""
+    """Replaces JAX's collectives if PYCOLL_REPLACE_JAX is set. JAX calls this just before it makes its backends."""
     if _is_on():
         try:
             from pycoll.jax.replace import replace_gloo
@@ -38,18 +38,18 @@ def _is_on() -> bool:
 class _Finder:
     """Finds two of JAX's modules as the other finders do, and acts when they have been imported."""
 
-    library = ""  # It is what this process has put into MPITRAMPOLINE_LIB.
+    library = ""  # The path that this process has put into MPITRAMPOLINE_LIB.
 
     @classmethod
     def find_spec(cls, name: str, path: Any = None, target: Any = None) -> Any:
         if name not in ("jaxlib", "jax.distributed"):
             return None
-        act = cls.offer_library if name == "jaxlib" else cls.wrap_initialize
-        return find_and_then(act, cls, name, path, target)
+        callback = cls.offer_library if name == "jaxlib" else cls.wrap_initialize
+        return find_and_then(callback, cls, name, path, target)
 
     @classmethod
     def offer_library(cls, _jaxlib: Any) -> None:
-        """The package jaxlib loads its compiled code next, and with it the library that the variable names."""
+        """Points MPITRAMPOLINE_LIB at pycoll's library, just before jaxlib loads its compiled code, which reads it."""
         if _is_on() and "MPITRAMPOLINE_LIB" not in os.environ:
             try:
                 # Python loads it first: the trampoline would bind its symbols in another order, or exit on an error.
@@ -70,7 +70,7 @@ class _Finder:
         atexit.register(lambda: [each() for each in at_exit])
 
         @functools.wraps(original)
-        def with_places(*arguments: Any, **keywords: Any) -> None:
+        def initialize_with_defaults(*arguments: Any, **keywords: Any) -> None:
             given = inspect.signature(original).bind(*arguments, **keywords).arguments
             if "PYCOLL_RUN_RANK" in os.environ and None in map(given.get, PLACES):
                 from pycoll.jax.places import completed
@@ -83,7 +83,7 @@ class _Finder:
             original(**given)
             started.update(given)
 
-        distributed.initialize = with_places
+        distributed.initialize = initialize_with_defaults
 
 
 PLACES = ("coordinator_address", "num_processes", "process_id")

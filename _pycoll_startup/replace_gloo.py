@@ -22,8 +22,8 @@ IN_PLACE_OF_GLOO = object()
 _VARIABLE = "PYCOLL_REPLACE_GLOO"
 #: torch batches messages, splits groups and connects eagerly for these only in a process group of its own class.
 _ACCELERATED = {"nccl", "xccl", "ucc"}
-#: Who starts a job with an MPI's launcher has chosen to trust its network.
-_OF_MPI = {"OMPI_COMM_WORLD_SIZE", "PMI_RANK", "PMIX_RANK"}
+#: A user who starts a job with an MPI launcher has chosen to trust its network.
+_MPI_VARIABLES = {"OMPI_COMM_WORLD_SIZE", "PMI_RANK", "PMIX_RANK"}
 #: Whether torch is making a group that may use Gloo: one with a backend that the user chose, or that stays on Gloo.
 _allows_gloo = ContextVar("allows_gloo", default=False)
 
@@ -37,7 +37,7 @@ class _Obstacle(NamedTuple):
 
 
 def install(load_backend: Callable[[], object]) -> None:
-    """To be called once. The patch of Gloo's constructor notices every group that bypasses the patch of the factory."""
+    """Patches torch's factory of process groups, and Gloo's constructor for groups that bypass it. Call it once."""
     if hasattr(c10d, "_new_process_group_helper"):
         make = c10d._new_process_group_helper
 
@@ -54,7 +54,7 @@ def install(load_backend: Callable[[], object]) -> None:
 
 
 def is_supported() -> bool:
-    """Whether torch's factory of process groups has the arguments and tables that the replacement needs."""
+    """Returns whether torch's factory of process groups has the arguments and tables that the replacement needs."""
     parameters = inspect.signature(c10d._new_process_group_helper).parameters
     has_tables = hasattr(c10d._world, "pg_map") and hasattr(c10d._world, "pg_backend_config")
     return has_tables and {"backend", "backend_options", "group_rank"} <= parameters.keys()
@@ -68,7 +68,7 @@ def refuse_earlier_groups() -> None:
 
 
 def report_groups() -> None:
-    """To be called once, where Gloo is not replaced. Rank 0 of a present or later group on Gloo writes a line."""
+    """Makes rank 0 of each present or later Gloo group report its plaintext. Call it once, where Gloo stays."""
     if not c10d.is_gloo_available() or _gloo_has_tls():
         return
     line = f"the traffic of Gloo is not encrypted; {_VARIABLE}=1 encrypts it, and {_VARIABLE}=0 accepts plaintext"
@@ -122,21 +122,24 @@ def _make_unchanged(make: Callable[..., Any], call: inspect.BoundArguments) -> A
 
 
 def _needs_torchs_group(others: set[str], arguments: dict[str, Any]) -> bool:
-    """others: a group's backends beside Gloo."""
+    """Returns whether the group's backends besides Gloo, `others`, need a process group of torch's own class."""
     return bool(others & _ACCELERATED or (others and (arguments.get("backend_options") or arguments.get("device_id"))))
 
 
 def _check_other_backends(asked: str, names: set[str], *, is_first: bool) -> None:
-    """A job that encrypts may use the backends that it names, and is told what they leave in plaintext."""
+    """Reports the backends of a group that is not replaced.
+
+    A job that encrypts may use the backends that it names, and is told what they leave in plaintext.
+    """
     plain = sorted(names & {"gloo", "mpi", *_ACCELERATED})
     if wants_encryption() and set(plain) - {"gloo"}:
-        caller = " and ".join("Gloo" if name == "gloo" else name.upper() for name in plain)
-        by_mpi = os.environ.keys() & _OF_MPI and not secured_by()
+        backends = " and ".join("Gloo" if name == "gloo" else name.upper() for name in plain)
+        by_mpi = os.environ.keys() & _MPI_VARIABLES and not secured_by()
         if asked == c10d.Backend.UNDEFINED and not by_mpi:
             remedy = f'pass backend="pycoll" to init_process_group() to encrypt it, or "{plain[-1]}" to accept that'
-            _refuse(caller, "torch chooses that for this machine's accelerator", remedy)
+            _refuse(backends, "torch chooses that for this machine's accelerator", remedy)
         if is_first:
-            _say(f'the traffic of {caller} is not encrypted; that of the backend "pycoll" would be')
+            _say(f'the traffic of {backends} is not encrypted; that of the backend "pycoll" would be')
     elif "gloo" in names:
         reason = f'it is "{asked}", whose other backend needs a group of torch\'s own class'
         _stay_on_gloo(_Obstacle(reason, 'new_group(backend="gloo") would run over pycoll'), is_first=is_first)
@@ -193,19 +196,19 @@ def _stay_on_gloo(obstacle: _Obstacle, *, is_first: bool) -> None:
         _refuse("Gloo", obstacle.reason, f"{obstacle.remedy}, or accept that with {_VARIABLE}=0")
     is_plaintext = wants_encryption() and not _gloo_has_tls()
     if is_first and (_is_asked_for() or is_plaintext or not obstacle.is_chosen):
-        how = " without encryption" * is_plaintext
-        _say(f"a process group stays on Gloo{how}, since {obstacle.reason}; {obstacle.remedy}")
+        suffix = " without encryption" * is_plaintext
+        _say(f"a process group stays on Gloo{suffix}, since {obstacle.reason}; {obstacle.remedy}")
 
 
 def _gloo_has_tls() -> bool:
     return os.environ.get("GLOO_DEVICE_TRANSPORT", "").strip().upper() == "TCP_TLS"
 
 
-def _refuse(caller: str, reason: str, remedy: str) -> NoReturn:
+def _refuse(backend: str, reason: str, remedy: str) -> NoReturn:
     from pycoll.errors import InvalidArgument
 
     job = "secure job" if secured_by() else "job"
-    raise InvalidArgument(f"{caller} would carry a process group of this {job} in plaintext, since {reason}; {remedy}")
+    raise InvalidArgument(f"{backend} would carry a process group of this {job} in plaintext, since {reason}; {remedy}")
 
 
 def _is_asked_for() -> bool:
@@ -214,5 +217,5 @@ def _is_asked_for() -> bool:
 
 @functools.cache
 def _say(sentence: str) -> None:
-    """Once, and not by the logger, whose records frameworks filter."""
+    """Writes a line to stderr once. It bypasses the logger, whose records frameworks filter."""
     sys.stderr.write(f"pycoll: {sentence}\n")

@@ -1,4 +1,4 @@
-"""What the start-up modules and pycoll share. Neither side can hold it, or each would import the other."""
+"""State that the start-up modules and pycoll share. Neither side can hold it, or each would import the other."""
 
 import os
 from contextvars import ContextVar
@@ -10,9 +10,9 @@ if TYPE_CHECKING:
 
 #: Whether it is torch that imports pycoll, which then leaves out what the backend does not need (pycoll/base/lazy.py).
 imports_lazily = ContextVar("imports_lazily", default=False)
-#: The arguments that jax.distributed.initialize() has had.
+#: The arguments with which jax.distributed.initialize() was called.
 started: dict[str, Any] = {}
-#: What runs at exit just before JAX's own handler, and so after those of the program.
+#: Functions that run at exit just before JAX's own handler, and so after those of the program.
 at_exit: list[Any] = []
 #: What gloo_replaced_by() returns in a rank of that command, and in the rank's child processes.
 LAUNCHER = "pycoll run"
@@ -20,35 +20,35 @@ _OFF = ("0", "false", "off", "no")
 
 
 def gloo_replaced_by() -> str:
-    """The variable or command that replaces Gloo in this process; "" if Gloo stays."""
+    """Returns the variable or command that replaces Gloo in this process, or "" if Gloo stays."""
     if variable := secured_by():
         return variable
-    if _word("PYCOLL_REPLACE_GLOO"):
+    if _normalized_value("PYCOLL_REPLACE_GLOO"):
         return "" if keeps_gloo() else "PYCOLL_REPLACE_GLOO"
     if "PYCOLL_RUN_RANK" in os.environ:
         return LAUNCHER
-    return "" if _word("PYCOLL_CODEC") in ("", "none", *_OFF) else "PYCOLL_CODEC"
+    return "" if _normalized_value("PYCOLL_CODEC") in ("", "none", *_OFF) else "PYCOLL_CODEC"
 
 
 def keeps_gloo(env: Mapping[str, str] = os.environ) -> bool:
-    """Whether the user has asked to keep Gloo."""
-    return _word("PYCOLL_REPLACE_GLOO", env) in _OFF
+    """Returns whether the user has asked to keep Gloo."""
+    return _normalized_value("PYCOLL_REPLACE_GLOO", env) in _OFF
 
 
 def secured_by(env: Mapping[str, str] = os.environ) -> str:
-    """The variable that asks for a secure job, or "". A wrong value counts, so that init() comes to refuse it."""
-    if _word("PYCOLL_IDENTITY", env):
+    """Returns the variable that asks for a secure job, or "". An invalid value counts, so that init() refuses it."""
+    if _normalized_value("PYCOLL_IDENTITY", env):
         return "PYCOLL_IDENTITY"
-    return "" if _word("PYCOLL_SECURE", env) in ("", *_OFF) else "PYCOLL_SECURE"
+    return "" if _normalized_value("PYCOLL_SECURE", env) in ("", *_OFF) else "PYCOLL_SECURE"
 
 
 def allows_plaintext(env: Mapping[str, str] = os.environ) -> bool:
-    """Whether the user has opted out of encryption between machines."""
-    return _word("PYCOLL_SECURE", env) in _OFF
+    """Returns whether the user has opted out of encryption between machines."""
+    return _normalized_value("PYCOLL_SECURE", env) in _OFF
 
 
 def wants_encryption() -> bool:
-    """Whether the job is secure, or the launcher's variables show several hosts and the user has not opted out."""
+    """Returns whether the job is secure, or spans hosts by the launcher's variables and has not opted out."""
     env = os.environ
     size = env.get("WORLD_SIZE", "1")
     is_loopback = env.get("MASTER_ADDR", "localhost").startswith(("localhost", "127.", "::1"))
@@ -56,7 +56,7 @@ def wants_encryption() -> bool:
     return bool(secured_by()) or (spans_hosts and not allows_plaintext())
 
 
-def _word(name: str, env: Mapping[str, str] = os.environ) -> str:
+def _normalized_value(name: str, env: Mapping[str, str] = os.environ) -> str:
     return env.get(name, "").strip().lower()
 
 

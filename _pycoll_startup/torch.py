@@ -1,4 +1,4 @@
-"""What torch imports at its start, by an entry point: names pycoll's backend, and imports pycoll when it is used.
+"""torch's entry point, which registers pycoll's backend at `import torch`, and imports pycoll when it is used.
 
 It lies outside pycoll, so that `import torch` is neither slower nor more fragile where pycoll is installed.
 """
@@ -50,7 +50,7 @@ def register() -> None:
     if _is_encrypted:
         _report_gloo()
     if os.environ.get("PYCOLL_CODEC", "").strip():
-        _compress()
+        _apply_codec_variable()
     if os.environ.get("PYCOLL_DDP_CODEC", "").strip():
         _refuse_ddp("PYCOLL_DDP_CODEC")
 
@@ -77,7 +77,7 @@ def secure_gloo() -> None:
 
 
 def note_encryption() -> None:
-    """pycoll encrypts its own traffic, so a process group on Gloo gets a line, unless the user has asked to keep it."""
+    """Notes that pycoll encrypts its traffic, so that Gloo's groups get a warning unless the user chose Gloo."""
     global _is_encrypted
     _is_encrypted = not (gloo_replaced_by() or keeps_gloo())
     if _is_encrypted and (dist := sys.modules.get("torch.distributed")) and dist.is_available():
@@ -93,7 +93,7 @@ def _report_gloo() -> None:
 
 @functools.cache
 @_lazily()
-def _compress() -> None:
+def _apply_codec_variable() -> None:
     @functools.cache
     def load(module: str) -> Any:
         _load_backend()
@@ -119,14 +119,14 @@ def _refuse_ddp(setting: str) -> None:
 
     def checked(method: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(method)
-        def call(*given: Any, **named: Any) -> None:
+        def call(*args: Any, **kwargs: Any) -> None:
             with _lazily():
                 from pycoll.errors import InvalidArgument
                 from pycoll.runtime.environment.settings import refusal_of
 
             if refusal := refusal_of(setting):
                 raise InvalidArgument(f"DistributedDataParallel: {refusal}")
-            method(*given, **named)
+            method(*args, **kwargs)
 
         return call
 
