@@ -32,7 +32,8 @@ class Clients(Protocol):
 
     Some methods need more of what TorchClients has: Fisher() needs fisher(); evaluate_every needs evaluate(), and the
     names of its figures in `metrics`; count_labels needs label_counts(). A method configure(config) gets the values
-    of Federation.run(config=) before the calls of a round.
+    of Federation.run(config=) before the calls of a round. evaluate(client, parameters) returns the number of test
+    samples, and a dict with the mean of each metric.
     """
 
     def __len__(self) -> int: ...
@@ -69,6 +70,21 @@ class TorchClients:
     Parameters that require a gradient are exchanged, as float32, or as float64 if any is. BatchNorm's statistics are
     averaged with them. buffers: "average" or "local" by name pattern, such as ``{"*.running_*": "local"}``. Any other
     buffer that changes needs it, and so do those statistics under differential privacy.
+
+    The statistics of InstanceNorm and the vectors of spectral_norm are averaged too. A layer whose parameters are all
+    frozen keeps its statistics, and stays in evaluation mode. Only floating-point buffers can be averaged. A persistent
+    buffer must exist before the clients do, whereas a non-persistent cache may be rebuilt in another shape. Tied
+    parameters are exchanged once. 16-bit parameters have float32 master copies, and float16 gets loss scaling;
+    ``Method(codec="bf16", downlink="bf16")`` halves their traffic.
+
+    Batches keep their dtype. Entries of a dict that forward() does not take are left out, and a forward() that takes
+    the dict or tuple as one argument gets it whole. torch's own loss functions get the logits of the model's output.
+    Without `loss`, the model returns its loss alone, in a tuple, or under the name "loss". A list counts as samples if
+    they have a scalar target or input_ids, and else as batches, for which `batch` is ignored. With BatchNorm, a last
+    batch of one sample joins the one before; a DataLoader needs ``drop_last=True`` instead.
+
+    The global generators are restored after each client, so other threads need generators of their own. A DataLoader
+    with its own generator or with persistent workers is not reseeded.
     """
 
     model: torch.nn.Module
@@ -195,7 +211,10 @@ class TorchClients:
         return self._layout.read(self._layout.with_frozen)
 
     def assign(self, parameters: np.ndarray) -> None:
-        """Copies a flat array into the model's tensors. Raises InvalidArgument if its length does not fit."""
+        """Copies a flat array into the model's tensors. Raises InvalidArgument if its length does not fit.
+
+        The array may have the frozen weights or lack them. Tensors keep their type, storage, memory format and ties.
+        """
         self._layout.write(parameters)
 
     @contextmanager

@@ -40,6 +40,12 @@ class KerasClients:
     Trainable weights are exchanged, as float32, or as float64 if any is, and BatchNormalization's statistics are
     averaged with them. Other weights must be equal everywhere, and stay so. buffers: averages non-trainable ones that
     training changes, by a pattern of their paths, such as ``{"*/vector_u": "average"}``.
+
+    The server sums the variables of the clients' metrics. In three cases, a report lacks the metrics that are not means
+    over samples, and the log says so; a central test set gives them all. The method has Central privacy, under which
+    those variables would get no noise. Or a custom metric's variables do not add up, or a custom step reports other
+    values than its metrics have. Or a subclassed model has a metric that is built on its first batch, such as F1Score,
+    and the server has no data.
     """
 
     model: Any

@@ -28,7 +28,12 @@ _NOT_FINITE = "sent an update that is not finite"
 
 @dataclass
 class Report:
-    """The server's summary of a round."""
+    """The server's summary of a round.
+
+    `metrics` lacks a metric that is not finite at a client, or whose sum exceeds 2^62 under secure aggregation. It
+    is empty if clients with local buffers have evaluated. The log says why. `train_metrics` is empty for
+    custom clients, and with secure aggregation or privacy. `labels` is None if too few clients were present.
+    """
 
     round: int
     asked: list[int]  # the clients that were sampled

@@ -1,4 +1,7 @@
-"""A parameter server: see docs/parameter-server.md."""
+"""A parameter server: see docs/parameter-server.md.
+
+Requests are handled in Python, and copy gradients once and parameters twice.
+"""
 
 from .optimizer import PSOptimizer
 from .parameter_server import ParameterServer

@@ -292,7 +292,8 @@ class ParameterServer(Ending):
         On workers ``sent_bytes`` and ``received_bytes``, to and from other ranks. On servers ``"server"``: the same,
         and ``shard_bytes``; ``staleness``, a histogram of how many pushes a pulling worker was ahead of the slowest;
         ``lag``, a histogram of how many shard updates the parameters behind a gradient were missing; ``queue``, a
-        histogram of the queue length when a request arrived; and ``queue_length``, the current length.
+        histogram of the queue length when a request arrived; and ``queue_length``, the current length. The byte counts
+        exclude message headers.
         """
         stats: dict[str, Any] = {**training_stats(self._holders.comm), **(self._worker.stats() if self._worker else {})}
         if self._server is not None:
@@ -303,9 +304,20 @@ class ParameterServer(Ending):
         """Finishes this worker and waits for its pushes. Rank 0 and ranks that also serve wait for the other workers
         too, and pull the final parameters.
 
+        Rank 0 gets all parameters, with whole embedding tables. Another rank that works and serves gets those that it
+        has pulled whole. Both get the buffers of the worker that pushed last, and a rank 0 that only serves also gets
+        the frozen layers that this worker has loaded. Any other worker keeps its last pull, and any other server its
+        initial model. A parameter that the script has changed since its last pull keeps its values, and that worker
+        then keeps its buffers too. A parameter whose memory the script has freed stays free.
+
         wait: how long a rank 0 that only works waits. None: four times as long as it has trained, and at least 5 s.
         True: for as long as updates come. Both then raise Timeout. False: it takes the parameters as they are. Other
-        ranks ignore it, since a server has to stay and another worker never waits.
+        ranks ignore it, since a server has to stay and another worker never waits. Any wait ends with Timeout if no
+        update comes for half the communicator's timeout. With False, rank 0 keeps the whole model of its last pull if
+        the buffers that match the servers' parameters are still on an open worker.
+
+        A parameter server that is open at exit is closed then. An error that the program has not seen gives exit
+        code 1.
 
         Raises any error that occurred.
         """

@@ -129,6 +129,16 @@ def csv(
 
     urls, encoding, storage_options: as in `text`. options: passed to Python's csv.reader. Without a `delimiter`, it is
     the one that a first line `sep=;` names, or whichever of comma, semicolon, tab and | divides header and rows alike.
+    Detection reads the first 20 lines. It raises InvalidArgument if several fit and the comma does not give the most
+    columns.
+
+    The header is the first row that is not blank, and its names must be unique. Several unnamed columns must be empty,
+    and are dropped. A single one has the key "". If it is the second of two, the header is taken for a title, which is
+    an error. A trailing separator on only the rows, or only the header, is accepted.
+
+    Blank lines are skipped, but a full row of empty fields is a record. Fields keep their spaces unless
+    ``skipinitialspace=True``. Ambiguous quotes in a tab-separated file require ``quoting=csv.QUOTE_NONE`` or
+    ``csv.QUOTE_MINIMAL``.
     """
     return Csv(urls, encoding, storage_options, options)
 

@@ -181,10 +181,14 @@ def check_positions(source: Source, splits: list[Split]) -> None:
 def text(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
     """Lines of text files, as str without line endings.
 
+    Lines end in LF or CRLF, or in CR if the first 64 KiB have no LF. Binary files are rejected. Large files are divided
+    among the ranks in splits of 32 MiB. A file that is compressed, is UTF-16 or has CR line ends is one split.
+
     Args:
         urls: paths or fsspec URLs of files or folders, or patterns with `*`. Files ending in .gz and the like are
-            decompressed. In folders and pattern matches, names that begin with _ or . are skipped. Large files are
-            divided into splits of 32 MiB; a compressed file is one split.
+            decompressed. A pattern reads the files that it matches, and ``**`` also those in folders; any other match
+            of a folder with files is an error. Hidden names and other tools' markers, such as ``_SUCCESS``,
+            ``_metadata`` and ``_temporary``, are skipped unless the URL spells out their first character.
         encoding: of files that do not show theirs by a byte order mark; any that Python supports.
         storage_options: fsspec options for the file system, such as credentials.
     """
@@ -192,7 +196,10 @@ def text(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any]
 
 
 def jsonl(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
-    """The parsed value of each line of JSON Lines files; empty lines are skipped. Arguments: as in `text`."""
+    """The parsed value of each line of JSON Lines files; empty lines are skipped. Arguments: as in `text`.
+
+    A line ``null`` is the record None. Values may nest 900 levels deep.
+    """
     return Text("jsonl", urls, _value, encoding, storage_options)
 
 

@@ -2,7 +2,8 @@
 
 Version counters miss writes through `data`, and count a swap that was undone. So a fixed sample of each parameter is
 compared instead, whose cost does not depend on the parameter's size. The counters only say where to search for an edit
-of a few rows, which the sample misses.
+of a few rows, which the sample misses. An exact comparison would need another copy of the model. The first step still
+has such a copy in the global parameters, so it compares all elements.
 
 A replacement, such as loaded weights, must not pass through the codec and the outer optimizer. An edit that belongs to
 training must: a clamp or a mask, which takes back at most the last step, and an edit of similar size after every step.

@@ -50,8 +50,11 @@ class Fragment:
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
         self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
         self._work: Any = None
+        # Sign and Int2 cannot encode zero. With them, ranks exchange one bit per weight in the first round, and then
+        # one per masked weight. On a GPU, that exchange waits for the device.
         self._codec, self._masked = compression.codec if compression else None, MaskedWeights()
-        # A sparse mean cannot tell a matrix that only starts at zero, as one of LoRA's does, from a masked one.
+        # A sparse mean cannot tell a matrix that only starts at zero, as one of LoRA's does, from a masked one. So
+        # ranks exchange one bit per tensor in the first round, and for as long as such matrices remain.
         self._trained_zeros = CommonFlags()
         self._unmasked: list[int] = []  # All ranks have changed all zeros of these parameters in the mean's round.
         self._rounds = 0

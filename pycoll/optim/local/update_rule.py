@@ -1,8 +1,27 @@
-"""How SparseLoCo turns the mean pseudo-gradient into an outer step. docs/local-sgd.md has the formula.
+"""How SparseLoCo turns the mean pseudo-gradient into an outer step.
+
+In each round, a rank decays its residual, adds its pseudo-gradient, and sends the largest entries of each tile. Then
+each block M of the averaged matrices becomes a * M + b * |M| * O, where O is M orthogonalized as in Muon and scaled to
+a Frobenius norm of 1. The outer optimizer applies the result. The orthogonalization is not in the paper.
 
 A few directions of high curvature make up much of the mean, and overshoot if they are amplified. In all others the
 ranks' noise cancels, so there the mean is too short. An orthogonalized copy lengthens those. The mean itself is added
 too, because fine-tuning makes most of its progress in a few directions, which orthogonalization alone would shrink.
+
+The gains a and b are proportional to `orthogonal_gain`. With its default of 4, and P ranks or sites (at most 16):
+
+    inner optimizer           a     b               factor for vectors   steps for the residual to shrink by `decay`
+    torch.optim.SGD           0.5   1               1                    128
+    others, up to 4 ranks     1     1.8 + 0.3 P     1.5                  16
+    others, on more ranks     1     2 sqrt(P) - 1   1.5                  16
+
+The residual never shrinks by more than `decay` in one round. Rows, columns and vectors that hold only weight decay get
+no gain, so with a sparse codec they decay more slowly than in dense training. A zero weight gets no orthogonalized
+update until some rank has sent a change of it. A matrix whose zeros all ranks change, such as LoRA's, is exempt.
+
+Blocks have a bounded size, so the cost is linear in the model's size, embedding tables included. Every rank
+orthogonalizes all blocks itself, because dividing the work would send dense results over the slow link. Models can
+therefore differ in their last bits if CPUs or thread counts differ, which the replica check repairs.
 """
 
 import math
