@@ -16,7 +16,7 @@ from pycoll import loopback, mapreduce
 from pycoll.mapreduce import memory
 from pycoll.mapreduce.sources import text as lines
 
-DOCS = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+TEXTS = sorted((Path(__file__).parents[2] / "pycoll" / "runtime").rglob("*.py"))
 
 
 @pytest.fixture(params=["ample", "tight"])
@@ -40,12 +40,12 @@ def words_of(paths):
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 def test_word_count(size, partition, room, monkeypatch):
     monkeypatch.setattr(lines, "_SPLIT", 50_000)
-    urls = [str(path) for path in DOCS]
+    urls = [str(path) for path in TEXTS]
     results, stats = over(size, mapreduce.text(urls), mapreduce.Words(), "sum", partition=partition)
     flat = [pair for result in results for pair in result]
     assert len(flat) == len(dict(flat))
-    assert dict(flat) == collections.Counter(words_of(DOCS))
-    assert sum(s.records for s in stats) == len(words_of(DOCS))
+    assert dict(flat) == collections.Counter(words_of(TEXTS))
+    assert sum(s.records for s in stats) == len(words_of(TEXTS))
     assert all((s.spilled > 0) == (room == "tight") for s in stats)
     assert sum(s.results for s in stats) == len(flat)
     if partition == "range":
@@ -58,16 +58,16 @@ def test_word_count(size, partition, room, monkeypatch):
 
 
 def test_words_for_a_function():
-    results, _ = over(2, mapreduce.text([str(path) for path in DOCS]), mapreduce.Words(), lambda key, ones: -sum(ones))
+    results, _ = over(2, mapreduce.text([str(path) for path in TEXTS]), mapreduce.Words(), lambda key, ones: -sum(ones))
     assert dict(pair for result in results for pair in result) == {
-        word: -count for word, count in collections.Counter(words_of(DOCS)).items()
+        word: -count for word, count in collections.Counter(words_of(TEXTS)).items()
     }
 
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_inverted_index(size, room, tmp_path):
     all_lines, wanted, position = [], collections.defaultdict(list), 0
-    for path in DOCS:
+    for path in TEXTS:
         all_lines += path.read_bytes().splitlines(keepends=True)
     (tmp_path / "a.txt").write_bytes(b"".join(all_lines[:1000]))
     (tmp_path / "b.txt").write_bytes(b"".join(all_lines[1000:]))
@@ -84,9 +84,9 @@ def test_inverted_index(size, room, tmp_path):
 @pytest.mark.parametrize("size", [1, 3])
 def test_functions(size, room):
     """A map and a reduce of one's own, all values looked at, or none, or results that are pairs."""
-    urls = [str(path) for path in DOCS]
+    urls = [str(path) for path in TEXTS]
     wanted = collections.defaultdict(list)
-    for path in DOCS:
+    for path in TEXTS:
         for line in path.read_text().split("\n"):
             for key, value in halves(line):
                 wanted[key].append(value)

@@ -11,7 +11,7 @@ from pycoll import mapreduce
 from pycoll.mapreduce import memory
 from pycoll.runtime.environment.job_key import is_secure
 
-DOCS = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+TEXTS = sorted((Path(__file__).parents[2] / "pycoll" / "runtime").rglob("*.py"))
 WORKER = Path(__file__).parents[1] / "workers" / "mapreduce_ranks.py"
 
 
@@ -54,9 +54,9 @@ def test_the_example(tmp_path):
     pytest.importorskip("tqdm")
     pytest.importorskip("matplotlib")
     example = Path(__file__).parents[2] / "examples" / "word_count.py"
-    run = run_ranks(example, 2, "shm", ["--plot", f"{tmp_path}/plot.png", *map(str, DOCS)], timeout=60)
+    run = run_ranks(example, 2, "shm", ["--plot", f"{tmp_path}/plot.png", *map(str, TEXTS)], timeout=60)
     assert run.ok and (tmp_path / "plot.png").stat().st_size > 10_000, run
-    lines = [line for path in DOCS for line in path.read_text().split("\n")]
+    lines = [line for path in TEXTS for line in path.read_text().split("\n")]
     counts = collections.Counter(word for line in lines for word in line.split())
     pairs = sum(len(set(line.split())) for line in lines)
     assert f"{counts.total()} words, {len(counts)} different ones, {pairs} pairs of word and line" in run.stdout, run
