@@ -25,9 +25,10 @@ PLAIN = [block for block in BLOCKS if not block.remark]
 GUIDE_FILES = [block for block in BLOCKS if block.file and block.page.parent == FIRST.parent]
 PAGES = sorted({block.page for block in PLAIN if block.language == "sh"})
 ON_HOSTS = [block for block in BLOCKS if block.remark == "run on hosts"]
-# Stand-ins for the programs by which a reader reaches other machines.
+# Stand-ins for the programs by which a reader reaches other machines. The launcher knows hosts only by name.
 REMOTE = {
-    "ssh": f'exec "{LAUNCHER}" "$@"',
+    "ssh": 'for word; do [[ $word = 10.231.1.? ]] && word=${HOSTNAME%?}$((${word: -1} - 1)); words+=("$word"); done\n'
+    f'exec "{LAUNCHER}" "${{words[@]}}"',
     "scp": 'to=${!#}; tar -c "${@:1:$#-1}" | ssh "${to%%:*}" tar -x -C "${to#*:}"',
 }
 ENV = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
