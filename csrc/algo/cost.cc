@@ -34,7 +34,7 @@ double floor_log2(int ranks) {
 double ceil_log2(int ranks) {
   return std::bit_width(unsigned(ranks - 1));
 }
-// The hypercube's algorithms fold the ranks beyond a power of two into it.
+// Returns 1 if the hypercube algorithms must fold in ranks beyond a power of two, else 0.
 double folds(int ranks) {
   return !std::has_single_bit(unsigned(ranks));
 }
@@ -42,7 +42,7 @@ double folds(int ranks) {
 bool is_far(LinkSpeed link) {
   return link.round_trip >= kHighRoundTrip;
 }
-// A duration that was fitted on slower links, as it is on this one.
+// Scales a duration that was fitted on slower links to this link.
 double scaled(double seconds, LinkSpeed link) {
   return seconds * std::min(1.0, kFittedRate / link.rate);
 }
@@ -65,23 +65,24 @@ double seconds_on(LinkSpeed link, int ranks, Cost cost) {
          cost.messages * scaled(kMessageSeconds, link) + cost.bytes * (1 + kOverflowPenalty * overflow) / link.rate;
 }
 
-// An allreduce is a reduce-scatter and an allgather.
+// Returns the number of passes over the array. An allreduce has two: a reduce-scatter and an allgather.
 double passes(const SelectionInput& q) {
   return q.kind == Kind::allreduce ? 2 : 1;
 }
-// The fraction of an array that belongs to other ranks.
+// Returns the fraction of an array that belongs to other ranks.
 double others(const SelectionInput& q) {
   return double(q.ranks - 1) / q.ranks;
 }
-// The array's bytes if partial sums of 16-bit floats travel as float32.
+// Returns the array's bytes if partial sums of 16-bit floats travel as float32.
 double widened(const SelectionInput& q) {
   return double(q.bytes) * (is_half(q.dtype) && reduces(q.kind) ? 2 : 1);
 }
-// Ranks differ in the bytes of an alltoall with counts, so that goes by its largest chunk.
+// Returns the array's bytes. Ranks differ in those of an alltoall with counts, so that goes by its largest chunk.
 double whole(const SelectionInput& q) {
   return double(q.is_alltoallv ? q.largest_chunk * size_t(q.ranks) : q.bytes);
 }
-// What a rank sends in the ring or on the circulant graph. Many ranks round their sums before the allgather.
+// Returns the bytes that a rank sends in the ring or on the circulant graph. Jobs of many ranks round their sums before
+// the allgather.
 double sent_in_hops(const SelectionInput& q) {
   const double gathered = q.kind != Kind::allreduce ? 0 : are_many(q.ranks) ? double(q.bytes) : widened(q);
   return (widened(q) + gathered) * others(q);
@@ -132,7 +133,8 @@ Cost doubling_cost(const SelectionInput& q) {
   return {rounds, rounds - folds(q.ranks), rounds * bytes, bytes, is_handshake};
 }
 
-// It adds neighbours first, so a host's link carries only one rank's share. On a flat network circulant is never worse.
+// Halving adds neighbours first, so a host's link carries only one rank's share. On a flat network circulant is never
+// worse.
 Cost halving_cost(const SelectionInput& q) {
   if (!q.has_levels()) return kNeverDefault;
   const double rounds = 2 * (floor_log2(q.ranks) + folds(q.ranks));

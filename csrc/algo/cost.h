@@ -7,12 +7,12 @@ namespace pycoll::algo {
 
 // The work of the busiest rank.
 struct Cost {
-  double rounds;               // latencies in a row
-  double messages, bytes;      // that it sends or receives
+  double rounds;               // sequential latencies
+  double messages, bytes;      // sent or received
   double burst = 0;            // the most bytes that are released towards one link at once
   bool has_handshake = false;  // The ranks compare their calls in its first round. Otherwise that comes before.
 };
-// Of an algorithm that must not be this call's default.
+// The cost of an algorithm that must not be this call's default.
 inline constexpr Cost kNeverDefault{HUGE_VAL, 0, 0};
 
 double seconds_of(const Cost& cost, const SelectionInput& input);
@@ -33,14 +33,14 @@ Cost multilevel_cost(const SelectionInput& input);
 bool one_shot_pays(const codec::Codec& codec, size_t count, int ranks, LinkSpeed link, bool in_handshake,
                    bool is_hidden);
 
-// Bytes of a segment of the double tree. It balances the number of messages against the time that fills the pipeline.
+// Returns the bytes of a double tree's segment, which balance the number of messages against the pipeline's fill time.
 size_t tree_segment(Kind kind, size_t bytes, int ranks, LinkSpeed link);
 // Shorter arrays take only one of the two trees, since two messages of half the size would take longer than one.
 inline constexpr size_t kMinBytesForTwoTrees = 8 << 10;
 
-// Pairwise exchanges with this many peers at once.
+// The number of peers with which the pairwise algorithm exchanges at once.
 inline constexpr size_t kPeersAtOnce = 16;
-// Bytes of a chunk of an alltoall up to which other ranks may pass it on.
+// The largest alltoall chunk, in bytes, that other ranks may forward.
 inline constexpr size_t kMostRelayed = 16 << 10;
 
 }  // namespace pycoll::algo

@@ -104,7 +104,7 @@ void AllPairsHandshake::start(Net& net, const Signature& signature, ConstBuffer 
     to.ahead += uint32_t(message.bytes.size());
     to.each = std::max(to.each, uint32_t(message.bytes.size()));
   }
-  for (int hop = 1; hop < size; ++hop) {  // each begins with another
+  for (int hop = 1; hop < size; ++hop) {  // Each rank begins with a different peer.
     const int peer = rotation.to(hop);
     const bool leads = begun < ahead.size() && ahead[begun].to == peer;
     const TypedBytes part = chunks ? input[(*chunks)[size_t(peer)]] : input;

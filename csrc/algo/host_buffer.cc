@@ -120,7 +120,7 @@ void HostBuffer::exchange_with_owners(const Block& block, bool to_owners) {
             : direct_alltoall(*devices_, block.data, in_block, block.own, in_stripe, longest);
 }
 
-// The root of a broadcast may have passed memory that cannot be written.
+// Whether `rank` gets this extent of the result. A broadcast's root does not, since its memory may be read-only.
 bool HostBuffer::wants(int rank, const Block::Extent& extent) const {
   if (kind_ == Kind::allreduce || kind_ == Kind::allgather) return true;
   return (rank == extent.owner) == reduces(kind_);

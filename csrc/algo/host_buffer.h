@@ -13,19 +13,19 @@ struct Block {
   struct Extent {
     Range range;
     size_t at;  // in the block
-    int owner;  // It gives them, or gets their sum. An allreduce has none.
+    int owner;  // the rank that provides them or gets their sum; an allreduce has none
     size_t rail;
   };
-  Buffer data, own;  // The second is this rank's stripe. Between two calls of a HostBuffer, only that is kept.
+  Buffer data, own;  // `own` is this rank's stripe, the only part that is kept between two calls of a HostBuffer.
   std::vector<Extent> extents;  // in the order of the block
   Layout stripes;               // what each of the host's ranks carries between hosts
 };
 
-// The ranks of this rank's host, if they are several and their GPUs reach each other's memory.
+// Returns the ranks of this rank's host, if they are several and their GPUs reach each other's memory.
 std::optional<Net> devices_of_host(const Operands& operands);
 
-// Shared memory serves one call at a time. Where the link is slow and distant, messages between a host's ranks cost
-// nothing that shows, and they let calls overlap.
+// Whether a host's ranks use their shared buffer, which serves one call at a time. If the link is slow and distant,
+// they use messages instead, whose cost is then negligible and which let calls overlap.
 inline bool shares_host_buffer(LinkSpeed link) {
   constexpr double kFastRate = 128e6;  // bytes a second
   return link.round_trip < kHighRoundTrip || link.rate > kFastRate;
@@ -38,7 +38,7 @@ class HostBuffer {
   };
   HostBuffer(Kind kind, const Operands& operands, Room room, DType dtype);
 
-  // Gives a block whose stripes are known its memory. `slot` is below Room::blocks.
+  // Assigns memory to a block whose stripes are known. `slot` is below Room::blocks.
   void place(Block& block, size_t slot) const;
   // All of the host's ranks call these in the same order.
   void sum_inputs(const Block& block, Reduction reduction);
@@ -57,7 +57,7 @@ class HostBuffer {
   const Operands& o_;
   const int rank_;
   const Range host_;
-  const size_t place_;  // of this rank on its host
+  const size_t place_;  // this rank's index on its host
   const std::vector<int> neighbours_;
   const size_t block_room_, stripe_room_;  // in elements
   SharedMemory* shared_ = nullptr;

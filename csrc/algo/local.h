@@ -1,4 +1,4 @@
-// What a rank does by itself: the division of an average, chunks that lie around the end of an array.
+// Helpers that need no communication: dividing an average, and handling chunks that wrap around the end of an array.
 #pragma once
 #include <array>
 
@@ -8,32 +8,33 @@
 
 namespace pycoll::algo {
 
-// How a rank writes `bytes` bytes of a result that it has not read before: past the caches where all ranks' results do
-// not stay in them anyway, since an ordinary store fetches a line from memory before it overwrites it.
+// Chooses the stores for `bytes` bytes of a result that the rank has not read before. They bypass the caches if all
+// ranks' results would not fit anyway, since an ordinary store first fetches the line from memory.
 inline Stores result_stores(const Net& net, size_t bytes) {
-  constexpr size_t kCachedBytes = 16 << 20;                      // half of a common third-level cache
-  const size_t sharing = net.shared() ? size_t(net.size()) : 2;  // Over messages it is not known who shares the cache.
+  constexpr size_t kCachedBytes = 16 << 20;  // half of a common third-level cache
+  // Over messages, the number of ranks that share the cache is unknown.
+  const size_t sharing = net.shared() ? size_t(net.size()) : 2;
   return bytes * sharing >= kCachedBytes ? Stores::streaming : Stores::ordinary;
 }
 
-// The end of a reduction: a divisor of 1 divides nothing.
+// Completes a reduction by applying its divisor.
 inline void complete(Buffer sum, int divisor) {
   if (divisor != 1) kernels::divide(sum, divisor);
 }
 
-// out = the reduction of all ranks' inputs, in rank order and rounded once unless it is to follow the tree.
+// Reduces all ranks' inputs into `out`, in rank order and rounded once, or in tree order if `by_tree` is set.
 inline void reduce_inputs(Buffer out, std::span<const std::byte* const> inputs, Reduction reduction) {
   reduction.by_tree ? reduce_by_tree(out, inputs, reduction)
                     : kernels::reduce_all(out, inputs, reduction.op, reduction.divisor);
 }
 
-// A reduction of one rank.
+// Runs a reduction that has only one rank.
 inline void alone(ConstBuffer in, Buffer out, Reduction reduction) {
   kernels::convert_into(out, in);
   complete(out, reduction.divisor);
 }
 
-// Temporary memory for `count` elements, until the next call.
+// Returns temporary memory for `count` elements, which is valid until the next call with this Scratch.
 inline Buffer borrow(Scratch& scratch, size_t count, DType dtype) {
   return {scratch.get(count * size_of(dtype)).data(), count, dtype, scratch.device()};
 }
@@ -41,12 +42,12 @@ inline Buffer borrow(Scratch& scratch, size_t count, DType dtype) {
 // On a GPU each segment costs a kernel and two copies, which take longer to start than a shorter one takes to travel.
 inline constexpr size_t kLeastDeviceSegment = 256 << 10;
 
-// Segments of at most `bytes` bytes that `count` elements take.
+// Returns the number of segments of at most `bytes` bytes that `count` elements take.
 inline size_t segments_of(size_t count, DType dtype, size_t bytes) {
   return (count * size_of(dtype) + bytes - 1) / bytes;
 }
 
-// `count` chunks from chunk `first` on, going around the end: one contiguous range, or two. The second may be empty.
+// Returns `count` chunks from chunk `first` on as two ranges. The second is empty unless they wrap around the end.
 inline std::array<Range, 2> arc_of(const Layout& layout, int first, int count) {
   const size_t begin = size_t(first), end = begin + size_t(count), size = layout.size();
   const auto range = [&](size_t from, size_t to) -> Range {
@@ -60,7 +61,7 @@ inline size_t count_of(const std::array<Range, 2>& arc) {
   return arc[0].count + arc[1].count;
 }
 
-// The arc as one piece: where it lies if it is one already, else copied to `spare`.
+// Returns the arc as one contiguous buffer. If it wraps around, it is copied to `spare`.
 inline ConstBuffer packed(ConstBuffer x, const std::array<Range, 2>& arc, Buffer spare) {
   if (arc[1].count == 0) return x[arc[0]];
   const Buffer whole = spare[{0, count_of(arc)}];
@@ -69,7 +70,7 @@ inline ConstBuffer packed(ConstBuffer x, const std::array<Range, 2>& arc, Buffer
   return whole;
 }
 
-// Where one message for the arc may land, and the copy from there to its place (unpack) if that is not it.
+// Returns the receive buffer for an arc, which is `spare` if it wraps around. unpack() then copies it into `x`.
 inline Buffer landing(Buffer x, const std::array<Range, 2>& arc, Buffer spare) {
   return arc[1].count == 0 ? x[arc[0]] : spare[{0, count_of(arc)}];
 }

@@ -22,7 +22,7 @@ int slow_hosts_of(const pattern::Topology& topology, LinkSpeed link) {
   return link.round_trip < kDividingRoundTrip || lone <= kMostDistantSlowHosts ? lone : 0;
 }
 
-// Each of two members sends one array, whoever owns it.
+// With two members, each sends one array whichever of them owns it.
 Owners owners_among(const pattern::Topology& topology, std::span<const int> members) {
   Owners owners;
   if (members.size() <= 2 || pattern::are_many(int(members.size()))) return owners;

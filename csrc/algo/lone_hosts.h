@@ -11,19 +11,19 @@
 
 namespace pycoll::algo {
 
-// The number of lone hosts, if their links are taken for the slowest. Otherwise it is 0.
+// Returns the number of lone hosts if their links are assumed to be the slowest, and 0 otherwise.
 int slow_hosts_of(const pattern::Topology& topology, LinkSpeed link);
 
-// The members of an exchange that own its chunks, ascending. Empty: all do.
+// The members of an exchange that own its chunks, in ascending order. An empty list means all members.
 using Owners = std::vector<int>;
-// For a job that has slow hosts. `members` are ranks of the topology.
+// Returns the members that own chunks in a job with slow hosts. `members` are ranks of the topology.
 Owners owners_among(const pattern::Topology& topology, std::span<const int> members);
-// One chunk for each of `members`, from one for each owner.
+// Expands one chunk per owner to one per member, where the other members' chunks are empty.
 Layout layout_for(const Owners& owners, const Layout& chunks, int members);
 
 // Whether a slow host saves more time by sending a payload once than the others need to pass it on.
 bool forwarding_pays(size_t bytes, LinkSpeed link);
-// A dense allreduce or allgather in place, on multilevel's routes. `layout` is that of an allgather.
+// Runs a dense allreduce or allgather in place, on multilevel's routes. `layout` is that of an allgather.
 void multilevel_among(Kind kind, Net& net, const Owners& owners, Buffer x, const Layout& layout, Scratch& scratch);
 
 }  // namespace pycoll::algo

@@ -1,11 +1,11 @@
-// An array of one chunk a rank, sorted by rail: then one operation inside a node moves the chunks of all nodes.
+// Sorts an array with one chunk per rank by rail, so that one operation inside a node moves the chunks of all nodes.
 #pragma once
 #include "algo/collectives.h"
 #include "algo/local.h"
 
 namespace pycoll::algo {
 
-// Only where nodes are equally large and have consecutive ranks (has_even_nodes()).
+// A copy of an array, sorted by rail. Nodes must be equally large and have consecutive ranks (has_even_nodes()).
 class ByRail {
  public:
   ByRail(Levels& levels, const Layout& layout, DType dtype, Scratch& scratch)
@@ -20,19 +20,19 @@ class ByRail {
     sorted_ = borrow(memory_, total_of(rails_), dtype);
   }
 
-  // The chunks of this rank's rail, one of each node, and where each is in that.
+  // Return the chunks of this rank's rail, one from each node, and their layout in that buffer.
   Buffer own() const { return sorted_[rails_[rail()]]; }
   const Layout& chunks() const { return chunks_; }
   // Copies between own() and the places of its chunks in an array.
   void take_own(ConstBuffer x) { take(rail(), x); }
   void put_own(Buffer x) const { put(rail(), x); }
 
-  // own() = the node's sum of those chunks of `in`.
+  // Sums this rail's chunks of `in` over the node, into own().
   void reduce_scatter(ConstBuffer in, ReduceOp op) {
     for (size_t rail = 0; rail < rails_.size(); ++rail) take(rail, in);
     reduce_scatter_inside(levels_, sorted_, own(), rails_, {op}, scratch_);
   }
-  // out = own() of every rank of the node.
+  // Gathers own() of all ranks of the node into `out`, in the original order.
   void allgather(Buffer out) {
     allgather_inside(levels_, sorted_, rails_, scratch_);
     for (size_t rail = 0; rail < rails_.size(); ++rail) put(rail, out);

@@ -38,7 +38,7 @@ bool can_be_tree(const SelectionInput& q) {
 bool can_be_multilevel(const SelectionInput& q) {
   return q.has_several_leaders();
 }
-// Otherwise it has been told to use the network inside its node.
+// Multilevel runs on a single node only if it has been told to use the network there.
 bool has_several_nodes(const SelectionInput& q) {
   return q.nodes > 1;
 }
@@ -107,11 +107,12 @@ void already_done(On) {}
 
 // ---- Early sends
 
-// If ranks disagree, these are received into scratch memory. Beside a longer message half a round trip hardly counts.
-constexpr size_t kMostSentFirst = 4 << 20;
+// The longest input that is sent early. If ranks disagree, early sends are received into scratch memory. Beside a
+// longer message, the half round trip that they save hardly counts.
+constexpr size_t kMostEarlyBytes = 4 << 20;
 
 void first_to_others(On o, EarlySends& first, const auto& part_for) {
-  if (o.in.bytes() > kMostSentFirst) return;
+  if (o.in.bytes() > kMostEarlyBytes) return;
   for (int hop = 1; hop < o.net.size(); ++hop) {
     const int peer = (o.net.rank() + hop) % o.net.size();
     first.plan(peer, part_for(peer));
@@ -130,7 +131,7 @@ void first_segment(On o, EarlySends& first) {
   first_to_others(o, first, [&](int) { return first_segment_shown(o.net, o.in); });
 }
 void first_to_root(On o, EarlySends& first) {
-  if (o.net.rank() != o.root && o.in.bytes() <= kMostSentFirst) first.plan(o.root, o.in);
+  if (o.net.rank() != o.root && o.in.bytes() <= kMostEarlyBytes) first.plan(o.root, o.in);
 }
 void first_to_owners(On o, EarlySends& first) {
   plan_pairwise(o.net, o.in, layout_of(Partition{o.in.count, size_t(o.net.size())}), first);
@@ -283,15 +284,15 @@ constexpr Algorithm kTreeRow{
 // ---- The allreduces with a codec
 
 template <class Codec, auto allreduce>
-void with_parameters_of(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
-  allreduce(net, in, out, static_cast<const Codec&>(how.codec), how, scratch);
+void with_parameters_of(Net& net, ConstBuffer in, Buffer out, const Compression& compression, Scratch& scratch) {
+  allreduce(net, in, out, static_cast<const Codec&>(compression.codec), compression, scratch);
 }
-void top_k_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::TopK& codec, const Compression& how,
+void top_k_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::TopK& codec, const Compression& compression,
                      Scratch& scratch) {
-  (relays(how) ? circulant_sparse_allreduce : sparse_allreduce)(net, in, out, codec, how, scratch);
+  (relays(compression) ? circulant_sparse_allreduce : sparse_allreduce)(net, in, out, codec, compression, scratch);
 }
 
-// In the order of codec::Allreduce.
+// The allreduce of each kind of codec, in the order of codec::Allreduce.
 constexpr decltype(&two_shot_allreduce) kCompressedAllreduces[] = {
     two_shot_allreduce,
     coarse_allreduce,
@@ -301,18 +302,19 @@ constexpr decltype(&two_shot_allreduce) kCompressedAllreduces[] = {
     with_parameters_of<codec::SharedScale, shared_scale_allreduce>,
 };
 
-decltype(&two_shot_allreduce) allreduce_for(const Net& net, size_t count, const Compression& how) {
-  const codec::Properties codec = how.codec.properties();
+decltype(&two_shot_allreduce) allreduce_for(const Net& net, size_t count, const Compression& compression) {
+  const codec::Properties codec = compression.codec.properties();
   const auto usual = kCompressedAllreduces[size_t(codec.allreduce)];
   if (codec.summed_width) return usual;
-  if (how.algo == Algo::tree) return encoded_tree_allreduce;
-  if (how.algo == Algo::ring) return codec.is_sparse ? one_shot_allreduce : two_shot_allreduce;
-  const bool takes_one_shot = suits_one_shot(how.codec, count, net.size(), net.round_trip()) &&
-                              one_shot_pays(how.codec, count, net.size(), how.link, false, how.is_hidden);
+  if (compression.algo == Algo::tree) return encoded_tree_allreduce;
+  if (compression.algo == Algo::ring) return codec.is_sparse ? one_shot_allreduce : two_shot_allreduce;
+  const bool takes_one_shot =
+      suits_one_shot(compression.codec, count, net.size(), net.round_trip()) &&
+      one_shot_pays(compression.codec, count, net.size(), compression.link, false, compression.is_hidden);
   return takes_one_shot ? one_shot_allreduce : usual;
 }
 
-// The rows with their numbers, and an index of them, made by the compiler.
+// The rows with their numbers, and an index of them, built at compile time.
 struct AlgorithmIndex {
   static constexpr size_t kSize = std::size(kRows);
   std::array<Algorithm, kSize> rows = std::to_array(kRows);
@@ -396,39 +398,40 @@ void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction 
   find_algorithm(Kind::allreduce, algo)->run({net, in, out, reduction, scratch});
 }
 
-void sum_entries(Net& net, Buffer entries, const Compression& how, int divisor, Scratch& scratch) {
-  if (how.algo != Algo::multilevel)
-    return dense_allreduce(net, how.algo, entries, entries, {ReduceOp::sum, divisor}, scratch);
-  multilevel_among(Kind::allreduce, net, how.owners, entries, kNoLayout, scratch);
+void sum_entries(Net& net, Buffer entries, const Compression& compression, int divisor, Scratch& scratch) {
+  if (compression.algo != Algo::multilevel)
+    return dense_allreduce(net, compression.algo, entries, entries, {ReduceOp::sum, divisor}, scratch);
+  multilevel_among(Kind::allreduce, net, compression.owners, entries, kNoLayout, scratch);
   complete(entries, divisor);
 }
 
-void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
-  how.feedback.report = {};
-  const auto allreduce = allreduce_for(net, in.count, how);
+void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& compression, Scratch& scratch) {
+  compression.feedback.report = {};
+  const auto allreduce = allreduce_for(net, in.count, compression);
   const bool has_segments = allreduce == two_shot_allreduce || allreduce == coarse_allreduce;
-  if (how.list && (!has_segments || relays(how))) {
-    const CodecSpan packing(trace::Phase::encode, &how.codec);
-    in = out = (*how.list)[{0, in.count}];
+  if (compression.list && (!has_segments || relays(compression))) {
+    const CodecSpan packing(trace::Phase::encode, &compression.codec);
+    in = out = (*compression.list)[{0, in.count}];
   }
-  const auto run = [&](ConstBuffer from, Buffer to) { allreduce(net, from, to, how, scratch); };
-  has_segments ? run(in, out) : in_float32(in, out, how, run);
+  const auto run = [&](ConstBuffer from, Buffer to) { allreduce(net, from, to, compression, scratch); };
+  has_segments ? run(in, out) : in_float32(in, out, compression, run);
 }
 
-void run_encoded(const Algorithm& algorithm, On o, const Compression& how) {
+void run_encoded(const Algorithm& algorithm, On o, const Compression& compression) {
   const bool is_uneven = o.levels && o.levels->uneven;
   switch (algorithm.kind) {
     case Kind::reduce_scatter:
-      if (is_uneven) return uneven_reduce_scatter(o.net, *o.levels, o.in, o.out, o.layout, how, o.scratch);
-      return algorithm.two_levels ? hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, how, o.scratch)
-                                  : compressed_reduce_scatter(o.net, o.in, o.out, o.layout, how, o.scratch);
+      if (is_uneven) return uneven_reduce_scatter(o.net, *o.levels, o.in, o.out, o.layout, compression, o.scratch);
+      return algorithm.two_levels
+                 ? hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, compression, o.scratch)
+                 : compressed_reduce_scatter(o.net, o.in, o.out, o.layout, compression, o.scratch);
     case Kind::allgather:
-      if (is_uneven) return uneven_allgather(o, how);
-      return algorithm.two_levels ? hierarchical_allgather(*o.levels, o.in, o.out, o.layout, how, o.scratch)
-                                  : compressed_allgather(o.net, o.in, o.out, o.layout, how, o.scratch);
+      if (is_uneven) return uneven_allgather(o, compression);
+      return algorithm.two_levels ? hierarchical_allgather(*o.levels, o.in, o.out, o.layout, compression, o.scratch)
+                                  : compressed_allgather(o.net, o.in, o.out, o.layout, compression, o.scratch);
     default:
-      return algorithm.two_levels ? hierarchical_compressed(*o.levels, o.in, o.out, how, o.scratch)
-                                  : compressed_allreduce(o.net, o.in, o.out, how, o.scratch);
+      return algorithm.two_levels ? hierarchical_compressed(*o.levels, o.in, o.out, compression, o.scratch)
+                                  : compressed_allreduce(o.net, o.in, o.out, compression, o.scratch);
   }
 }
 

@@ -37,7 +37,7 @@ Algo by_default(const SelectionInput& q) {
   return needs_16_bit_sums(q) ? Algo::multilevel : cheapest_row(q, false)->algo;
 }
 
-// Halves have not been widened for NCCL, so its substitute has to round once too.
+// 16-bit floats have not been widened for NCCL, so its substitute has to round once too.
 Algo instead_of_nccl(const SelectionInput& q) {
   if (q.medium == Medium::shared) return Algo::direct;
   if (rooted(q.kind)) return Algo::tree;
@@ -51,12 +51,13 @@ bool spares_slow_hosts(const SelectionInput& q) {
 
 // Inside a node, memory is faster than a codec.
 Algo with_codec(const SelectionInput& q) {
-  const Algo asked = on_one_level(q.kind, q.asked), wish = q.named();
+  const Algo asked = on_one_level(q.kind, q.asked), requested = q.named();
   // Between uneven nodes an allgather forwards every rank's payload, so a flat algorithm does that over all ranks.
   const bool is_flat = q.kind == Kind::allgather && !q.even_nodes && asked != Algo::automatic;
   if (q.has_levels() && !q.intra_node && !is_flat) {
     // Named in a call, "hierarchical" would work between the sites.
-    if (spares_slow_hosts(q) && (wish == Algo::automatic || wish == Algo::multilevel)) return Algo::multilevel;
+    if (spares_slow_hosts(q) && (requested == Algo::automatic || requested == Algo::multilevel))
+      return Algo::multilevel;
     return q.kind == Kind::allreduce || q.even_nodes ? Algo::hierarchical : Algo::multilevel;
   }
   if (spares_slow_hosts(q) && !q.has_levels() && is_summed_by_default(*q.codec, q.kind, asked)) return Algo::multilevel;
@@ -81,14 +82,14 @@ bool prefers_one_shot(const SelectionInput& q) {
   return q.ranks == 1 || cheapest_row(q, true)->algo == Algo::direct;
 }
 
-// In the order of precedence.
+// Returns the requested or default algorithm. The tests are in order of precedence.
 Algo preferred(const SelectionInput& q, const Table& tuned) {
   if (q.nccl_failed) return instead_of_nccl(q);
   if (q.asked == Algo::direct || q.captured) return Algo::direct;
-  const Algo wish = q.named();
+  const Algo requested = q.named();
   const bool is_short = q.is_invariant ? leaders_follow_tree(q) : goes_through_leaders(q) && !q.is_alltoallv;
-  if ((wish == Algo::automatic || wish == Algo::multilevel) && is_short) return Algo::multilevel;
-  if (wish == Algo::automatic && prefers_one_shot(q)) return Algo::direct;
+  if ((requested == Algo::automatic || requested == Algo::multilevel) && is_short) return Algo::multilevel;
+  if (requested == Algo::automatic && prefers_one_shot(q)) return Algo::direct;
   if (q.codec) return with_codec(q);
   if (q.asked != Algo::automatic) return q.asked;
   if (const Algorithm* row = for_any_size(q, q.setting); is_usable(row, q) && row->by_setting) return row->algo;
@@ -122,9 +123,9 @@ bool encodes_only_between_sites(const SelectionInput& q) {
 
 bool works_between_sites(const SelectionInput& q) {
   if (!q.has_sites() || q.medium == Medium::shared || !row_between_sites(q.kind, Algo::hierarchical)) return false;
-  const Algo wish = q.named();
-  const bool is_named = wish == Algo::hierarchical;
-  if (!is_named && wish != Algo::automatic && wish != Algo::multilevel) return false;
+  const Algo requested = q.named();
+  const bool is_named = requested == Algo::hierarchical;
+  if (!is_named && requested != Algo::automatic && requested != Algo::multilevel) return false;
   if (q.bytes < (is_named || !q.codec ? kMinBytesBetweenSites : kShortBytes)) return false;
   if (q.sites == q.nodes && (q.kind == Kind::allreduce || q.codec)) return false;  // Nodes have shared memory.
   if (!q.codec) return is_named || !q.has_several_leaders();

@@ -1,5 +1,5 @@
-// Which algorithm runs: the call's, else PYCOLL_ALGO's, else the tuned table's, else the default. All of it is pure.
-// The default is the cheapest by cost.h. sum_order.h has the rules inside the algorithms.
+// Pure functions that select an algorithm. The call's own choice comes first, then PYCOLL_ALGO, the tuned table and the
+// default. The default is the cheapest by cost.h. sum_order.h has the rules inside the algorithms.
 #pragma once
 #include <vector>
 
@@ -12,7 +12,7 @@ namespace pycoll::algo {
 using pattern::are_many;
 using pattern::kFewRanks;
 
-// Of the rows that apply and have a cost. Every kind of call has one.
+// Returns the cheapest of the rows that apply and have a cost. Every kind of call has such a row.
 const Algorithm* cheapest_row(const SelectionInput& input, bool may_be_direct);
 // Whether ranks share links, and "multilevel" may be the default.
 bool suits_multilevel(const SelectionInput& input);
@@ -22,11 +22,12 @@ bool uses_doubling_handshake(const SelectionInput& input);
 bool suits_rail_alltoall(size_t bytes, int ranks, int hosts, int largest_host);
 // Whether "multilevel" lets the leaders of hosts or sites run the whole call.
 bool goes_through_leaders(const SelectionInput& input);
-// What they then use among themselves. The input is that of their own call.
+// Returns the algorithm that the leaders use among themselves. `input` describes their own call.
 Algo between_leaders(const SelectionInput& input);
-// What algo= asks of a codec's exchange. The layout alone decides whether that has two levels.
+// Returns the flat algorithm that algo= requests for a codec's exchange. The layout alone decides whether that exchange
+// has two levels.
 Algo on_one_level(Kind kind, Algo asked);
-// How the payloads of `count` elements travel between `ranks` ranks on one level.
+// Returns the algorithm that carries the payloads of `count` elements between `ranks` ranks on one level.
 Algo for_payloads(const codec::Codec& codec, Kind kind, size_t count, int ranks, Algo asked);
 // Whether a dense allreduce sums the codec's entries, and the call leaves its algorithm open.
 bool is_summed_by_default(const codec::Codec& codec, Kind kind, Algo asked);
@@ -45,7 +46,7 @@ class Table {
  public:
   Table() = default;
   explicit Table(std::vector<Rule> rules);
-  // Null where the table leaves the choice to the default.
+  // Returns the tuned row, or null if the table leaves the choice to the default.
   const Algorithm* lookup(const SelectionInput& input) const;
 
  private:
@@ -54,7 +55,7 @@ class Table {
 
 // Whether a call may name input.asked.
 bool accepts(const SelectionInput& input);
-// The row that runs, for an input that is accepted. The same input is accepted with that row's name, too.
+// Returns the row that runs for an accepted input. The same input is accepted with that row's name, too.
 const Algorithm& choose(const SelectionInput& input, const Table& tuned = {});
 
 }  // namespace pycoll::algo

@@ -17,20 +17,20 @@ struct SelectionInput {
   int ranks;
   int nodes;  // over which the ranks are spread
   Medium medium;
-  bool on_device = false;  // the arrays are on CUDA devices
+  bool on_device = false;  // The arrays are on CUDA devices.
   double round_trip = 0;   // Transport::round_trip()
   bool even_nodes = true;  // has_even_nodes()
 
-  Algo asked = Algo::automatic;    // by algo=
-  Algo setting = Algo::automatic;  // by PYCOLL_ALGO
-  size_t contribution = bytes;     // the most bytes that a rank gives
+  Algo asked = Algo::automatic;    // from algo=
+  Algo setting = Algo::automatic;  // from PYCOLL_ALGO
+  size_t contribution = bytes;     // the most bytes that any rank contributes
   // Ranks differ in the sizes of an alltoall with counts, so `bytes` is 0. So is `largest_chunk`, in bytes, until they
   // have exchanged the counts.
   bool is_alltoallv = false;
   size_t largest_chunk = 0;
   const codec::Codec* codec = nullptr;
   bool intra_node = false;    // The codec applies inside nodes too.
-  bool captured = false;      // into a CUDA graph
+  bool captured = false;      // The call is captured into a CUDA graph.
   bool suits_nccl = false;    // NCCL has the type and the operator.
   bool has_mpi = false;       // The transport has an Offload.
   bool nccl_failed = false;   // NCCL was chosen, and the ranks then found that they cannot use it.

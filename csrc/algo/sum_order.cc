@@ -46,8 +46,9 @@ bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double r
   const codec::Properties properties = codec.properties();
   if (properties.tile) return tiles_take_one_shot(codec, ranks);
   if (properties.summed_width) return false;
-  const size_t shown = codec.most_bytes(count) * size_t(ranks - 1), shared = 2 * shown / size_t(ranks);
-  return shown <= shared + bytes_sent_in(round_trip);  // two-shot sends `shared`, and takes a round trip more
+  const size_t one_shot_bytes = codec.most_bytes(count) * size_t(ranks - 1),
+               two_shot_bytes = 2 * one_shot_bytes / size_t(ranks);
+  return one_shot_bytes <= two_shot_bytes + bytes_sent_in(round_trip);  // Two shots take one more round trip.
 }
 
 // On two ranks, doubling sends no more than the others.

@@ -1,4 +1,4 @@
-// Moves an array that is divided among some ranks to others, who divide it differently.
+// Moves an array that is divided among some ranks to others, which divide it differently.
 #pragma once
 #include <algorithm>
 #include <vector>
@@ -20,7 +20,7 @@ inline Range overlap_of(Range a, Range b) {
   return begin < end ? Range{begin, end - begin} : Range{a.begin, 0};
 }
 
-// The range of `rank`, which is empty if the list does not name it.
+// Returns the range of `rank`, which is empty if the list does not name it.
 inline Range range_in(const Holdings& holdings, int rank) {
   const auto found = std::ranges::find(holdings, rank, &Holding::rank);
   return found == holdings.end() ? Range{0, 0} : found->range;
@@ -29,7 +29,7 @@ inline Range range_in(const Holdings& holdings, int rank) {
 // In a pipeline, a block takes its next step this many ticks after the last one, which keeps links busy meanwhile.
 inline constexpr size_t kLag = 2;
 
-// Messages under way. In each call, an array has just this rank's range of its list.
+// A set of posted sends and receives. Each array that is passed holds only this rank's range of the holdings.
 class Transfers {
  public:
   explicit Transfers(Net& net) : net_(net) {}
@@ -48,13 +48,13 @@ class Transfers {
     for (const Transport::Ticket ticket : tickets_) net_.wait(ticket);
     tickets_.clear();
   }
-  // Both directions, and a copy of what stays on this rank.
+  // Posts the sends and the receives, and copies the part that stays on this rank.
   void post(ConstBuffer in, const Holdings& from, Buffer out, const Holdings& to) {
-    const Range had = range_in(from, net_.rank()), wanted = range_in(to, net_.rank());
+    const Range held = range_in(from, net_.rank()), wanted = range_in(to, net_.rank());
     receive(out, wanted, from);
-    send(in, had, to);
-    if (const Range part = overlap_of(had, wanted); part.count)
-      copy_into(out[{part.begin - wanted.begin, part.count}], in[{part.begin - had.begin, part.count}]);
+    send(in, held, to);
+    if (const Range part = overlap_of(held, wanted); part.count)
+      copy_into(out[{part.begin - wanted.begin, part.count}], in[{part.begin - held.begin, part.count}]);
   }
 
  private:

@@ -6,7 +6,7 @@
 
 namespace pycoll::algo {
 
-// Exchanges are finished in the order in which they began. Empty messages are not sent.
+// A sliding window of exchanges, which finish in the order in which they began. Empty messages are not sent.
 class Window {
  public:
   Window(Net& net, size_t most) : net_(net), flights_(most) {}

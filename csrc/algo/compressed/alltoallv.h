@@ -11,7 +11,8 @@ namespace pycoll::algo {
 
 class Alltoallv {
  public:
-  // most: bytes of the longest message; a peer that announces more raises a TransportError, which begins with `what`.
+  // `most` is the length of the longest message in bytes. If a peer announces more, run() raises a TransportError whose
+  // text begins with `what`.
   Alltoallv(Net& net, size_t most, const char* what)
       : net_(net), most_(most), what_(what), flights_(size_t(net.size())), landed_(size_t(net.size())) {}
 

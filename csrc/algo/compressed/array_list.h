@@ -13,10 +13,10 @@ namespace pycoll::algo {
 
 class ArrayList {
  public:
-  // The arrays are the host's, and do not overlap. `packed` is temporary memory, as long as they are together.
+  // Takes host arrays that do not overlap. `packed` is temporary memory, as long as all of them together.
   ArrayList(std::vector<Buffer> arrays, Buffer packed);
 
-  // Where a segment's elements are. Segments must be equal or disjoint. Any thread may call it.
+  // Returns a segment's elements, packing them if necessary. Segments must be equal or disjoint. It is thread-safe.
   Buffer operator[](Range segment);
   // Copies the segments that were packed back to the arrays.
   void unpack();
@@ -27,7 +27,7 @@ class ArrayList {
 
   const std::vector<Buffer> arrays_;
   const Buffer packed_;
-  std::vector<size_t> ends_;  // of each array among all elements
+  std::vector<size_t> ends_;  // the end of each array in the concatenation
   std::mutex mutex_;
   std::map<size_t, Range> packed_segments_;  // by their first elements
 };

@@ -1,4 +1,4 @@
-// The division of a sparse array whose entries many ranks have.
+// Partitions the index range of a sparse array whose entries are spread over the ranks.
 #pragma once
 #include <algorithm>
 #include <numeric>
@@ -11,10 +11,10 @@
 
 namespace pycoll::algo {
 
-// Finds bounds between which all ranks' entries together are about equally many.
+// Finds chunk boundaries such that each chunk has about the same number of entries, counted over all ranks.
 class Balance {
  public:
-  // `entries`: about as many as each rank has, the same number on all.
+  // `entries` is the approximate number of entries per rank, and must be the same on all ranks.
   Balance(Net& net, std::span<const uint32_t> index, size_t entries, size_t count, Scratch& scratch)
       : net_(net), index_(index), entries_(entries), count_(count), scratch_(scratch) {}
 
@@ -30,7 +30,7 @@ class Balance {
   }
 
  private:
-  // A bound lies in [begin, end); `below` entries lie before begin.
+  // The search interval of a boundary, which lies in [begin, end). `below` entries lie before `begin`.
   struct Cut {
     size_t begin, end;
     uint64_t below;
@@ -39,18 +39,18 @@ class Balance {
     const Range range = Partition{cut.end - cut.begin, bins}[b];
     return {cut.begin + range.begin, range.count};
   }
-  uint32_t mine(Range range) const {
+  uint32_t own_entries_in(Range range) const {
     const auto from = std::lower_bound(index_.begin(), index_.end(), range.begin);
     return uint32_t(std::lower_bound(from, index_.end(), range.end()) - from);
   }
 
-  // Divides what each cut leaves open; false when no cut needs another round.
+  // Narrows the interval of each cut with a histogram. Returns whether any cut needs another round.
   bool refine(size_t bins) {
     // At first all cuts are the same range.
     const bool first = cuts_.empty() || (cuts_[0].begin == 0 && cuts_[0].end == count_);
     std::vector<uint32_t> counts(first ? bins : bins * cuts_.size());
     for (size_t i = 0; i < counts.size(); ++i)
-      counts[i] = mine(bin(first ? Cut{0, count_, 0} : cuts_[i / bins], i % bins, bins));
+      counts[i] = own_entries_in(bin(first ? Cut{0, count_, 0} : cuts_[i / bins], i % bins, bins));
     const Buffer all{reinterpret_cast<std::byte*>(counts.data()), counts.size(), DType::u32};
     dense_allreduce(net_, Algo::automatic, all, all, {ReduceOp::sum}, scratch_);
     if (first) total_ = std::accumulate(counts.begin(), counts.end(), uint64_t(0));

@@ -26,12 +26,12 @@ Layout segments_for(Range range, bool is_whole) {
 // One rank's part in one tree.
 class Tree {
  public:
-  Tree(Net& net, pattern::Place place, Layout segments, const Compression& how, Scratch& scratch)
+  Tree(Net& net, pattern::Place place, Layout segments, const Compression& compression, Scratch& scratch)
       : net_(net),
         place_(place),
         segments_(std::move(segments)),
-        wires_(wires_of(segments_, how.codec, how.payloads)),
-        how_(how),
+        wires_(wires_of(segments_, compression.codec, compression.payloads)),
+        compression_(compression),
         held_(scratch.another()),
         memory_(borrow(held_, (place.is_leaf() ? kFirstChild : kFirstChild + 2) * total_of(wires_), DType::u8)) {
     std::ranges::copy_if(place.children, std::back_inserter(children_), [](int rank) { return rank != pattern::none; });
@@ -50,20 +50,20 @@ class Tree {
   void reduce(ConstBuffer in, Stopwatch& clock) {
     for (size_t segment = 0; segment < segments_.size(); ++segment) {
       const Range range = segments_[segment];
-      const Buffer sum = borrow(how_.sums, range.count, DType::f32);
+      const Buffer sum = borrow(compression_.sums, range.count, DType::f32);
       kernels::convert_into(sum, in[range]);
       for (size_t i = 0; i < children_.size(); ++i) {
         await_next(clock);
         const codec::Part term{{0, range.count}, payload(kFirstChild + i, segment), children_[i]};
-        how_.payloads.add(how_.codec, sum, {&term, 1});
+        compression_.payloads.add(compression_.codec, sum, {&term, 1});
         report().decode += clock.lap(trace::Phase::decode);
       }
-      if (place_.is_root()) complete_sum(sum, range, how_);
+      if (place_.is_root()) complete_sum(sum, range, compression_);
       const codec::Part own{{0, range.count}, payload(place_.is_root() ? kResult : kPartialSum, segment)};
-      how_.payloads.encode(how_.codec, sum, residual_in(how_.residual, range),
-                           moment_of(how_, uint32_t(net_.rank()), range.begin), {&own, 1},
-                           place_.is_root() ? how_.divisor : 1);
-      report().sent += carried(how_, {&own, 1});
+      compression_.payloads.encode(compression_.codec, sum, residual_in(compression_.residual, range),
+                                   moment_of(compression_, uint32_t(net_.rank()), range.begin), {&own, 1},
+                                   place_.is_root() ? compression_.divisor : 1);
+      report().sent += carried(compression_, {&own, 1});
       report().encode += clock.lap(trace::Phase::encode);
       place_.is_root() ? send_to_children(segment) : sent_.push_back(net_.post_send(place_.parent, own.payload));
     }
@@ -77,8 +77,8 @@ class Tree {
       }
       const codec::Part result{segments_[segment], payload(kResult, segment),
                                place_.is_root() ? net_.rank() : place_.parent};
-      how_.payloads.decode(how_.codec, out, {&result, 1});
-      report().kept += carried(how_, {&result, 1});
+      compression_.payloads.decode(compression_.codec, out, {&result, 1});
+      report().kept += carried(compression_, {&result, 1});
       report().decode += clock.lap(trace::Phase::decode);
     }
   }
@@ -101,12 +101,12 @@ class Tree {
     received_.pop_front();
     report().wire += clock.lap();
   }
-  codec::Report& report() { return how_.feedback.report; }
+  codec::Report& report() { return compression_.feedback.report; }
 
   Net& net_;
   const pattern::Place place_;
   const Layout segments_, wires_;
-  const Compression& how_;
+  const Compression& compression_;
   Scratch held_;
   const Buffer memory_;
   std::vector<int> children_;
@@ -116,12 +116,13 @@ class Tree {
 }  // namespace
 
 // A rank has children in one tree at most. So a link carries the sums of one tree, and then the results of one tree.
-void encoded_tree_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
-  const bool selects = how.codec.properties().selects_globally, has_one_tree = selects || in.count < kSegmentUnit;
+void encoded_tree_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& compression, Scratch& scratch) {
+  const bool selects = compression.codec.properties().selects_globally,
+             has_one_tree = selects || in.count < kSegmentUnit;
   const pattern::DoubleTree trees{net.rank(), net.size()};
   const auto tree = [&](int number) {
     const Range range = has_one_tree ? Range{0, number ? 0 : in.count} : Partition{in.count, 2}[size_t(number)];
-    return Tree(net, trees.place(number), segments_for(range, selects || !in.device.is_host()), how, scratch);
+    return Tree(net, trees.place(number), segments_for(range, selects || !in.device.is_host()), compression, scratch);
   };
   const int as_leaf = trees.place(0).is_leaf() ? 0 : 1;
   Tree outer = tree(as_leaf), inner = tree(1 - as_leaf);
@@ -135,7 +136,7 @@ void encoded_tree_allreduce(Net& net, ConstBuffer in, Buffer out, const Compress
   outer.broadcast(out, clock);
   outer.await_sends();
   inner.await_sends();
-  how.feedback.report.wire += clock.lap();
+  compression.feedback.report.wire += clock.lap();
 }
 
 }  // namespace pycoll::algo

@@ -1,9 +1,8 @@
-// One-shot allreduce: every rank encodes its whole array and shows it to all others, who decode and add in rank order.
-// Where the way is long that is half a round trip in place of two-shot's whole one, for more bytes if there are more
-// than two ranks; and a number is encoded once, not twice.
-//
+// One-shot allreduce: every rank encodes its whole array and sends it to all others, which decode and add in rank
+// order. That takes half a round trip where two-shot takes a whole one, and encodes a number only once, but sends more
+// bytes above two ranks.
 // Cost of P ranks, S bytes encoded: (P-1) S sent by each, in one round, or in ceil(log2 P) if ranks are many. The
-// result has what any rank selected: of a sparse codec up to P times as many entries as one payload.
+// result has every entry that any rank selected, so a sparse codec gives up to P times as many entries as one payload.
 #include <algorithm>
 #include <bit>
 #include <cstring>
@@ -19,18 +18,18 @@ namespace {
 
 // A segment stays in the second-level cache. Enough are in flight to fill a long link at two bits an element.
 constexpr size_t kOneShotSegment = 64 << 10, kOneShotWindow = 128;
-// These fill a short link, and their float32 values still fit the last cache.
+// This many segments fill a short link, and their float32 values still fit the last-level cache.
 constexpr size_t kNearWindow = 16;
 // Each message costs system calls and a wakeup, so those of a long array have several segments.
 constexpr size_t kMostPerMessage = 4, kLeastMessages = 4;
 
-void write_payload(ConstBuffer in, Buffer residual, int rank, const Compression& how, Bytes payload) {
+void write_payload(ConstBuffer in, Buffer residual, int rank, const Compression& compression, Bytes payload) {
   const codec::Part part{{0, in.count}, payload};
-  how.payloads.encode(how.codec, in, residual, moment_of(how, uint32_t(rank)), {&part, 1});
+  compression.payloads.encode(compression.codec, in, residual, moment_of(compression, uint32_t(rank)), {&part, 1});
 }
 
 size_t count_nonzero(std::span<const float> x) {
-  constexpr size_t kRun = 64;  // a length that the compiler knows, so that it counts by vectors
+  constexpr size_t kRun = 64;  // A constant length lets the compiler vectorize the count.
   size_t count = 0, i = 0;
   for (; i + kRun <= x.size(); i += kRun) {
     uint32_t in_run = 0;
@@ -41,15 +40,15 @@ size_t count_nonzero(std::span<const float> x) {
   return count;
 }
 
-// Adds the payloads, each as long as this rank's `own`, and reports on them.
-void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Compression& how) {
+// Sums the payloads, each as long as this rank's `own`, and fills in the report.
+void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Compression& compression) {
   std::vector<ConstBytes> all;
   for (const std::byte* const payload : payloads) all.emplace_back(payload, own.size());
-  how.payloads.sum(how.codec, {out, how.divisor}, all);
-  codec::Report& report = how.feedback.report;
+  compression.payloads.sum(compression.codec, {out, compression.divisor}, all);
+  codec::Report& report = compression.feedback.report;
   report.wire_bytes = own.size() * (payloads.size() - 1);
   report.sent = report.kept = out.count;
-  const codec::Properties properties = how.codec.properties();
+  const codec::Properties properties = compression.codec.properties();
   if (!properties.is_sparse) return;
   if (properties.selects_globally && out.device.is_host()) {
     codec::WireHeader header;
@@ -58,68 +57,74 @@ void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Comp
     if (report.dense_payloads) return;
     report.sent = header.parameter;
   } else {
-    report.sent = how.codec.entries(out.count);
+    report.sent = compression.codec.entries(out.count);
   }
-  // A device is not waited for to count.
+  // The count on a device is an estimate, which avoids waiting for it.
   report.kept = out.device.is_host() ? count_nonzero({codec::floats(out), out.count})
                                      : std::min(out.count, report.sent * payloads.size());
 }
 
-// One shot between two ranks, in segments. They consist of whole blocks, so the result is that of one payload.
-void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
-  codec::Report& report = how.feedback.report;
+// Runs a one-shot allreduce between two ranks, in segments. They consist of whole blocks, so the result is that of one
+// payload.
+void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& compression, Scratch& scratch) {
+  codec::Report& report = compression.feedback.report;
   Stopwatch clock;
   const int peer = 1 - net.rank();
-  // The encoder leaves this rank's own term in the result. Halves cannot hold it exactly, so it has a slot instead. On
-  // a long link those would be too many, and the payload is decoded again.
+  // The encoder leaves this rank's own term in the result. 16-bit floats cannot hold it exactly, so it has a slot
+  // instead. On a long link those would be too many, and the payload is decoded again.
   const bool has_own_slots = is_half(out.dtype) && net.round_trip() < kHighRoundTrip;
   const size_t segments = (in.count + kOneShotSegment - 1) / kOneShotSegment;
   const size_t per_message = std::bit_floor(std::clamp<size_t>(segments / kLeastMessages, 1, kMostPerMessage));
-  const size_t batch = kernels::round_up(std::min(how.payloads.batch_for(segments), kOneShotWindow / 2), per_message);
+  const size_t batch =
+      kernels::round_up(std::min(compression.payloads.batch_for(segments), kOneShotWindow / 2), per_message);
   const size_t slots =
       std::min(segments, has_own_slots ? std::max(kNearWindow / batch, size_t(2)) * batch : kOneShotWindow);
-  const size_t most = how.codec.most_bytes(std::min(in.count, kOneShotSegment));
-  const size_t of_rank = kernels::round_up(slots * most, 64);
+  const size_t most = compression.codec.most_bytes(std::min(in.count, kOneShotSegment));
+  const size_t bytes_per_rank = kernels::round_up(slots * most, 64);
   const size_t own_count = has_own_slots ? std::min(in.count, slots * kOneShotSegment) : 0;
-  const Bytes memory = scratch.get(2 * of_rank + own_count * sizeof(float));
-  const Buffer own_slots{memory.data() + 2 * of_rank, own_count, DType::f32};
+  const Bytes memory = scratch.get(2 * bytes_per_rank + own_count * sizeof(float));
+  const Buffer own_slots{memory.data() + 2 * bytes_per_rank, own_count, DType::f32};
   const auto range = [&](size_t segment) { return segment_of({0, in.count}, segment, kOneShotSegment); };
   const auto payload = [&](size_t segment, int rank) {
-    return memory.subspan(size_t(rank) * of_rank + segment % slots * most, how.codec.most_bytes(range(segment).count));
+    return memory.subspan(size_t(rank) * bytes_per_rank + segment % slots * most,
+                          compression.codec.most_bytes(range(segment).count));
   };
   const auto message = [&](size_t first, int rank) {
     const Bytes last = payload(std::min(first + per_message, segments) - 1, rank);
     return Bytes(payload(first, rank).data(), last.data() + last.size());
   };
-  const auto own = [&](Range some) {
-    if (has_own_slots) return own_slots[{some.begin % own_count, some.count}];
-    return is_half(out.dtype) ? Buffer{} : segment_in(out, how, some);
+  const auto own = [&](Range elements) {
+    if (has_own_slots) return own_slots[{elements.begin % own_count, elements.count}];
+    return is_half(out.dtype) ? Buffer{} : segment_in(out, compression, elements);
   };
   Window window(net, (slots + per_message - 1) / per_message);
   const auto finished = [&] { return window.finished() * per_message; };  // This counts segments.
   const auto encode = [&](codec::Payloads& payloads, size_t segment) {
-    const Range some = range(segment);
-    const codec::Part part{{0, some.count}, payload(segment, net.rank())};
-    payloads.encode(how.codec, segment_in(in, how, some), residual_in(how.residual, some),
-                    moment_of(how, uint32_t(net.rank()), some.begin), {&part, 1}, 1, own(some));
+    const Range elements = range(segment);
+    const codec::Part part{{0, elements.count}, payload(segment, net.rank())};
+    payloads.encode(compression.codec, segment_in(in, compression, elements),
+                    residual_in(compression.residual, elements),
+                    moment_of(compression, uint32_t(net.rank()), elements.begin), {&part, 1}, 1, own(elements));
   };
   const auto add = [&](codec::Payloads& payloads, size_t segment) {
-    const Buffer sum = own(range(segment)), result = segment_in(out, how, range(segment));
+    const Buffer sum = own(range(segment)), result = segment_in(out, compression, range(segment));
     const ConstBytes both[] = {payload(segment, 0), payload(segment, 1)};
-    if (!sum.data) return payloads.sum(how.codec, {result, how.divisor}, both);
-    payloads.sum_pair(result, how.divisor, sum, both[net.rank()], {{0, sum.count}, payload(segment, peer), peer});
+    if (!sum.data) return payloads.sum(compression.codec, {result, compression.divisor}, both);
+    payloads.sum_pair(result, compression.divisor, sum, both[net.rank()],
+                      {{0, sum.count}, payload(segment, peer), peer});
   };
   const auto add_oldest = [&] {
     const size_t first = finished(), count = std::min(batch, segments - first);
     while (finished() < first + count) window.finish();
     report.wire += clock.lap();
-    how.payloads.for_each(count, [&](codec::Payloads& payloads, size_t i) { add(payloads, first + i); });
+    compression.payloads.for_each(count, [&](codec::Payloads& payloads, size_t i) { add(payloads, first + i); });
     report.decode += clock.lap(trace::Phase::decode);
   };
   for (size_t first = 0; first < segments; first += batch) {
     const size_t end = std::min(first + batch, segments);
     if (end > finished() + slots) add_oldest();
-    how.payloads.for_each(end - first, [&](codec::Payloads& payloads, size_t i) { encode(payloads, first + i); });
+    compression.payloads.for_each(end - first,
+                                  [&](codec::Payloads& payloads, size_t i) { encode(payloads, first + i); });
     report.encode += clock.lap(trace::Phase::encode);
     for (size_t i = first; i < end; i += per_message)
       window.exchange(peer, message(i, net.rank()), peer, message(i, peer));
@@ -131,51 +136,53 @@ void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how
 
 }  // namespace
 
-void coarse_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
-  if (in.count == 0 || relays(how) || !coarse_takes_one_shot(how.codec, net.size()))
-    return two_shot_allreduce(net, in, out, how, scratch);
-  (in.device.is_host() ? pair_allreduce : one_shot_allreduce)(net, in, out, how, scratch);
+void coarse_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& compression, Scratch& scratch) {
+  if (in.count == 0 || relays(compression) || !coarse_takes_one_shot(compression.codec, net.size()))
+    return two_shot_allreduce(net, in, out, compression, scratch);
+  (in.device.is_host() ? pair_allreduce : one_shot_allreduce)(net, in, out, compression, scratch);
 }
 
-ConstBytes OneShot::encode(ConstBuffer in, int rank, const Compression& how) {
-  how.feedback.report = {};
+ConstBytes OneShot::encode(ConstBuffer in, int rank, const Compression& compression) {
+  compression.feedback.report = {};
   clock_.lap();
-  const size_t bytes = how.codec.most_bytes(in.count), aligned = (bytes + 63) / 64 * 64;
-  const bool feedback = how.residual.data;
+  const size_t bytes = compression.codec.most_bytes(in.count), aligned = (bytes + 63) / 64 * 64;
+  const bool feedback = compression.residual.data;
   const Bytes memory = memory_.get(aligned + (feedback ? in.bytes() : 0));
   payload_ = memory.first(bytes);
   lost_ = feedback ? Buffer{memory.data() + aligned, in.count, DType::f32} : Buffer{};
-  if (feedback) copy_into(lost_, how.residual);
-  write_payload(in, lost_, rank, how, payload_);
-  how.feedback.report.encode = clock_.lap(trace::Phase::encode);
+  if (feedback) copy_into(lost_, compression.residual);
+  write_payload(in, lost_, rank, compression, payload_);
+  compression.feedback.report.encode = clock_.lap(trace::Phase::encode);
   return payload_;
 }
 
-void OneShot::decode(const Inputs& payloads, Buffer out, const Compression& how) {
-  how.feedback.report.wire = clock_.lap();
-  if (how.residual.data) kernels::convert_sparing_zeros(how.residual, lost_);
-  add_payloads(payloads, payload_, out, how);
-  how.feedback.report.decode = clock_.lap(trace::Phase::decode);
+void OneShot::decode(const Inputs& payloads, Buffer out, const Compression& compression) {
+  compression.feedback.report.wire = clock_.lap();
+  if (compression.residual.data) kernels::convert_sparing_zeros(compression.residual, lost_);
+  add_payloads(payloads, payload_, out, compression);
+  compression.feedback.report.decode = clock_.lap(trace::Phase::decode);
 }
 
 // The calls are known to match by now, so the residual is changed in place.
-void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
-  codec::Report& report = how.feedback.report = {};
+void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& compression, Scratch& scratch) {
+  codec::Report& report = compression.feedback.report = {};
   if (in.count == 0) return;
   Stopwatch clock;
-  const Buffer all = borrow(how.sums, how.payloads.bytes(how.codec, in.count) * size_t(net.size()), DType::u8);
+  const Buffer all =
+      borrow(compression.sums, compression.payloads.bytes(compression.codec, in.count) * size_t(net.size()), DType::u8);
   const Layout layout = layout_of(Partition{all.count, size_t(net.size())});
   const Bytes own = all[layout[size_t(net.rank())]].span();
-  write_payload(in, how.residual, net.rank(), how, own);
+  write_payload(in, compression.residual, net.rank(), compression, own);
   report.encode = clock.lap(trace::Phase::encode);
-  if (!how.owners.empty() && how.algo != Algo::ring && forwarding_pays(how.codec.most_bytes(in.count), how.link))
-    multilevel_among(Kind::allgather, net, how.owners, all, layout, scratch);
+  if (!compression.owners.empty() && compression.algo != Algo::ring &&
+      forwarding_pays(compression.codec.most_bytes(in.count), compression.link))
+    multilevel_among(Kind::allgather, net, compression.owners, all, layout, scratch);
   else
-    allgather_payloads(net, all, layout, how, scratch);
+    allgather_payloads(net, all, layout, compression, scratch);
   report.wire = clock.lap();
   Inputs payloads;
   for (const Range& range : layout) payloads.push_back(all.at(range.begin));
-  add_payloads(payloads, own, out, how);
+  add_payloads(payloads, own, out, compression);
   report.decode = clock.lap(trace::Phase::decode);
 }
 

@@ -11,7 +11,7 @@
 namespace pycoll::algo {
 namespace {
 
-// The order in which an algorithm sums the chunk of `owner`, if that is known here.
+// Returns the order in which an algorithm sums the chunk of `owner`, if that is known here.
 std::optional<kernels::SumOrder> sum_order_of(Algo algo, int owner, int ranks) {
   kernels::SumOrder order;
   if (algo == Algo::doubling) {
@@ -51,20 +51,20 @@ void sum_on_peers(Net& net, Buffer values, int divisor, Scratch& scratch) {
 
 }  // namespace
 
-void random_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::RandomK& codec, const Compression& how,
+void random_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::RandomK& codec, const Compression& compression,
                       Scratch& scratch) {
   if (in.count == 0) return;
-  codec::Report& report = how.feedback.report;
+  codec::Report& report = compression.feedback.report;
   Stopwatch clock;
-  const Buffer values = borrow(how.sums, codec.entries(in.count), DType::f32);
-  const codec::Draw draw{codec.seed(), how.step};
-  if (how.residual.data) add_residual(how.residual, in, how.residual);
-  codec::take_random(draw, values, in, how.residual);
+  const Buffer values = borrow(compression.sums, codec.entries(in.count), DType::f32);
+  const codec::Draw draw{codec.seed(), compression.step};
+  if (compression.residual.data) add_residual(compression.residual, in, compression.residual);
+  codec::take_random(draw, values, in, compression.residual);
   report.encode += clock.lap(trace::Phase::encode);
-  if (how.algo == Algo::direct)
-    sum_on_peers(net, values, how.divisor, scratch);
+  if (compression.algo == Algo::direct)
+    sum_on_peers(net, values, compression.divisor, scratch);
   else
-    sum_entries(net, values, how, how.divisor, scratch);
+    sum_entries(net, values, compression, compression.divisor, scratch);
   report.wire += clock.lap();
   codec::put_random(draw, out, values);
   report.decode += clock.lap(trace::Phase::decode);

@@ -35,14 +35,14 @@ double bytes_of_element(const codec::Codec& codec) {
   return double(codec.most_bytes(kSample)) / kSample;
 }
 
-// Partial sums travel in a format whose rounding is negligible beside the codec's.
+// Returns the codec for partial sums, whose rounding is negligible beside that of `codec`.
 const codec::Codec& codec_of_partial_sums(const codec::Codec& codec) {
   static const codec::Codec *const bf16 = codec::make_cast(kernels::ValueFormat::bf16).release(),
                                    *const f32 = codec::make_cast(kernels::ValueFormat::f32).release();
   return bytes_of_element(codec) < 1.5 ? *bf16 : *f32;
 }
 
-// W: the largest power of two whose partial sums take at most half as many bytes as the whole array's payloads.
+// Returns W, the largest power of two whose partial sums take at most half the bytes of the whole array's payloads.
 size_t chunks_of_holder(const codec::Codec& codec, size_t ranks) {
   if (ranks <= kMostHolders) return 1;
   const double share = bytes_of_element(codec) / bytes_of_element(codec_of_partial_sums(codec)) / 2;
@@ -50,8 +50,9 @@ size_t chunks_of_holder(const codec::Codec& codec, size_t ranks) {
   return std::max(affordable, std::bit_ceil((ranks + kMostHolders - 1) / kMostHolders));
 }
 
-// The blocks that go to each holder, which is as far above this rank as its first block. The distances are multiples of
-// `width` in both directions, so that a rank sends to the ranks from which it receives, and needs half the connections.
+// Returns the blocks that go to each holder, which is as far above this rank as its first block. The distances are
+// multiples of `width` in both directions, so that a rank sends to the ranks from which it receives, and needs half the
+// connections.
 std::vector<Range> groups_of_blocks(size_t ranks, size_t width) {
   const size_t groups = (ranks + width - 1) / width;
   const auto begin = [&](size_t group) {
@@ -62,20 +63,20 @@ std::vector<Range> groups_of_blocks(size_t ranks, size_t width) {
   return all;
 }
 
-// Where some neighbouring ranges of a layout lie together.
+// Returns the range that covers some consecutive ranges of a layout.
 Range span_of(const Layout& layout, Range places) {
   return {layout[places.begin].begin, layout[places.end() - 1].end() - layout[places.begin].begin};
 }
 
-// The payloads of the first `count` blocks, which lie side by side in `landed`.
+// Returns the payloads of the first `count` blocks, which lie side by side in `landed`.
 std::vector<codec::Part> parts_in(Buffer landed, const Layout& blocks, const Layout& wires, size_t count, int source) {
   std::vector<codec::Part> parts;
   for (size_t block = 0; block < count; ++block) parts.push_back({blocks[block], landed[wires[block]].span(), source});
   return parts;
 }
 
-// The counts of a layout from chunk `first` on, around the end.
-Layout turned(const Layout& layout, size_t first) {
+// Returns the layout rotated to begin with chunk `first`.
+Layout rotated(const Layout& layout, size_t first) {
   std::vector<size_t> counts(layout.size());
   for (size_t i = 0; i < counts.size(); ++i) counts[i] = layout[(first + i) % layout.size()].count;
   return layout_of(counts);
@@ -83,9 +84,10 @@ Layout turned(const Layout& layout, size_t first) {
 
 }  // namespace
 
-size_t carried(const Compression& how, std::span<const codec::Part> parts) {
+size_t carried(const Compression& compression, std::span<const codec::Part> parts) {
   size_t elements = 0;
-  for (const codec::Part& part : parts) elements += how.payloads.carried(how.codec, part.payload, part.range.count);
+  for (const codec::Part& part : parts)
+    elements += compression.payloads.carried(compression.codec, part.payload, part.range.count);
   return elements;
 }
 
@@ -104,22 +106,26 @@ Layout wires_of(const Layout& layout, const codec::Codec& codec, codec::Payloads
   return layout_of(bytes);
 }
 
-void complete_sum(Buffer sum, Range range, const Compression& how) {
+void complete_sum(Buffer sum, Range range, const Compression& compression) {
   if (sum.count == 0) return;
-  if (const Buffer residual = residual_to_add(how, range); residual.data) {
+  if (const Buffer residual = residual_to_add(compression, range); residual.data) {
     kernels::add_into(sum, residual, ReduceOp::sum);
     kernels::clear(residual);
   }
-  complete(sum, how.divisor);
+  complete(sum, compression.divisor);
 }
 
-RelayedShots::RelayedShots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch)
-    : net_(net), layout_(layout), how_(how), scratch_(scratch), wires_(wires_of(layout, how.codec, how.payloads)) {}
+RelayedShots::RelayedShots(Net& net, const Layout& layout, const Compression& compression, Scratch& scratch)
+    : net_(net),
+      layout_(layout),
+      compression_(compression),
+      scratch_(scratch),
+      wires_(wires_of(layout, compression.codec, compression.payloads)) {}
 
 void RelayedShots::reduce_scatter(ConstBuffer in, Buffer sums) {
-  if (how_.algo == Algo::ring)
+  if (compression_.algo == Algo::ring)
     add_along_ring(in, sums);
-  else if (how_.codec.properties().is_sparse)
+  else if (compression_.codec.properties().is_sparse)
     add_at_owners(in, sums);
   else
     add_on_two_levels(in, sums);
@@ -128,27 +134,27 @@ void RelayedShots::reduce_scatter(ConstBuffer in, Buffer sums) {
 
 void RelayedShots::allreduce(ConstBuffer in, Buffer out) {
   const Range own = layout_[size_t(net_.rank())];
-  const Buffer sums = is_half(out.dtype) ? borrow(how_.sums, own.count, DType::f32) : out[own];
+  const Buffer sums = is_half(out.dtype) ? borrow(compression_.sums, own.count, DType::f32) : out[own];
   reduce_scatter(in, sums);
-  allgather(sums, out, residual_in(how_.residual, own));
+  allgather(sums, out, residual_in(compression_.residual, own));
 }
 
 void RelayedShots::add_on_two_levels(ConstBuffer in, Buffer sums) {
-  const size_t width = chunks_of_holder(how_.codec, layout_.size());
-  Layout blocks = turned(layout_, size_t(net_.rank()));
+  const size_t width = chunks_of_holder(compression_.codec, layout_.size());
+  Layout blocks = rotated(layout_, size_t(net_.rank()));
   blocks.resize(width);
   Scratch held = scratch_.another();
   const Buffer partial = borrow(held, total_of(blocks), DType::f32);
   for (size_t block = 0; block < width; ++block) kernels::convert_into(partial[blocks[block]], in[chunk(block)]);
   add_terms(in, partial, blocks);
   if (width > 1) add_partial_sums(partial, blocks);
-  complete_sum(partial[blocks[0]], chunk(0), how_);
+  complete_sum(partial[blocks[0]], chunk(0), compression_);
   kernels::convert_sparing_zeros(sums, partial[blocks[0]]);
 }
 
 void RelayedShots::add_terms(ConstBuffer in, Buffer partial, const Layout& blocks) {
   const size_t rank = size_t(net_.rank()), ranks = layout_.size();
-  const Layout wires = turned(wires_, rank);
+  const Layout wires = rotated(wires_, rank);
   const std::vector<Range> groups = groups_of_blocks(ranks, blocks.size());
   const size_t each = span_of(wires, groups[0]).count;
   const Buffer memory = borrow(scratch_, total_of(wires) + each * groups.size(), DType::u8);
@@ -160,8 +166,9 @@ void RelayedShots::add_terms(ConstBuffer in, Buffer partial, const Layout& block
   std::vector<codec::Part> parts;
   for (size_t block = blocks.size(); block < ranks; ++block)
     parts.push_back({chunk(block), memory[wires[block]].span()});
-  how_.payloads.encode(how_.codec, in, how_.residual, moment_of(how_, uint32_t(rank)), parts);
-  report().sent += carried(how_, parts);
+  compression_.payloads.encode(compression_.codec, in, compression_.residual, moment_of(compression_, uint32_t(rank)),
+                               parts);
+  report().sent += carried(compression_, parts);
   report().encode += clock_.lap(trace::Phase::encode);
 
   Window window(net_, kMostInFlight);
@@ -174,22 +181,22 @@ void RelayedShots::add_terms(ConstBuffer in, Buffer partial, const Layout& block
   report().wire += clock_.lap();
   for (size_t group = 1; group < groups.size(); ++group)
     if (const size_t count = groups[group].count; landing(group).count)
-      how_.payloads.add(how_.codec, partial[span_of(blocks, {0, count})],
-                        parts_in(landing(group), blocks, wires, count, source(group)));
+      compression_.payloads.add(compression_.codec, partial[span_of(blocks, {0, count})],
+                                parts_in(landing(group), blocks, wires, count, source(group)));
   report().decode += clock_.lap(trace::Phase::decode);
 }
 
-// In each round a rank sends the upper half of its blocks, and keeps what that loses.
+// In each round a rank sends the upper half of its blocks, and keeps the encoding error in its residual.
 void RelayedShots::add_partial_sums(Buffer partial, const Layout& blocks) {
-  const codec::Codec& codec = codec_of_partial_sums(how_.codec);
-  const Layout wires = wires_of(blocks, codec, how_.payloads);
+  const codec::Codec& codec = codec_of_partial_sums(compression_.codec);
+  const Layout wires = wires_of(blocks, codec, compression_.payloads);
   const Buffer memory = borrow(scratch_, total_of(wires), DType::u8);
   Window window(net_, 1);
   for (size_t half = blocks.size() / 2; half > 0; half /= 2) {
     for (size_t block = half; block < 2 * half; ++block) {
       const codec::Part part{{0, blocks[block].count}, memory[wires[block]].span()};
-      how_.payloads.encode(codec, partial[blocks[block]], residual_in(how_.residual, chunk(block)),
-                           moment_of(how_, uint32_t(net_.rank()), chunk(block).begin), {&part, 1});
+      compression_.payloads.encode(codec, partial[blocks[block]], residual_in(compression_.residual, chunk(block)),
+                                   moment_of(compression_, uint32_t(net_.rank()), chunk(block).begin), {&part, 1});
       report().sent += part.range.count;
     }
     report().encode += clock_.lap(trace::Phase::encode);
@@ -200,7 +207,8 @@ void RelayedShots::add_partial_sums(Buffer partial, const Layout& blocks) {
     window.finish();
     report().wire += clock_.lap();
     if (landed.count)
-      how_.payloads.add(codec, partial[span_of(blocks, {0, half})], parts_in(landed, blocks, wires, half, below));
+      compression_.payloads.add(codec, partial[span_of(blocks, {0, half})],
+                                parts_in(landed, blocks, wires, half, below));
     report().decode += clock_.lap(trace::Phase::decode);
   }
 }
@@ -217,16 +225,19 @@ void RelayedShots::add_at_owners(ConstBuffer in, Buffer sums) {
     if (peer != rank) parts.push_back({layout_[peer], outgoing[wires_[peer]].span()});
     payloads.push_back(peer == rank ? Bytes() : landed[{peer * each, each}].span());
   }
-  how_.payloads.encode(how_.codec, in, how_.residual, moment_of(how_, uint32_t(rank)), parts);
-  report().sent += carried(how_, parts);
+  compression_.payloads.encode(compression_.codec, in, compression_.residual, moment_of(compression_, uint32_t(rank)),
+                               parts);
+  report().sent += carried(compression_, parts);
   report().encode += clock_.lap(trace::Phase::encode);
   bruck_alltoall(net_, outgoing, wires_, landed, scratch_);
   report().wire += clock_.lap();
   if (own.count)
-    how_.payloads.sum(how_.codec, {sums, how_.divisor, in[own], codec::floats(residual_to_add(how_, own))}, payloads);
+    compression_.payloads.sum(compression_.codec,
+                              {sums, compression_.divisor, in[own], codec::floats(residual_to_add(compression_, own))},
+                              payloads);
 }
 
-// Each rank keeps what its encoding of a partial sum loses.
+// Each rank keeps the encoding error of its partial sums in its residual.
 void RelayedShots::add_along_ring(ConstBuffer in, Buffer sums) {
   const pattern::Ring ring{net_.rank(), net_.size()};
   const size_t most = largest_of(wires_);
@@ -246,34 +257,35 @@ void RelayedShots::add_along_ring(ConstBuffer in, Buffer sums) {
   Window window(net_, 1);
   Buffer sum = own_term(0);
   for (int round = 0; round < ring.rounds(); ++round) {
-    const codec::Part leaving = part(round, 0, ring.rank), coming = part(round + 1, most, ring.prev());
-    how_.payloads.encode(how_.codec, sum, residual_in(how_.residual, range(round)),
-                         moment_of(how_, uint32_t(ring.rank), range(round).begin), {&leaving, 1});
-    report().sent += carried(how_, {&leaving, 1});
+    const codec::Part outgoing = part(round, 0, ring.rank), incoming = part(round + 1, most, ring.prev());
+    compression_.payloads.encode(compression_.codec, sum, residual_in(compression_.residual, range(round)),
+                                 moment_of(compression_, uint32_t(ring.rank), range(round).begin), {&outgoing, 1});
+    report().sent += carried(compression_, {&outgoing, 1});
     report().encode += clock_.lap(trace::Phase::encode);
-    window.exchange(ring.next(), leaving.payload, ring.prev(), coming.payload);
+    window.exchange(ring.next(), outgoing.payload, ring.prev(), incoming.payload);
     sum = own_term(round + 1);
     window.finish();
     report().wire += clock_.lap();
-    how_.payloads.add(how_.codec, sum, {&coming, 1});
+    compression_.payloads.add(compression_.codec, sum, {&incoming, 1});
     report().decode += clock_.lap(trace::Phase::decode);
   }
-  complete_sum(sum, chunk(0), how_);
+  complete_sum(sum, chunk(0), compression_);
   kernels::convert_sparing_zeros(sums, sum);
 }
 
 size_t RelayedShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {
   return allgather(own, out, residual, [&](Net& net, Buffer payloads, const Layout& layout, Scratch& scratch) {
-    allgather_payloads(net, payloads, layout, how_, scratch);
+    allgather_payloads(net, payloads, layout, compression_, scratch);
   });
 }
 
 size_t RelayedShots::allgather(ConstBuffer own, Buffer out, Buffer residual, const DenseAllgather& exchange) {
   const size_t rank = size_t(net_.rank());
   const Buffer all = borrow(scratch_, total_of(wires_), DType::u8);
-  // The stream of a chunk is one that no rank has. What an average loses is kept in units of a contribution.
+  // Results use a random stream that no rank has. An average's error is scaled to one rank's contribution.
   const codec::Part mine{{0, own.count}, all[wires_[rank]].span()};
-  how_.payloads.encode(how_.codec, own, residual, moment_of(how_, ~0u, layout_[rank].begin), {&mine, 1}, how_.divisor);
+  compression_.payloads.encode(compression_.codec, own, residual, moment_of(compression_, ~0u, layout_[rank].begin),
+                               {&mine, 1}, compression_.divisor);
   report().encode += clock_.lap(trace::Phase::encode);
   Scratch spare = scratch_.another();
   exchange(net_, all, wires_, spare);
@@ -281,10 +293,10 @@ size_t RelayedShots::allgather(ConstBuffer own, Buffer out, Buffer residual, con
   std::vector<codec::Part> parts;
   for (size_t owner = 0; owner < layout_.size(); ++owner)
     parts.push_back({layout_[owner], all[wires_[owner]].span(), int(owner)});
-  how_.payloads.decode(how_.codec, out, parts);
-  report().kept += carried(how_, parts);
+  compression_.payloads.decode(compression_.codec, out, parts);
+  report().kept += carried(compression_, parts);
   report().decode += clock_.lap(trace::Phase::decode);
-  return carried(how_, {&mine, 1});
+  return carried(compression_, {&mine, 1});
 }
 
 }  // namespace pycoll::algo

@@ -7,34 +7,35 @@
 namespace pycoll::algo {
 
 void shared_scale_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::SharedScale& codec,
-                            const Compression& how, Scratch& scratch) {
+                            const Compression& compression, Scratch& scratch) {
   const int largest = codec.largest(net.size());
   PYCOLL_CHECK(largest > 0, "allreduce: ", net.size(), " ranks cannot add up in ", codec.bits(),
                " bits; give SharedScale 16");
   if (in.count == 0) return;
-  codec::Report& report = how.feedback.report;
+  codec::Report& report = compression.feedback.report;
   Stopwatch clock;
   const size_t blocks = (in.count + codec.block() - 1) / codec.block();
   const DType integer = codec.bits() == 8 ? DType::i8 : DType::i16;
-  const Bytes memory = how.sums.get(blocks * sizeof(float) + in.count * size_of(integer));
+  const Bytes memory = compression.sums.get(blocks * sizeof(float) + in.count * size_of(integer));
   const Buffer scales{memory.data(), blocks, DType::f32, in.device};
   const Buffer codes{memory.data() + scales.bytes(), in.count, integer, in.device};
 
-  // What is lost ends in the residual, or, if nobody keeps it, in `out`, where the result overwrites it.
-  const Buffer work = how.residual.data ? how.residual : out;
-  // On the host, the first of these also leaves blocks of zeros alone.
-  const bool by_block = is_bounded(how) || (how.residual.data && in.device.is_host() && !DryRun::is_running());
-  by_block ? codec::add_bounded(work, in, how.feedback.rule) : add_residual(work, in, how.residual);
+  // The quantization error ends in the residual. Without one it ends in `out`, where the result overwrites it.
+  const Buffer work = compression.residual.data ? compression.residual : out;
+  // On the host, add_bounded() also avoids writing to blocks of zeros.
+  const bool by_block =
+      is_bounded(compression) || (compression.residual.data && in.device.is_host() && !DryRun::is_running());
+  by_block ? codec::add_bounded(work, in, compression.feedback.rule) : add_residual(work, in, compression.residual);
   codec::absmax_into(scales, work, codec.block());
   report.encode += clock.lap(trace::Phase::encode);
-  dense_allreduce(net, how.asked, scales, scales, {ReduceOp::max}, scratch);
+  dense_allreduce(net, compression.asked, scales, scales, {ReduceOp::max}, scratch);
   report.wire += clock.lap();
   kernels::divide(scales, largest);
   codec::snap(codes, work, scales, codec.block(), largest);
   report.encode += clock.lap(trace::Phase::encode);
-  sum_entries(net, codes, how, 1, scratch);
+  sum_entries(net, codes, compression, 1, scratch);
   report.wire += clock.lap();
-  codec::unsnap_into(out, codes, scales, codec.block(), how.divisor);
+  codec::unsnap_into(out, codes, scales, codec.block(), compression.divisor);
   report.decode += clock.lap(trace::Phase::decode);
   report.sent = report.kept = in.count;
 }

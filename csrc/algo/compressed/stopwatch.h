@@ -1,4 +1,4 @@
-// Seconds between two calls of lap(). Of a codec's laps only the time counts in which the thread had a core.
+// Measures the seconds between calls of lap(). A codec's laps count only the thread's processor time.
 #pragma once
 #include <algorithm>
 #include <chrono>
@@ -15,7 +15,7 @@ namespace pycoll::algo {
 
 class Stopwatch {
  public:
-  // Since the start, or the last lap.
+  // Returns the seconds since the start or the last lap.
   double lap() {
     const auto now = Clock::now();
     const double seconds = std::chrono::duration<double>(now - begin_).count();
@@ -24,7 +24,7 @@ class Stopwatch {
     processor_ = trace::processor_time(now);
     return seconds;
   }
-  // The processor time of a lap that was spent in encode or decode.
+  // Returns the processor time of a lap that was spent in encode or decode.
   double lap(trace::Phase phase) {
     trace::Phases* const phases = trace::Phases::current;
     if (phases) phases->add(phase, traced_clock() - traced_);
@@ -46,7 +46,7 @@ class Stopwatch {
   int64_t processor_ = trace::processor_time(begin_);
 };
 
-// Its lifetime is work for a codec. Without one it reads no clock.
+// Counts its lifetime as codec time. Without a codec it reads no clock.
 class CodecSpan {
  public:
   CodecSpan(trace::Phase phase, const codec::Codec* codec) : phase_(phase) {

@@ -1,12 +1,11 @@
 // Gather and scatter on a binomial tree: few messages at the root, for short chunks. Thakur, Rabenseifner and Gropp
 // 2005, "Optimization of collective communication operations in MPICH".
-//
-// Cost of P ranks, d = floor(log2 P). Places count from the root; place p has those of [p, p + 2^z) under it, z being
+// Cost of P ranks, d = floor(log2 P). Positions count from the root, and position p has [p, p + 2^z) under it, z being
 // the trailing zeros of p:
-//   gather   d rounds   all but the root send the chunks of their own place and of those under it
-//   scatter  d rounds   all send the chunks of the places under them
-// Of many ranks, a subtree of more than 4 MiB travels in pieces, which ranks pass on one by one: none holds more than
-// two.
+//   gather   d rounds   all but the root send the chunks of their own position and of those under it
+//   scatter  d rounds   all send the chunks of the positions under them
+// With many ranks, a subtree of more than 4 MiB travels in pieces, which ranks pass on one by one, so that none holds
+// more than two.
 #include <algorithm>
 
 #include "algo/collectives.h"
@@ -19,7 +18,7 @@ namespace {
 
 constexpr size_t kPieceBytes = 4 << 20;
 
-// The chunks under one place of a binomial tree: from the own one up, around the end of the array.
+// The chunks of one subtree of a binomial tree. They start at its root's chunk, and wrap around the end of the array.
 struct Subtree {
   pattern::Binomial tree;
   const Layout& layout;
@@ -32,7 +31,7 @@ struct Subtree {
   };
 
   Subtree child(int c) const { return {{tree.child(c), tree.size, tree.root}, layout, dtype}; }
-  // Elements of the own chunk and of the first `children` subtrees.
+  // Returns the number of elements in this rank's chunk and its first `children` subtrees.
   size_t elements(int children) const {
     return count_of(arc_of(layout, tree.rank, std::min(1 << children, tree.span())));
   }
@@ -41,7 +40,7 @@ struct Subtree {
     return !pattern::are_many(tree.size) || tree.span() == 1 ||
            elements(tree.children()) * size_of(dtype) <= kPieceBytes;
   }
-  // Of all children, in the order of their places.
+  // Returns the pieces of all children, in tree order.
   std::vector<Piece> pieces() const {
     std::vector<Piece> all;
     for (int c = 0; c < tree.children(); ++c) child(c).add_pieces(tree.child(c), all);
@@ -54,7 +53,7 @@ struct Subtree {
   }
 };
 
-// Memory for the one piece that goes around the end, if there is one.
+// Returns memory for the piece that wraps around the end of the array, if there is one.
 Buffer spare_for(const std::vector<Subtree::Piece>& pieces, DType dtype, Scratch& scratch) {
   const auto around = std::ranges::find_if(pieces, [](const auto& piece) { return piece.arc[1].count > 0; });
   return borrow(scratch, around == pieces.end() ? 0 : count_of(around->arc), dtype);
@@ -103,7 +102,7 @@ void tree_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& l
   net.send(tree.parent(), all);
 }
 
-// The largest subtree is sent to first: it has the longest way to go.
+// The largest subtree is served first, because its chunks have the most hops ahead.
 void tree_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout, Scratch& scratch) {
   const Subtree subtree{{net.rank(), net.size(), root}, layout, out.dtype};
   const pattern::Binomial& tree = subtree.tree;

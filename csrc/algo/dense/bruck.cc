@@ -1,8 +1,7 @@
 // Alltoall of short chunks in few rounds: a chunk for the rank d above takes one hop for each bit of d. Bruck et al.
 // 1997, "Efficient algorithms for all-to-all communications in multiport message-passing systems".
-//
-// Cost of P ranks, S bytes: ceil(log2 P) rounds, in each of which a rank sends at most P/2 chunks, so about
-// S log2(P) / 2 bytes. Where ranks differ in what they send, each round has one more before it, of 8 bytes a chunk.
+// Cost of P ranks, S bytes: ceil(log2 P) rounds, in each of which a rank sends at most P/2 chunks, so about S log2(P) /
+// 2 bytes. If ranks differ in what they send, an exchange of counts, 8 bytes a chunk, precedes each round.
 #include <algorithm>
 
 #include "algo/collectives.h"
@@ -15,7 +14,7 @@
 namespace pycoll::algo {
 namespace {
 
-// Chunks on their way. Slot d has the one whose whole way is d ranks long.
+// The chunks that a rank holds between rounds. Slot d has the one whose destination is d ranks above its source.
 class Transit {
  public:
   Transit(Net& net, size_t most, DType dtype, Scratch& scratch) : net_(net), most_(most), counts_(size_t(net.size())) {
@@ -26,9 +25,10 @@ class Transit {
     slots_ = memory[{2 * half, counts_.size() * most}];
   }
 
-  // coming(round, slots, counts) replaces the counts of the chunks that leave these slots by those of the ones to come.
-  template <class Coming>
-  void run(ConstBuffer in, const Layout& sent, Buffer out, const Layout& received, Coming&& coming) {
+  // Runs all rounds. next_counts(round, slots, counts) replaces the counts of the chunks that leave these slots with
+  // those of the chunks that arrive.
+  template <class NextCounts>
+  void run(ConstBuffer in, const Layout& sent, Buffer out, const Layout& received, NextCounts&& next_counts) {
     const pattern::Dissemination graph{net_.rank(), net_.size()};
     const pattern::Rotation rotation{graph.rank, graph.size};
     for (int d = 0; d < graph.size; ++d) {
@@ -36,7 +36,7 @@ class Transit {
       counts_[size_t(d)] = chunk.count;
       copy_into(slot(d), chunk);
     }
-    // Before round t, the chunk in slot d has come d mod 2^t ranks of its way.
+    // Before round t, the chunk in slot d has travelled d mod 2^t ranks.
     Window window(net_, 1);
     for (int round = 0; round < graph.rounds(); ++round) {
       std::vector<int> moving;
@@ -47,7 +47,7 @@ class Transit {
         counts.push_back(counts_[size_t(d)]);
       }
       const size_t leaving = for_runs(moving, [&](Buffer run, Range packed) { copy_into(outgoing_[packed], run); });
-      coming(round, moving, counts);
+      next_counts(round, moving, counts);
       for (size_t i = 0; i < moving.size(); ++i) counts_[size_t(moving[i])] = counts[i];
       const size_t landing = for_runs(moving, [](Buffer, Range) {});
       window.exchange(graph.above(round), outgoing_[{0, leaving}], graph.below(round), landed_[{0, landing}].span());
@@ -65,7 +65,8 @@ class Transit {
  private:
   Buffer slot(int d) const { return slots_[{size_t(d) * most_, counts_[size_t(d)]}]; }
 
-  // Calls body(run, its place in a message) for each run of these slots that has no gap. Returns the elements of all.
+  // Calls body(run, its range in a message) for each contiguous run of these slots. Returns the total of their
+  // elements.
   template <class Body>
   size_t for_runs(const std::vector<int>& slots, Body&& body) const {
     size_t at = 0;
@@ -91,7 +92,7 @@ void bruck_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out, Sc
   const Layout received = layout_of(Partition{sent[rank].count * size, size});
   Transit(net, largest_of(sent), in.dtype, scratch)
       .run(in, sent, out, received, [&](int round, const std::vector<int>& slots, std::vector<uint64_t>& counts) {
-        // The bits of a slot above the round's are the way that is left to the chunk's taker.
+        // The slot's bits above this round's give the remaining distance to the chunk's destination.
         for (size_t i = 0; i < slots.size(); ++i)
           counts[i] = sent[(rank + (size_t(slots[i]) >> (round + 1) << (round + 1))) % size].count;
       });

@@ -1,11 +1,10 @@
-// Reduce-scatter and allgather on a circulant graph: as few rounds as any algorithm, as few bytes as any, any number of
-// ranks. Träff 2024, "Optimal, non-pipelined reduce-scatter and allreduce algorithms", arXiv:2410.14234.
-//
+// Reduce-scatter and allgather on a circulant graph: optimal in rounds and in bytes, for any number of ranks. Träff
+// 2024, "Optimal, non-pipelined reduce-scatter and allreduce algorithms", arXiv:2410.14234.
 // Cost of P ranks, S bytes, chunk c_i of rank i, q = ceil(log2 P), b_k = skip(k) - skip(k + 1) of pattern/circulant.h:
 //   reduce_scatter  q rounds   S - c_r bytes sent by rank r
 //   allgather       q rounds   the sum over k < q of c_r + c_(r+1) + ... + c_(r + b_k - 1)
 //   allreduce      2q rounds   both; 2S(P-1)/P where P divides the count
-// Sums run in the order of the graph, not of ranks: in each round a rank adds what came to what it has.
+// Sums run in the order of the graph, not of ranks: in each round a rank adds what it received to its partial sums.
 #include "pattern/circulant.h"
 #include "algo/collectives.h"
 #include "algo/local.h"
@@ -19,10 +18,11 @@ void circulant_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout
   const pattern::Circulant graph{net.rank(), net.size()};
   if (graph.size == 1) return alone(in, out, reduction);
   const auto blocks = [&](int first, int count) { return arc_of(layout, (graph.rank + first) % graph.size, count); };
-  const auto elements = [&](int count) { return count_of(blocks(0, count)); };  // of blocks [0, count)
+  // counts the elements of blocks [0, count)
+  const auto elements = [&](int count) { return count_of(blocks(0, count)); };
 
-  // sums holds blocks [0, skip(1)), all that is left after round 0; spare what round 0 packs, then what later rounds
-  // receive.
+  // `sums` holds blocks [0, skip(1)), which remain after round 0. `spare` holds what round 0 packs, and then what later
+  // rounds receive.
   const auto away = blocks(graph.skip(1), graph.blocks(0));
   const size_t held = elements(graph.skip(1)), landed = elements(graph.blocks(0));
   const Buffer memory = borrow(scratch, held + std::max({count_of(away), landed, elements(graph.blocks(1))}), in.dtype);
@@ -44,8 +44,8 @@ void circulant_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout
     at += part.count;
   }
 
-  // Before round k, a rank holds blocks [0, skip(k)), and the skip(k) ranks that hold a chunk have it all between them:
-  // their sums of it add up to the sum over all ranks.
+  // Before round k, a rank holds blocks [0, skip(k)). The partial sums of the skip(k) ranks that hold a chunk add up to
+  // its sum over all ranks.
   for (int round = 1; round < graph.rounds(); ++round) {
     const size_t kept = elements(graph.skip(round + 1)), sent = elements(graph.skip(round)) - kept;
     const Buffer received = spare[{0, elements(graph.blocks(round))}];
@@ -60,7 +60,8 @@ void circulant_allgather(Net& net, Buffer x, const Layout& layout, Scratch& scra
   const pattern::Circulant graph{net.rank(), net.size()};
   const auto blocks = [&](int first, int count) { return arc_of(layout, (graph.rank + first) % graph.size, count); };
 
-  // The reduce-scatter backwards. Before round k (from the last down to 0), this rank holds blocks [0, skip(k + 1)).
+  // This is the reduce-scatter in reverse. Before round k (from the last down to 0), this rank holds blocks [0, skip(k
+  // + 1)).
   for (int round = graph.rounds() - 1; round >= 0; --round) {
     const auto sent = blocks(0, graph.blocks(round)), received = blocks(graph.skip(round + 1), graph.blocks(round));
     // The two do not overlap, so at most one of them goes around the end and needs the spare memory.

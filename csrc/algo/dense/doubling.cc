@@ -36,7 +36,7 @@ void doubling_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reductio
       kernels::reduce_into(out, sum, landed, reduction.op);
     sum = out;
   }
-  copy_into(out, sum);  // of one rank
+  copy_into(out, sum);  // This copies only if there is a single rank.
   complete(out, reduction.divisor);
   if (cube.folds()) net.send(cube.fold_partner(), out);
 }

@@ -11,7 +11,7 @@ constexpr float kLargestFloat16Sum = 60000;  // The rest of the range is for the
 constexpr size_t kMaxima = 2048;             // Running maxima stay in the first-level cache.
 constexpr size_t kMostRows = 256;            // A GPU reduces this many arrays in one kernel.
 
-// Takes `x` as rows that are as long as `maxima`, which starts as zeros or is the first of them.
+// Updates the column maxima of `x`, read as rows as long as `maxima`. That starts as zeros, or is the first row.
 void take_column_maxima(Buffer maxima, ConstBuffer x) {
   const size_t width = maxima.count;
   Inputs rows;
@@ -23,7 +23,8 @@ void take_column_maxima(Buffer maxima, ConstBuffer x) {
   }
 }
 
-// As signed integers, the bits of positive numbers are the largest, and as unsigned ones those of negative numbers.
+// Returns the largest magnitude in a float16 array. Read as signed integers, positive numbers have the largest bits;
+// read as unsigned ones, negative numbers do.
 float largest_magnitude(ConstBuffer x, Scratch& scratch) {
   const size_t width = x.device.is_host() ? kMaxima : std::max(kMaxima, std::bit_ceil(x.count) / kMostRows);
   const Buffer memory = borrow(scratch, 2 * width, DType::u16);

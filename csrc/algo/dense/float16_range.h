@@ -4,7 +4,8 @@
 
 namespace pycoll::algo {
 
-// Collective, with the same result on all ranks. It waits for the input if that is on a device.
+// Checks that no partial sum can overflow float16. All ranks must call it, and get the same result. It waits for the
+// input if that is on a device.
 bool sums_fit_float16(const Operands& operands);
 
 }  // namespace pycoll::algo

@@ -44,7 +44,7 @@ void halving_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction
     sum = out;
     windows.push_back(kept);
   }
-  copy_into(out[windows.back()], sum[windows.back()]);  // of one rank
+  copy_into(out[windows.back()], sum[windows.back()]);  // This copies only if there is a single rank.
   complete(out[windows.back()], reduction.divisor);
 
   // After dimension d, windows[d] is complete.

@@ -88,7 +88,7 @@ void hierarchical_allreduce(Levels& levels, ConstBuffer in, Buffer out, Reductio
     return pattern::rail_layout(blocks[b].count, levels.node.size(), levels.rails);
   };
   const auto own = [&](size_t b) { return out[blocks[b]][layout_of(b)[size_t(levels.node.rank())]]; };
-  // The sum over the node is not complete yet, so the divisor waits for the allreduce across.
+  // The node's sum is only partial, so the allreduce between nodes applies the divisor.
   const auto reduce = [&](size_t b) {
     reduce_scatter_inside(levels, in[blocks[b]], own(b), layout_of(b), {reduction.op}, scratch);
   };
@@ -96,12 +96,12 @@ void hierarchical_allreduce(Levels& levels, ConstBuffer in, Buffer out, Reductio
 
   // Before block b crosses, blocks up to b are reduced inside the nodes, and those before b - 1 are complete
   // everywhere.
-  Scratch on_the_way = scratch.another();  // while what runs inside the node uses the other
+  Scratch across_scratch = scratch.another();  // The steps inside the node use `scratch` meanwhile.
   reduce(0);
   for (size_t b = 0; b < blocks.parts; ++b) {
     std::optional<RingAllreduce> crossing;
     if (levels.across && by_ring)
-      crossing.emplace(*levels.across, own(b), own(b), reduction, on_the_way);
+      crossing.emplace(*levels.across, own(b), own(b), reduction, across_scratch);
     else if (levels.across && own(b).count)
       dense_allreduce(*levels.across, in_few_rounds(in.bytes()), own(b), own(b), reduction, scratch);
     if (b + 1 < blocks.parts) reduce(b + 1);

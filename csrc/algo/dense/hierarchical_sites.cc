@@ -130,7 +130,8 @@ class SiteRing {
   bool is_chain() const { return rooted(kind_) && count_ > 2; }
   size_t ahead() const { return (site_ + 1) % count_; }
   size_t behind() const { return (site_ + count_ - 1) % count_; }
-  // The home of the block that a site passes on in a step. A sum leaves its home last, and data leaves it first.
+  // Returns the home of the block that a site passes on in a step. A sum leaves its home last, and data leaves it
+  // first.
   size_t sent_by(size_t site, size_t step) const { return (site + 2 * count_ - step - (sum_steps_ > 0)) % count_; }
 
   void begin(size_t row) {
@@ -211,10 +212,10 @@ class SiteRing {
   std::array<Transfers, kLag> crossing_;
   Transfers local_;
   Layout homes_;
-  Holdings owners_;  // They get the sums, or give the data.
+  Holdings owners_;  // the ranks that get the sums or provide the data
   bool is_sorted_ = true;
   size_t rows_ = 0, live_rows_ = 0, piece_ = 0;
-  Buffer pieces_, widened_;  // of this rank's sums, then of those that come in; a block as float32
+  Buffer pieces_, widened_;  // this rank's sums followed by the incoming ones; a block as float32
   Buffer whole_;             // the sorted array
 };
 

@@ -23,7 +23,7 @@ constexpr size_t kCachedSum = 8 << 10;  // bytes of a subtree's sum, which stay 
 // processor time. Among many ranks, a segment grows so that the smallest messages are still worth sending.
 constexpr size_t kTreeSegment = 240 << 10, kLeastWindow = 16 << 10, kLongestTreeSegment = 4 << 20;
 
-// out = the sum of the inputs from byte `at` on. There are at least two.
+// Writes the sum of two or more inputs, from byte `at` on, to `out`.
 void sum_subtree(Buffer out, std::span<const std::byte* const> inputs, size_t at, ReduceOp op, int divisor) {
   alignas(64) std::byte left[kCachedSum], right[kCachedSum];
   const auto sum_of = [&](std::span<const std::byte* const> some, std::byte* memory) -> const std::byte* {
@@ -89,7 +89,7 @@ class TreeSum {
                        o_.in.device.is_host() ? std::min(wanted, kLongestTreeSegment) : kLongestTreeSegment);
   }
 
-  // The elements that a step adds, those that it sends, and whom it deals with.
+  // Return the elements that a step adds, and those that it sends.
   Range kept(const Step& step, size_t count) const {
     return step.kind == Step::Kind::give ? Range{0, 0} : step.own.window(count, rank_);
   }

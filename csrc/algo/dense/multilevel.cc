@@ -32,7 +32,7 @@ constexpr size_t kLeastStripe = 256 << 10;
 constexpr size_t kFewBlocks = 4, kFarBlocks = 8, kManyBlocks = 14;
 static_assert((kManyBlocks + 2) * kLongestBlock <= SharedMemory::kHostBufferBytes);
 
-// `hops` is the length of the longest route from a single root, or 0.
+// Returns the size of a block. `hops` is the length of the longest route from a single root, or 0.
 size_t block_bytes_for(const Topology& topology, size_t bytes, size_t hops, LinkSpeed link = {}) {
   // Only a few blocks are in flight, and short ones would not fill a long link.
   const size_t shortest = link.round_trip >= kHighRoundTrip ? kLeastMessage : link.least_segment();
@@ -47,20 +47,20 @@ size_t rails_for(const Topology& topology, size_t block_bytes) {
   return std::clamp<size_t>(block_bytes / kLeastStripe, 1, topology.smallest_host());
 }
 
-// If only slow hosts lie outside one site, they can exchange their chunks of an allreduce straight with the owners.
-// Their links carry no more for that, and a sum takes two steps instead of six.
+// Whether slow hosts exchange their chunks of an allreduce directly with the owners, which is possible if only they lie
+// outside one site. Their links carry no more for that, and a sum takes two steps instead of six.
 bool takes_one_star(const Operands& o) {
   const auto is_shared = [](Range site) { return site.count > 1; };
   return o.has_slow_hosts && o.net.round_trip() >= kHighRoundTrip && !are_many(int(o.topology->hosts.size())) &&
          std::ranges::count_if(o.topology->sites, is_shared) == 1;
 }
 
-// Between two sites, each link carries the least that it can anyway.
+// Whether slow hosts own no chunk. With only two sites, each link carries the least that it can anyway.
 bool spares_slow_hosts(const Operands& o) {
   return o.has_slow_hosts && (o.topology->sites.size() > 2 || takes_one_star(o));
 }
 
-// Of an allreduce. They are equal, but a slow host has none.
+// Returns each site's share of an allreduce. The shares are equal, except that a slow host has none.
 Layout shares_of_sites(const Operands& o, size_t count) {
   const Layout& sites = o.topology->sites;
   Owners owners;
@@ -69,7 +69,7 @@ Layout shares_of_sites(const Operands& o, size_t count) {
   return layout_for(owners, layout_of(Partition{count, owners.size()}), int(sites.size()));
 }
 
-// The range of the sorted array that is at home on each host.
+// Returns the range of the sorted array that is at home on each host.
 Layout shares_of(Kind kind, const Operands& o, const Layout& chunks, size_t count) {
   const Topology& topology = *o.topology;
   const Layout of_sites = shares_of_sites(o, count);
@@ -135,7 +135,7 @@ class BlockPipeline {
                          : kLongestBlock * topology_.smallest_host()),
         blocks_(segments_of(whole.count, whole.dtype, block_bytes_)),
         rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
-        depth_(!whole.device.is_host()                                         ? kFewBlocks  // Its blocks are longer.
+        depth_(!whole.device.is_host()                                         ? kFewBlocks  // GPU blocks are longer.
                : rooted(kind)                                                  ? kManyBlocks
                : topology_.has_sites() || o.net.round_trip() >= kHighRoundTrip ? kFarBlocks
                                                                                : kFewBlocks),
@@ -179,7 +179,7 @@ class BlockPipeline {
   using Hop = pattern::Multilevel::Hop;
   struct Slot {
     Block block;
-    size_t step = 0;  // the next one
+    size_t step = 0;  // the next step
     Layout pieces;    // of this rank's stripe
     Buffer landing;   // for partial sums
     std::vector<Transport::Ticket> tickets;
@@ -213,7 +213,7 @@ class BlockPipeline {
     reduces(kind_) ? buffer_.sum_inputs(block, {o_.reduction.op}) : buffer_.collect_inputs(block);
   }
 
-  // Finds a range of the sorted array in the caller's.
+  // Adds the extents that map a range of the sorted array to the caller's array.
   void add_extents(Block& block, Range sorted, size_t at, size_t rail) const {
     if (chunks_.empty()) return block.extents.push_back({sorted, at, o_.root, rail});
     for (size_t begin = sorted.begin, end; begin < sorted.end(); begin = end) {

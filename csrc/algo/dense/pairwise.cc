@@ -1,7 +1,7 @@
-// Pairwise: every chunk goes straight from its giver to its taker, once. Owners sum in rank order and round once.
-// Everybody starts with the next rank, so that no rank is sent to by all at once, and keeps at most 16 messages each
-// way in flight, or what the transport's depth asks for. On a near network, long sums keep fewer: see depth_for_sums().
-//
+// Pairwise: every chunk goes straight from its source to its destination, once. Owners sum in rank order and round
+// once. Each rank starts with the next one, so that they do not all send to one rank at once, and keeps at most 16
+// messages each way in flight, or what the transport's depth asks for. On a near network, long sums keep fewer: see
+// depth_for_sums().
 // Cost of P ranks, S bytes, chunk c_i of rank i, W = min(16, P-1), k and m segments of the largest chunk:
 //   reduce_scatter    ceil(k(P-1)/W) rounds          S - c_r bytes sent by rank r
 //   allgather         ceil(m(P-1)/W) rounds          (P-1) c_r
@@ -21,7 +21,8 @@
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kScratch = 4 << 20;  // for two segments of every one of many peers; few peers have more of them
+// Bytes for two segments from each of many peers. With few peers, more segments fit.
+constexpr size_t kScratch = 4 << 20;
 constexpr size_t kSegmentLeast = 4 << 10, kSegmentMost = 256 << 10;
 
 // A transport whose messages are expensive asks for longer segments. Fewer of them are then in flight.
@@ -37,13 +38,13 @@ size_t window_of(const Net& net) {
   return std::min(kPeersAtOnce, size_t(net.size() - 1));
 }
 
-// Exchanges of long messages in flight.
+// Returns how many exchanges of long messages may be in flight.
 size_t depth_of(const Net& net) {
   return std::max({window_of(net), kPeersAtOnce * kSegmentMost / longest_segment(net), net.pipeline().depth});
 }
 
 // Sends a segment of this rank's chunk to all others, and receives theirs.
-void show_segment(Net& net, Window& window, Buffer x, const Layout& layout, size_t segment, size_t count) {
+void allgather_segment(Net& net, Window& window, Buffer x, const Layout& layout, size_t segment, size_t count) {
   const pattern::Rotation rotation{net.rank(), net.size()};
   const auto part = [&](int owner) { return x[segment_of(layout[size_t(owner)], segment, count)]; };
   for (int distance = 1; distance < net.size(); ++distance) {
@@ -72,8 +73,8 @@ size_t depth_for_sums(const Net& net, const Layout& layout, ConstBuffer in) {
   return std::clamp<size_t>(net.pipeline().bytes * net.pipeline().depth / 2 / segment, 2, depth_of(net));
 }
 
-// The reduce-scatter. summed(segment, count) is called on all ranks for every segment of `count` elements, in order,
-// once this rank has the sum of its own.
+// Runs the reduce-scatter. summed(segment, count) is called on all ranks for every segment of `count` elements, in
+// order, once this rank has the sum of its own.
 template <class Summed>
 void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction, Scratch& scratch,
                      Summed&& summed) {
@@ -84,7 +85,7 @@ void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout,
   const size_t peers = size_t(size - 1);
   const auto [segments, count] = segment_cut_of(net, layout, in.dtype);
   if (segments == 0) return;
-  // A segment's slots are used again once the window is past it: that many segments are under way, or being summed.
+  // A segment's slots are reused once the window has passed it. `slots` segments are in flight or being summed.
   const size_t depth = depth_for_sums(net, layout, in), slots = std::min(segments, 1 + (depth - 1 + peers - 1) / peers);
   const Buffer landed = borrow(scratch, slots * peers * count, in.dtype);
   const auto slot = [&](size_t segment, size_t peer) {
@@ -103,8 +104,8 @@ void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout,
     summed(segment, count);
   };
 
-  // Exchange i is of segment i / peers: with rank + 1 + i % peers to send, with the rank as far below to receive.
-  // Before it starts, segments are summed whose exchanges are all finished, as others travel.
+  // Exchange i belongs to segment i / peers. It sends to rank + 1 + i % peers, and receives from the rank as far below.
+  // Before it starts, the segments whose exchanges have finished are summed, while others travel.
   Window window(net, depth);
   size_t done = 0;
   for (size_t i = 0; i < segments * peers; ++i) {
@@ -130,17 +131,17 @@ void pairwise_allgather(Net& net, Buffer x, const Layout& layout) {
   const size_t count = longest_segment(net) / size_of(x.dtype);
   Window window(net, depth_of(net));
   for (size_t segment = 0; segment * count < largest_of(layout); ++segment)
-    show_segment(net, window, x, layout, segment, count);
+    allgather_segment(net, window, x, layout, segment, count);
   window.finish_all();
 }
 
-// A segment is shown to all as soon as it is summed, while later ones are on their way to who sums them: the links are
-// never idle between the two halves.
+// A segment is sent to all ranks as soon as it is summed, while later ones travel to their owners. So the links are
+// never idle between the reduce-scatter and the allgather.
 void pairwise_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
   const Layout layout = layout_of(Partition{in.count, size_t(net.size())});
   Window window(net, depth_for_sums(net, layout, in));
   reduce_segments(net, in, out[layout[size_t(net.rank())]], layout, reduction, scratch,
-                  [&](size_t segment, size_t count) { show_segment(net, window, out, layout, segment, count); });
+                  [&](size_t segment, size_t count) { allgather_segment(net, window, out, layout, segment, count); });
   window.finish_all();
 }
 

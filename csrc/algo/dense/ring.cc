@@ -1,5 +1,4 @@
 // Segmented ring. Patarasuk and Yuan 2009, "Bandwidth optimal all-reduce algorithms for clusters of workstations".
-//
 // Cost of P ranks, S bytes, chunk c_i of rank i (any layout; in an allreduce Partition{count, P}), k segments a chunk:
 //   reduce_scatter  (P-1)k rounds   S - c_r bytes sent by rank r
 //   allgather       (P-1)k rounds   S - c_(r+1)
@@ -7,9 +6,8 @@
 //   k = l ceil(largest chunk / l s), where l = largest / m, but at least 1 and at most d: the depth d, segment bytes
 //   s and least bytes m (256 KiB on a GPU) of Transport::pipeline. Uneven chunks: these rounds at most.
 // Chunk i is summed in the order of ranks i+1, i+2, ..., P-1, 0, ..., i.
-//
-// `in` is read once and `out` written once: sums on their way stay in a few segments of scratch, which a cache holds.
-// A reduce-scatter can sum the host's halves into f32.
+// `in` is read once and `out` written once: partial sums stay in a few segments of scratch, which fit the cache. A
+// reduce-scatter can sum 16-bit floats on the host into f32.
 #include "pattern/ring.h"
 
 #include <algorithm>
@@ -20,8 +18,8 @@
 namespace pycoll::algo {
 namespace {
 
-// How a chunk is cut: in `blocks` blocks of `depth` segments of `count` elements; `depth` of them are in flight, so
-// that one is reduced as others travel. The same for all ranks and chunks.
+// The segmentation of a chunk, which is the same for all ranks and chunks: `blocks` blocks of `depth` segments of
+// `count` elements. `depth` segments are in flight, so that one is reduced while others travel.
 struct Cut {
   size_t blocks, depth, count;
 };
@@ -35,7 +33,7 @@ Cut cut_of(const Layout& layout, ConstBuffer x, Pipeline pipeline) {
 
 struct Job {
   ConstBuffer in;
-  Buffer own;  // chunk of this rank: result of the reduce-scatter, and what the allgather sends first
+  Buffer own;  // This rank's chunk. The reduce-scatter writes it, and the allgather sends it first.
   Buffer all;  // allgather: all chunks
   const Layout& layout;
   Reduction reduction;
@@ -53,8 +51,8 @@ class Relay {
     if (scratch) slots_ = borrow(*scratch, (widens() ? 3 : 2) * cut_.depth * cut_.count, job.own.dtype);
   }
 
-  // Items are (block, round, segment of the block), the last fastest: item i sends what item i - depth has received
-  // and reduced.
+  // Starts the first `depth` items. An item is a (block, round, segment of the block), and the segment varies fastest.
+  // Item i sends what item i - depth has received and reduced.
   void begin() {
     for (size_t i = 0; i < cut_.depth; ++i) start(i);
   }
@@ -115,7 +113,8 @@ class Relay {
     if (sent.count) net_.wait(flight.sent);
   }
 
-  // Sums land in the slot from which item i - 2 depth sent; finished chunks land where they belong.
+  // Returns the receive buffer of item i. Partial sums arrive in the slot from which item i - 2 depth sent, and
+  // finished chunks in the result.
   Buffer landing(size_t i, int round, Range range) const {
     if (round >= ring_.rounds()) return job_.all[range];
     return slots_[{i % (2 * cut_.depth) * cut_.count, range.count}];
@@ -141,7 +140,7 @@ class Relay {
   const pattern::Ring ring_;
   const Cut cut_;
   Buffer slots_;
-  std::vector<Flight> flights_;  // of item i at i % depth
+  std::vector<Flight> flights_;  // Item i is at i % depth.
 };
 
 }  // namespace

@@ -29,7 +29,8 @@ using pattern::Place;
 
 // Two ranks pass nothing on, so small segments would save no time and cost a system call each.
 constexpr size_t kPairSegment = 256 << 10;
-constexpr size_t kSlots = 4;  // segments of each child in scratch: landing, being summed, two on their way up
+// Segments of each child in scratch: one being received, one being summed, and two being sent.
+constexpr size_t kSlots = 4;
 // A broadcast's leaf passes nothing on, so it waits for a segment this many rounds later. Otherwise each tree would
 // hold up the other, and both would advance by one segment for each latency.
 constexpr ptrdiff_t kLeafLag = 256;
@@ -48,8 +49,8 @@ struct Part {
   }
   size_t largest() const { return segments ? (*this)[0].count : 0; }
 };
-// Where a message costs as much time as many bytes do, this balances the number of segments against the rounds that
-// fill the trees.
+// Returns the segment size for a transport whose messages are expensive. It balances the number of segments against the
+// rounds that fill the trees.
 size_t balanced_segment(const Net& net, size_t bytes) {
   const Pipeline pipeline = net.pipeline();
   const double levels = std::bit_width(unsigned(net.size())) - 1;
@@ -92,7 +93,7 @@ class TreeReduce {
  public:
   TreeReduce(Net& net, const Place& place, const Part& part, Reduction reduction)
       : net_(net), place_(place), part_(part), reduction_(reduction), sent_(net) {}
-  // Elements of scratch that it needs.
+  // Returns the number of scratch elements that it needs.
   size_t slots() const { return place_.is_leaf() ? 0 : 2 * kSlots * part_.largest(); }
 
   struct Arrays {
@@ -102,12 +103,12 @@ class TreeReduce {
   };
   void advance(ptrdiff_t s, const Arrays& arrays) {
     if (s >= 0 && s < part_.segments) pass_on(s, arrays);
-    sent_.wait_through(s - 2);  // among them the one of segment s - 3, whose slot comes next
+    sent_.wait_through(s - 2);  // This includes the send of segment s - 3, whose slot is reused next.
     if (s + 1 >= 0 && s + 1 < part_.segments)
       for (int c = 0; c < 2; ++c)
         if (has(c)) received_[c] = net_.post_recv(place_.children[size_t(c)], slot(arrays, c, s + 1).span());
   }
-  // Until this returns for segment s, `in` is in use there.
+  // Waits until the sends up to segment s are complete. Until then, those parts of `in` are in use.
   void wait_through(ptrdiff_t s) { sent_.wait_through(s); }
 
  private:
@@ -189,7 +190,7 @@ void tree_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, S
     for (int t = 0; t < 2; ++t) {
       const ptrdiff_t descending = round - place[t].depth - place[t].level;
       reduce[t].advance(round - place[t].height, arrays);
-      reduce[t].wait_through(descending + 1);  // received in place of what was sent, if in place
+      reduce[t].wait_through(descending + 1);  // In place, the result overwrites what was sent.
       broadcast[t].advance(descending, out);
     }
   for (int t = 0; t < 2; ++t) {

@@ -1,12 +1,11 @@
 // Direct collectives through bounce buffers in shared memory: block by block, every rank puts what its peers need into
-// its own buffer, and after a barrier reads what it needs from theirs. A place in the buffers is allocated for each
-// block, so one barrier a block is enough: all its readers have passed another before it is allocated again.
-//
+// its own buffer, and after a barrier reads what it needs from theirs. Each block gets its own region of the buffers,
+// so one barrier per block is enough: all readers of a region have passed another barrier before it is reused.
 // Cost for S bytes in blocks of B (at most 64 KiB; allreduce of more than 2 ranks S/4, 16 to 128 KiB): allreduce of 2
 // ranks ceil(S/B) barriers, S bytes read from the peer; of more ranks ceil(S/B) + 1 barriers, 2S(P-1)/P bytes read from
 // peers. All others: ceil(S/B) barriers, and only what the rank ends with is read, less its own, S being the largest
-// rank's input; blocks of scatter, reduce_scatter and alltoall are B/P a rank. Where many ranks have a common
-// buffer, allreduce and reduce go in blocks of 128 KiB, and leave the sums there.
+// rank's input; blocks of scatter, reduce_scatter and alltoall are B/P a rank. Where many ranks have a common buffer,
+// allreduce and reduce go in blocks of 128 KiB, and leave the sums there.
 #include <array>
 
 #include "algo/collectives.h"
@@ -20,40 +19,41 @@ namespace {
 
 class BounceBuffers {
  public:
-  // `result`: bytes that this rank ends with.
+  // `result` is the size of this rank's result in bytes.
   BounceBuffers(Net& net, DType dtype, size_t result = 0)
       : net_(net), memory_(*net.shared()), dtype_(dtype), results_(result_stores(net, result)) {}
 
   size_t elements() const { return memory_.bounce_bytes() / size_of(dtype_); }
-  // Elements that are best shown at once; and as many of them as fit, of one chunk or of one a rank.
-  size_t suited() const { return memory_.block_bytes() / size_of(dtype_); }
-  size_t block() const { return std::min(elements(), suited()); }
+  // Return the elements per barrier: the preferred number, that number limited to the buffer, and one rank's share of
+  // it.
+  size_t preferred_block() const { return memory_.block_bytes() / size_of(dtype_); }
+  size_t block() const { return std::min(elements(), preferred_block()); }
   size_t slot() const { return std::max(block() / size_t(net_.size()), size_t(1)); }
-  // A place in every rank's buffer for `count` elements, to put into before the next barrier().
+  // Reserves `count` elements in every rank's buffer, which put() fills before the next barrier().
   void allocate(size_t count) {
     bytes_ = count * size_of(dtype_);
-    open_ = memory_.allocate(bytes_);
+    writable_ = memory_.allocate(bytes_);
   }
   void put(size_t at, ConstBuffer x) {
-    std::byte* const to = memory_.bounce(net_.rank(), open_) + at * size_of(dtype_);
+    std::byte* const to = memory_.bounce(net_.rank(), writable_) + at * size_of(dtype_);
     copy_into({to, x.count, dtype_}, x, memory_.bounce_stores());
   }
   void barrier() {
     if (bytes_ >= SharedMemory::kProbingBytes) memory_.allow_probe(bytes_);
     memory_.barrier(net_.deadline());
-    shown_ = open_;
+    readable_ = writable_;
   }
-  // What a peer put there before the last barrier().
+  // Returns what a peer put into its buffer before the last barrier().
   const std::byte* of(int peer, size_t at, size_t count) {
     memory_.note_access(peer, count * size_of(dtype_));
-    return memory_.bounce(peer, shown_) + at * size_of(dtype_);
+    return memory_.bounce(peer, readable_) + at * size_of(dtype_);
   }
   void get(Buffer out, int peer, size_t at) {
     if (out.count) copy_into(out, {of(peer, at, out.count), out.count, dtype_}, results_);
   }
-  // out = x, of this rank's own.
+  // Copies this rank's own data to the result.
   void keep(Buffer out, ConstBuffer x) { copy_into(out, x, results_); }
-  // out = the sum of `own` and what the peers show from element `at` on, in the order of ranks, from `first` on.
+  // Sums `own` and the peers' buffers from element `at` on into `out`, in rank order beginning with rank `first`.
   void reduce(ConstBuffer own, Buffer out, size_t at, Reduction reduction, int first = 0) {
     inputs_.clear();
     for (int i = 0; i < net_.size(); ++i) {
@@ -68,24 +68,25 @@ class BounceBuffers {
   SharedMemory& memory_;
   DType dtype_;
   Stores results_;
-  size_t open_ = 0, shown_ = 0, bytes_ = 0;
+  size_t writable_ = 0, readable_ = 0, bytes_ = 0;
   std::vector<const std::byte*> inputs_;
 };
 
-// Elements of an allreduce that are shown at once: few enough that showing one block, summing another and taking a
-// third overlap, many enough that barriers do not cost more than they do, and leaving room for the sums behind them.
-size_t allreduce_block(size_t buffer, size_t suited, size_t count, int ranks) {
+// Returns the elements in a block of an allreduce. Blocks are short enough that publishing one, summing another and
+// reading a third overlap, and long enough that barriers do not dominate. They leave room for the sums behind them.
+size_t allreduce_block(size_t buffer, size_t preferred_block, size_t count, int ranks) {
   constexpr size_t kBlocks = 4;
   const size_t room = buffer * size_t(ranks) / (size_t(ranks) + 1) - 1;
-  return std::min(std::clamp(count / kBlocks, suited / 4, suited * 2), room);
+  return std::min(std::clamp(count / kBlocks, preferred_block / 4, preferred_block * 2), room);
 }
 
 constexpr size_t blocks_of(size_t count, size_t block) {
   return count == 0 ? 0 : (count + block - 1) / block;
 }
 
-// The bits of reduce_all, a few inputs at a time: a processor prefetches only a few streams. Halves cannot go that
-// way, since they are rounded once. `out` is none of the inputs, which are changed.
+// Reduces a few inputs at a time, with the same bits as reduce_all, because a processor prefetches only a few streams.
+// 16-bit floats take one pass, since they are rounded once. `out` must not be an input, and the pointers in `inputs`
+// are changed.
 void reduce_in_passes(Buffer out, std::span<const std::byte*> inputs, Reduction reduction) {
   constexpr size_t kStreams = 5;
   for (; inputs.size() > kStreams && !is_half(out.dtype) && !reduction.by_tree; inputs = inputs.subspan(kStreams - 1)) {
@@ -95,8 +96,8 @@ void reduce_in_passes(Buffer out, std::span<const std::byte*> inputs, Reduction 
   reduce_inputs(out, inputs, reduction);
 }
 
-// Of many ranks, into `out` on those where it is not empty. The sums go to the common buffer, so that a rank takes them
-// in one piece. Where only some ranks sum a block, the next ones sum the next.
+// Reduces over many ranks, into `out` wherever that is not empty. The sums go to the common buffer, so that a rank
+// reads them in one piece. If only some ranks sum a block, the following ranks sum the next block.
 void reduce_many(Net& net, ConstBuffer in, Buffer out, Reduction reduction) {
   constexpr size_t kBlockBytes = 128 << 10;
   SharedMemory& memory = *net.shared();
@@ -106,31 +107,31 @@ void reduce_many(Net& net, ConstBuffer in, Buffer out, Reduction reduction) {
   const size_t line = 64 / element, piece = blocks_of(blocks_of(block, reducers), line) * line;
   const auto range_of = [&](size_t b) { return segment_of({0, in.count}, b, block); };
   std::vector<const std::byte*> inputs(ranks);
-  // Between two barriers a rank shows block b, sums its piece of block b - 1, and takes the sum of block b - 2.
-  for (size_t b = 0, open = 0; b <= blocks + 1; ++b) {
+  // Between two barriers a rank publishes block b, sums its piece of block b - 1, and reads the sum of block b - 2.
+  for (size_t b = 0, writable = 0; b <= blocks + 1; ++b) {
     if (b > 0 && block * element >= SharedMemory::kProbingBytes) memory.allow_probe(block * element);
     if (b > 0) memory.barrier(net.deadline());
-    const size_t shown = open;
-    if (b <= blocks) open = memory.allocate(block * element);
+    const size_t readable = writable;
+    if (b <= blocks) writable = memory.allocate(block * element);
     if (b < blocks)
-      copy_into({memory.bounce(net.rank(), open), range_of(b).count, in.dtype}, in[range_of(b)],
+      copy_into({memory.bounce(net.rank(), writable), range_of(b).count, in.dtype}, in[range_of(b)],
                 memory.bounce_stores());
     if (b > 0 && b <= blocks) {
       const size_t turn = (size_t(net.rank()) + ranks - (b - 1) * reducers % ranks) % ranks;
       if (const Range mine = segment_of({0, range_of(b - 1).count}, turn, piece); mine.count) {
         const size_t at = mine.begin * element;
-        for (size_t peer = 0; peer < ranks; ++peer) inputs[peer] = memory.bounce(int(peer), shown) + at;
-        reduce_in_passes({memory.common(open) + at, mine.count, in.dtype}, inputs, reduction);
+        for (size_t peer = 0; peer < ranks; ++peer) inputs[peer] = memory.bounce(int(peer), readable) + at;
+        reduce_in_passes({memory.common(writable) + at, mine.count, in.dtype}, inputs, reduction);
       }
     }
-    if (b > 1 && out.count) copy_into(out[range_of(b - 2)], {memory.common(shown), range_of(b - 2).count, in.dtype});
+    if (b > 1 && out.count) copy_into(out[range_of(b - 2)], {memory.common(readable), range_of(b - 2).count, in.dtype});
   }
 }
 
 }  // namespace
 
-// Two ranks show blocks whole and sum them whole: as many bytes travel as when each sums half and passes it on, and
-// they need half the barriers. Between two barriers a rank shows block b and sums block b - 1.
+// Runs the allreduce of two ranks, which both sum whole blocks. That moves as many bytes as if each summed half and
+// passed it on, and needs half the barriers. Between two barriers a rank publishes block b and sums block b - 1.
 static void allreduce_pair(Net& net, ConstBuffer in, Buffer out, Reduction reduction) {
   BounceBuffers buffers(net, in.dtype);
   const size_t block = std::min(buffers.block(), in.count), blocks = blocks_of(in.count, block);
@@ -154,7 +155,7 @@ void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction)
   if (net.size() == 2) return allreduce_pair(net, in, out, reduction);
   if (net.shared()->has_common()) return reduce_many(net, in, out, reduction);
   BounceBuffers buffers(net, in.dtype);
-  const size_t block = allreduce_block(buffers.elements(), buffers.suited(), in.count, net.size()),
+  const size_t block = allreduce_block(buffers.elements(), buffers.preferred_block(), in.count, net.size()),
                blocks = blocks_of(in.count, block);
   const size_t most = (block + size_t(net.size()) - 1) / size_t(net.size());
   const auto part = [&](size_t b, int rank) {
@@ -162,8 +163,8 @@ void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction)
     const Range r = Partition{whole.count, size_t(net.size())}[size_t(rank)];
     return Range{whole.begin + r.begin, r.count};
   };
-  // Between two barriers a rank shows block b, sums its part of block b - 1 and shows the sum behind, and takes the
-  // others' sums of block b - 2.
+  // Between two barriers a rank publishes block b, sums its part of block b - 1 and publishes that sum behind it, and
+  // reads the others' sums of block b - 2.
   for (size_t b = 0; b <= blocks + 1; ++b) {
     if (b > 0) buffers.barrier();
     if (b <= blocks) buffers.allocate(block + most);
@@ -244,7 +245,7 @@ void direct_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout&
   }
 }
 
-// In the three below a buffer is divided into one slot a peer.
+// Scatter, reduce-scatter and alltoall divide a buffer into one slot per peer.
 
 void direct_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout) {
   if (net.devices()) return pipelined::scatter(net, in, out, root, layout);

@@ -5,7 +5,7 @@
 namespace pycoll::algo::pipelined {
 namespace {
 
-// Chunks that begin at multiples of 16 bytes, so that the kernel copies whole vectors.
+// Returns chunks that begin at multiples of 16 bytes, so that the kernel copies whole vectors.
 Layout vector_chunks(ConstBuffer x, int ranks) {
   const size_t lanes = 16 / size_of(x.dtype), vectors = (x.count + lanes - 1) / lanes;
   const size_t each = (vectors + size_t(ranks) - 1) / size_t(ranks) * lanes;
@@ -29,13 +29,13 @@ class Router {
   void receive_chunks(Buffer x, const Layout& layout) {
     for (int peer = 0; peer < net_.size(); ++peer) receive(peer, x[layout[size_t(peer)]]);
   }
-  // This rank reduces what it is sent by this many ranks from `first` on, and passes the result on to `receivers`.
+  // Makes this rank reduce what `sources` ranks from `first` on send it, and forward the result to `receivers`.
   void reduce(const Layout& layout, Reduction reduction, int first, int sources, uint64_t receivers) {
     routing_.reduced = layout[size_t(net_.rank())].count * size_of(routing_.dtype);
     routing_.op = reduction.op, routing_.divisor = reduction.divisor;
     routing_.first = uint32_t(first), routing_.sources = uint32_t(sources), routing_.receivers = receivers;
   }
-  // What is already where it belongs need not travel.
+  // Launches the kernel, which skips this rank's own chunk if that is already in place.
   void run() {
     DeviceRouting::Piece &sent = routing_.sent[net_.rank()], &received = routing_.received[net_.rank()];
     if (routing_.sources == 0 && sent.data == received.data) sent = received = {};

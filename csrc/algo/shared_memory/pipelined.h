@@ -1,6 +1,6 @@
-// The direct collectives where devices have the arrays: net.devices() is not null. Each is one kernel a rank, whatever
-// its size, which passes the arrays through the ranks' inboxes (core/device_meeting.h). Arguments and results are those
-// of algo/shared_memory/direct.cc.
+// The direct collectives for device arrays, which need net.devices(). Each is one kernel per rank, whatever its size,
+// which passes the arrays through the ranks' inboxes (core/device_meeting.h). Arguments and results are those of
+// algo/shared_memory/direct.cc.
 #pragma once
 #include "algo/collectives.h"
 

@@ -1,7 +1,6 @@
-// Sums over private memory that ranks may read with the kernel's help: one copy instead of two, no bounce buffer.
-// Entering ranks have met, so inputs are ready; a barrier at the end keeps everybody's memory still until all have read
-// it.
-//
+// Sums over private memory that ranks may read with the kernel's help: one copy instead of two, no bounce buffer. The
+// ranks have synchronized on entry, so the inputs are ready. A final barrier keeps each rank from changing its memory
+// until all have read it.
 // Cost for S bytes, chunk c on rank r being Partition(S, P)[r]: allreduce 2 barriers, c(P-1) + S - c bytes read;
 // reduce_scatter 1 barrier, c(P-1). Sums run in rank order and are rounded once.
 #include <algorithm>
@@ -12,9 +11,10 @@
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kSegmentBytes =
-    256 << 10;  // of each peer's input at a time: all of them stay in the second-level cache
-constexpr size_t kLandingBytes = 16 * kSegmentBytes;  // for all of them: of many ranks the segments are shorter
+// The bytes read from each peer at a time. All of them stay in the second-level cache.
+constexpr size_t kSegmentBytes = 256 << 10;
+constexpr size_t kLandingBytes =
+    16 * kSegmentBytes;  // the limit for all peers together; many ranks get shorter segments
 
 void read(Net& net, int peer, Bytes to, const std::byte* from) {
   if (to.empty()) return;
@@ -22,7 +22,7 @@ void read(Net& net, int peer, Bytes to, const std::byte* from) {
   net.shared()->read(peer, to, reinterpret_cast<uint64_t>(from));
 }
 
-// out = the sum over ranks of elements `range` of their inputs.
+// Sums the elements `range` of all ranks' inputs into `out`.
 void reduce_range(Net& net, const Places& places, ConstBuffer in, Buffer out, Range range, Reduction reduction,
                   Scratch& scratch) {
   const size_t bytes = std::clamp(kLandingBytes / size_t(net.size()) / 4096 * 4096, size_t(4096), kSegmentBytes);

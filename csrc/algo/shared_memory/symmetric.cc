@@ -1,7 +1,6 @@
-// Direct collectives over symmetric buffers: peers' arrays are read, and written, where they are; no bounce buffer.
-// Entering ranks have met, so inputs are ready; a barrier at the end keeps everybody's memory still until all have read
-// it.
-//
+// Direct collectives over symmetric buffers: peers' arrays are read, and written, in place, without a bounce buffer.
+// The ranks have synchronized on entry, so the inputs are ready. A final barrier keeps each rank from changing its
+// memory until all have read it.
 // Cost for S bytes, chunk c on rank r being Partition(S, P)[r]: 1 barrier; allreduce reads c(P-1) bytes of peers'
 // memory and writes as many into it; reduce_scatter reads c(P-1); allgather and broadcast what they end with, less
 // their own. Sums run in rank order and are rounded once.
@@ -12,9 +11,10 @@
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kCachedBytes = 8 << 10;  // of a sum on its way to P arrays: stays in the first-level cache
+// This much of a sum stays in the first-level cache while it is copied to P arrays.
+constexpr size_t kCachedBytes = 8 << 10;
 
-// out = the sum over ranks of elements `range` of their arrays.
+// Sums the elements `range` of all ranks' arrays into `out`.
 void reduce_peers(Net& net, const Places& places, Buffer out, Range range, Reduction reduction) {
   std::vector<const std::byte*> inputs;
   for (int peer = 0; peer < net.size(); ++peer) {
@@ -24,7 +24,7 @@ void reduce_peers(Net& net, const Places& places, Buffer out, Range range, Reduc
   reduce_inputs(out, inputs, reduction);
 }
 
-// Of two ranks' arrays, elements `range` of both = their sum.
+// Sums the elements `range` of two ranks' inputs, and writes the result to both ranks.
 void reduce_pair(Net& net, const Places& places, ConstBuffer in, Range range, Reduction reduction) {
   const size_t at = range.begin * size_of(in.dtype), rank = size_t(net.rank()), peer = 1 - rank;
   const Buffer sum{places.out[rank] + at, range.count, in.dtype, in.device};
@@ -33,7 +33,7 @@ void reduce_pair(Net& net, const Places& places, ConstBuffer in, Range range, Re
                        reduction.divisor);
 }
 
-// out = `peer`'s array from element `first` on.
+// Copies `peer`'s array, from element `first` on, to `out`.
 void copy_from(Net& net, const Places& places, Buffer out, int peer, size_t first, Stores stores) {
   if (!out.count) return;
   if (peer != net.rank()) net.shared()->note_access(peer, out.bytes());
@@ -43,8 +43,8 @@ void copy_from(Net& net, const Places& places, Buffer out, int peer, size_t firs
   copy_into(out, {from, out.count, out.dtype, out.device}, stores);
 }
 
-// Chunk r of `out` comes from rank r, beginning there at element `first`. Peers come in turn, so that nobody is read by
-// all at once.
+// Copies chunk r of `out` from rank r's array, beginning at its element `first`. Ranks start with different peers, so
+// that they do not all read from one at once.
 void collect(Net& net, const Places& places, Buffer out, const Layout& layout, size_t first) {
   for (int hop = 0; hop < net.size(); ++hop) {
     const int peer = (net.rank() + hop) % net.size();
