@@ -5,7 +5,7 @@
 namespace pycoll {
 namespace {
 
-// Whether a rank gives an array, and whether it gets one.
+// Whether a rank must pass an input array, and whether it must pass an output array.
 constexpr bool gives(Kind kind, bool at_root) {
   return kind != Kind::barrier && kind != Kind::recv && (kind != Kind::scatter || at_root);
 }
@@ -32,7 +32,7 @@ void check_pairs(Kind kind, int rank, const std::vector<Buffer>& in, const std::
                  in[i].count, "]");
 }
 
-// Empty arrays are nowhere: their device says only what was meant.
+// Sets the call's device, on which all of its arrays must be. An empty array has no memory, but still names a device.
 void set_device(Call& call, int rank, const Arrays& in, const Arrays& out) {
   const Buffer* first = nullptr;
   for (const Arrays* arrays : {&in, &out}) {

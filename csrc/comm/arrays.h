@@ -1,4 +1,4 @@
-// The arrays of a call, as a user gives them: checked, and put where the call has them.
+// Validates the arrays that a user passes, and stores them in the Call.
 #pragma once
 #include <vector>
 
@@ -6,7 +6,7 @@
 
 namespace pycoll {
 
-// One array, or a list of arrays that is taken as one; nothing at all: this rank gave none.
+// One array, or a list of arrays that counts as one. It is empty if this rank passed none.
 struct Arrays {
   std::vector<Buffer> each;
   bool list = false;
@@ -14,8 +14,8 @@ struct Arrays {
   bool none() const { return each.empty() && !list; }
 };
 
-// call.kind and call.root are set. In place: both are the same. Throws InvalidArgument where an array is missing, or
-// where the two do not go together.
+// Stores the arrays in a call whose kind and root are set. For an in-place call, `in` and `out` are the same. Throws
+// InvalidArgument if an array is missing, or if the two do not match.
 void set_arrays(Call& call, int rank, const Arrays& in, const Arrays& out);
 
 }  // namespace pycoll

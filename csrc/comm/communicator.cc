@@ -1,4 +1,4 @@
-// The way of a call through a communicator: it is validated, queued or run at once, and recorded.
+// The path of a call through a communicator: it is validated, queued or run at once, and recorded.
 #include "comm/communicator.h"
 
 #include <system_error>
@@ -79,7 +79,7 @@ void Communicator::run(Call& call) {
     Call bytes = in_bytes(call);
     return run(bytes);
   }
-  // Short calls are spared all but this test. A list has no count yet.
+  // Short calls pay only for this test. A list of arrays has no count yet.
   if (const size_t count = call.in.count + call.out.count; count == 0 || count >= IdleBuffers::kLongCall)
     note_if_long(call);
   std::shared_ptr<Work> work;
@@ -100,7 +100,8 @@ void Communicator::run(Call& call) {
   if (call.ordering) call.ordering->rejoin();
 }
 
-// The caller is to wait for the Work that this returns. Signal handlers run in that wait, and may use the group.
+// Hands a suspended call to the engine's thread, and returns the Work for the caller to wait on. Signal handlers run in
+// that wait, and may use the group.
 std::shared_ptr<Work> Communicator::suspend(Call& call, Deadline deadline) {
   trace::Phases* const phases = std::exchange(trace::Phases::current, nullptr);
   detach_from_caller(call);
@@ -122,7 +123,7 @@ std::shared_ptr<Work> Communicator::suspend(Call& call, Deadline deadline) {
 
 void Communicator::await(Work& work) {
   try {
-    work.wait(Work::kForever);  // the operation has a deadline of its own
+    work.wait(Work::kForever);  // The operation has its own deadline.
   } catch (...) {
     // The arrays are the caller's again once this returns, so the operation has to end first.
     if (!work.ended()) abort("was interrupted by a signal");
@@ -166,7 +167,8 @@ void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
   work->finish(error);
 }
 
-// After a failure a call runs in turn, and raises that. No call may begin before the ranks have agreed on a new rate.
+// Whether the call may overlap others. After a failure it runs in turn, and raises that failure. No call may begin
+// while the ranks agree on a new link rate.
 bool Communicator::may_overlap(const Call& call) {
   return !failure_ && !peers_.failed() && !learns_after(collectives_ + 1) && overlap_->admit(call);
 }
@@ -175,8 +177,8 @@ bool Communicator::learns_after(uint64_t collective) const {
   return !sharers_.empty() && is_time_to_agree(collective - set_up_);
 }
 
-// The agreement is a part of the call, and so waits for slower ranks as the call does. A mismatch skips it on all
-// ranks.
+// Runs the call, and then agrees on the link's rate. The agreement is part of the call, and so waits for slower ranks
+// as the call does. A mismatch skips it on all ranks.
 [[gnu::noinline]] void Communicator::run_and_learn(Call& call, bool repeats, Deadline deadline) {
   on_host_.run(call, repeats, deadline, false);
   Net net(messages(), deadline);
@@ -189,8 +191,8 @@ bool Communicator::learns_after(uint64_t collective) const {
   if (overlap_) overlap_->release_buffers();  // Its fibers have plans too.
 }
 
-// Runs the call, and beside it those that are queued behind it, for as long as one may begin before all have ended.
-// Peers, deadlines and the program see only the oldest, as if the calls ran in turn.
+// Runs the call, and overlaps it with the following queued calls until all have ended. Peers, deadlines and the program
+// see only the oldest, as if the calls ran in turn.
 void Communicator::run_overlapping(Call& call, const std::shared_ptr<Work>& work) {
   const auto accepts = [&](const Call& next) { return may_overlap(next); };
   const auto has_new_call = [&] { return engine_->has_new_front(); };
@@ -270,7 +272,8 @@ void Communicator::end_overlapping(FiberCall& fiber) {
   if (call.trace) trace_->end(trace::Outcome::done, call.enqueued, blocked(), collective_bytes() - bytes_before_);
 }
 
-// `work` is null on the caller's thread. The result is null, unless the operation goes on in the background.
+// Runs a call, and returns its Work if it continues in the background, else null. `work` is null on the caller's
+// thread.
 std::shared_ptr<Work> Communicator::execute(Call& call, bool repeats, Deadline deadline,
                                             const std::shared_ptr<Work>& work) {
   if (failure_) failure_->raise();
@@ -292,7 +295,7 @@ std::shared_ptr<Work> Communicator::execute(Call& call, bool repeats, Deadline d
     return nullptr;
   } catch (...) {
     try {
-      fail();  // The peers hear of it before any array is copied.
+      fail();  // The peers are notified before any array is copied.
     } catch (...) {
       if (failure_ && !point_to_point(call.kind) && call.device.is_host()) on_host_.detach_arrays(call);
       throw;

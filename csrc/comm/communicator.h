@@ -1,4 +1,5 @@
-// A group of ranks and the operations between them: validates, agrees, selects, runs.
+// A group of ranks and the operations between them. It validates each call, checks that the ranks agree on it, selects
+// an algorithm and runs it.
 #pragma once
 #include <atomic>
 #include <memory>
@@ -23,17 +24,17 @@ namespace pycoll {
 
 struct Options {
   double timeout = 300;         // seconds
-  Algo algo = Algo::automatic;  // for kinds that it supports
+  Algo algo = Algo::automatic;  // the default for the collectives that it supports
   algo::Table table;
-  std::vector<int> node_of;  // rank -> node, from 0 without gaps; empty: all on one
-  size_t events = 1000;      // that its trace keeps at least
+  std::vector<int> node_of;  // each rank's node, from 0 without gaps; empty if all are on one
+  size_t events = 1000;      // the least number of events that the trace keeps
   BufferLimits buffers = {};
 };
 
 class Communicator {
  public:
-  // `node` joins the ranks of this node, in rank order; null: they have nothing better than `world`. `world` joins all
-  // ranks; null: all are on this node. One of the two is given.
+  // Takes at least one of two transports. `node` joins this node's ranks in rank order, and is null if they use
+  // `world`. `world` joins all ranks, and is null if all are on this node.
   Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Transport> world, Options options);
   ~Communicator() { close(); }
 
@@ -41,40 +42,42 @@ class Communicator {
   int size() const { return world_->size(); }
   int node_rank() const { return node_ ? node_->rank() : 0; }
   int node_size() const { return node_ ? node_->size() : 1; }
-  // What messages call a rank of this group.
+  // Returns the number by which error messages name a rank of this group.
   int world_rank(int rank) const { return world_->peers().world_rank(rank); }
   std::string transport() const { return size() == 1 ? "alone" : world_->name(); }
   double timeout() const { return timeout_; }
-  // All ranks give the same, before the program's first call.
+  // Sets what decides the order of sums. All ranks pass the same value, before the program's first call.
   void set_order(const SumOrder& order);
   void set_timeout(double seconds);
-  // For a group that replaces Gloo: calls that do not reduce compare lengths in bytes, and no element types, and
-  // messages follow Gloo's rules. On all ranks, before any such call.
+  // Makes the group behave as Gloo does. Calls that do not reduce then compare lengths in bytes and ignore element
+  // types, and messages follow Gloo's rules. All ranks must call it before any such call.
   void move_as_bytes() { moves_bytes_ = true, p2p_.follow_gloo(); }
-  // The ranks of the node try out the machine; says what was found. Collective, at the start.
+  // Probes the machine with the ranks of this node, and returns a description of the results. All ranks call it at the
+  // start.
   std::string warm_up();
 
-  // Blocking: on this thread if nothing else is under way, else behind what is.
+  // Runs a blocking call: on this thread if nothing else is under way, and otherwise behind the queued calls.
   void run(Call& call);
-  // The same for a send or recv with a named peer, but false where it would wait: a signal would then fail the group.
+  // Runs a send or recv with a named peer if it needs no wait, and returns whether it did. A signal during a wait would
+  // fail the group.
   bool run_if_ready(Call& call);
   std::shared_ptr<Work> submit(Call call, std::shared_ptr<void> kept);
-  // A collective on a device's arrays returns when it is enqueued. This waits until all that have returned are done,
-  // and raises unless their results are right. It may be called while the engine runs other operations.
+  // Waits until all collectives on device arrays that have returned are done, and raises if one has failed. Such a
+  // collective returns once it is enqueued. This may be called while the engine runs other operations.
   void await_devices() { devices_.await(timeout_); }
   bool has_used_devices() const { return devices_.is_used(); }
-  // Arguments of a collective were wrong on this rank. The others would wait for it; they raise the sentence instead.
-  // Returns at once.
+  // Reports that this rank's arguments to a collective were invalid, and returns at once. The other ranks then raise
+  // `sentence` instead of waiting for this one.
   void refuse(const std::string& sentence);
-  // Whether all operations under way have ended within `seconds`.
+  // Waits at most `seconds` for the operations under way, and returns whether all have ended.
   bool await_idle(double seconds);
   // Refuses new calls, waits for those under way, tells the peers. Idempotent.
   void close();
-  // The group has failed, and there will be another one: ends what is under way as close() does, but the peers do not
-  // see this rank leave. Returns what joins all ranks, for their messages of Traffic::membership.
+  // Ends a failed group that another one will replace. It stops operations as close() does, but the peers do not see
+  // this rank leave. Returns the transport between all ranks, for messages of Traffic::membership.
   std::shared_ptr<Transport> hand_over();
-  // Tells the peers at once that this rank is ending, and why; all raise PeerFailed, this rank's operations under way
-  // too.
+  // Tells the peers at once that this rank is ending, and why. All raise PeerFailed, as do this rank's operations under
+  // way.
   void abort(const std::string& why);
   // Sets how long a stopped or silent peer is tolerated.
   void set_patience(const Patience& patience) {
@@ -86,13 +89,13 @@ class Communicator {
   // True if the rank has died or left. While an operation runs, the answer is false.
   bool is_gone(int rank);
   bool closed() const { return closed_.load(); }
-  // True in a fork of the rank, which is no rank: its operations raise, and it must not destroy the communicator, whose
-  // threads stayed behind.
+  // Whether this process is a fork of the rank. A fork's operations raise, and it must not destroy the communicator,
+  // whose threads exist only in the parent.
   bool in_fork() const { return birth_.in_fork(); }
   // Whether the group has had a failure after which it cannot continue.
   bool failed() const { return failed_.load(); }
 
-  // Arrays in the regions added here, of the host or of a device, are read and written where they are. All ranks alike.
+  // Registers host or device memory whose arrays peers read and write in place. All ranks must add the same regions.
   void add_region(uint32_t id, Region region, Device device);
   void release_region(uint32_t id);
 
@@ -145,7 +148,7 @@ class Communicator {
   const Birth birth_;
   const std::shared_ptr<Transport> node_, world_;
   const std::unique_ptr<HybridTransport> hybrid_;  // Null unless this rank has peers both on its node and on others.
-  Peers& peers_;                                   // those who see what this rank is doing
+  Peers& peers_;                                   // the ranks that see this rank's status
   const std::vector<int> node_of_;
   double timeout_;
   bool moves_bytes_ = false;
@@ -153,20 +156,20 @@ class Communicator {
   CollectiveRunner on_host_;
   // Ranks may differ in whether a call overlaps others, so all calls of a group that uses a network have tags.
   const uint32_t tags_ = world_ == node_ || size() == 1 ? 1 : world_->tags();
-  uint64_t collectives_ = 0;          // that have begun, if they have tags
-  uint64_t set_up_ = 0;               // those of them before set_order()
+  uint64_t collectives_ = 0;          // the number of tagged collectives that have begun
+  uint64_t set_up_ = 0;               // the value of collectives_ at set_order()
   std::vector<int> sharers_;          // For each rank, its site or host. It is empty unless the group learns its link.
   std::unique_ptr<Overlap> overlap_;  // Null if calls always run in turn.
   Devices devices_;
-  std::unique_ptr<DeviceMessage> staged_;              // of a blocking message, while it is suspended
-  uint64_t bytes_before_ = 0;                          // the collective under way
-  uint64_t encoded_ = 0;                               // operations with a codec
+  std::unique_ptr<DeviceMessage> staged_;              // a blocking device message, while it is suspended
+  uint64_t bytes_before_ = 0;                          // collective_bytes() at the start of the current collective
+  uint64_t encoded_ = 0;                               // counts the operations with a codec
   std::atomic<uint64_t> operations_{0}, failures_{0};  // without the messages that p2p_ finishes on its own
   std::atomic<bool> closed_{false}, failed_{false};
   std::optional<Failure> failure_;
   PointToPoint p2p_;
   IdleBuffers idle_{[this] { return release_buffers(); }};
-  const std::shared_ptr<Engine> engine_;  // last: its thread ends first
+  const std::shared_ptr<Engine> engine_;  // It is declared last, so that its thread ends first.
 };
 
 }  // namespace pycoll

@@ -30,7 +30,8 @@ class Checks {
   int rank_, size_;
 };
 
-// Input and output may be one array, or a rank's own chunk of the other, where a collective is defined in place.
+// Raises if input and output overlap, unless the call is in place: both are one array, or one is the rank's own chunk
+// of the other.
 void check_overlap(const Call& call, int rank) {
   const std::byte *in = call.in.data, *out = call.out.data;
   if (!call.in.count || !call.out.count || in >= out + call.out.bytes() || out >= in + call.in.bytes()) return;

@@ -16,7 +16,7 @@ algo::Sites ranks_by_group(const std::vector<int>& group_of) {
   return groups;
 }
 
-// A ring over a site's ranks then enters and leaves each node once.
+// Sorts each site's ranks by node, so that a ring over them enters and leaves each node once.
 algo::Sites sorted_by_node(algo::Sites sites, const std::vector<int>& node_of) {
   for (auto& ranks : sites) std::ranges::stable_sort(ranks, {}, [&](int rank) { return node_of[size_t(rank)]; });
   return sites;
@@ -101,16 +101,16 @@ void Dispatcher::run_row(const Call& call, const algo::Algorithm& algorithm, Dea
   const auto enter = [&](algo::Levels* levels) {
     operands.levels = levels;
     if (!call.compression.codec) return algorithm.run(operands);
-    with_codec(call, algorithm.algo, [&](algo::Compression how) {
-      if (call.kind == Kind::allreduce && planning_.slow_hosts) how.owners = owners_for(algorithm);
-      algo::run_encoded(algorithm, operands, how);
+    with_codec(call, algorithm.algo, [&](algo::Compression compression) {
+      if (call.kind == Kind::allreduce && planning_.slow_hosts) compression.owners = owners_for(algorithm);
+      algo::run_encoded(algorithm, operands, compression);
     });
   };
   const bool has_rails = algorithm.two_levels && (algorithm.algo != Algo::multilevel || call.compression.codec);
   has_rails ? on_levels(algorithm.between_sites, deadline, enter) : enter(nullptr);
 }
 
-// Among the ranks with which this one exchanges the payloads of an allreduce.
+// Returns the owners of an allreduce's chunks, among the ranks with which this one exchanges payloads.
 algo::Owners Dispatcher::owners_for(const algo::Algorithm& algorithm) const {
   if (algorithm.two_levels) return algo::owners_among(topology_, (algorithm.between_sites ? by_site_ : by_node_).rail);
   std::vector<int> ranks(node_of_.size());
@@ -145,7 +145,7 @@ void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs, bool are_whol
   }
 }
 
-// Gives `run` the group of the ranks of this node or site, and this rank's group across those.
+// Calls `run` with the two levels: the ranks of this node or site, and this rank's rail across nodes or sites.
 template <class Run>
 void Dispatcher::on_levels(bool of_sites, Deadline deadline, Run&& run) {
   Net world(world_, deadline);
@@ -200,10 +200,10 @@ void Dispatcher::decode(const Call& call, const algo::Inputs& payloads) {
 
 void Dispatcher::with_codec(const Call& call, Algo chosen, const std::function<void(const algo::Compression&)>& body) {
   const uint64_t before = world_.of_host().wire_bytes();
-  const algo::Compression how = compression_of(call, chosen);
-  body(how);
+  const algo::Compression compression = compression_of(call, chosen);
+  body(compression);
   residual_.end();
-  how.feedback.report.wire_bytes = world_.of_host().wire_bytes() - before;
+  compression.feedback.report.wire_bytes = world_.of_host().wire_bytes() - before;
 }
 
 }  // namespace pycoll

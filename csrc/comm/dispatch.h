@@ -24,7 +24,7 @@ inline algo::Reduction reduction_of(const Call& call, int size) {
 class Dispatcher {
  public:
   // `node_of` has each rank's node, counted from 0. `stream` is that of the arrays' device, or null for host memory.
-  // With `leaders`, calls run on those ranks alone, whose inputs stand for all ranks in an average.
+  // With `leaders`, calls run on those ranks alone, but an average still divides by all ranks.
   Dispatcher(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream,
              std::vector<int> leaders = {});
 
@@ -36,9 +36,10 @@ class Dispatcher {
   // Lists the messages that the algorithm may send before the calls are compared.
   void plan_early_sends(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, EarlySends& sends);
   void run(const Call& call, const Plan& plan, Deadline deadline, EarlySends* sent = nullptr);
-  // For a call whose algorithm depends on something that the ranks have only just learned from each other.
+  // Selects and runs an algorithm, for a call whose choice depends on what the ranks have just learned from each other.
   void choose_and_run(const Call& call, const algo::SelectionInput& input, Deadline deadline);
-  // Completes an eager call, of which inputs[rank] has each rank's contribution, or only this rank's chunk of it.
+  // Completes an eager call. inputs[rank] has each rank's contribution, or only this rank's chunk of it if `are_whole`
+  // is false.
   void run_eager(const Call& call, algo::Inputs& inputs, bool are_whole = true);
   // An eager call with a codec encodes before the calls are compared, and decodes all ranks' payloads afterwards.
   ConstBytes encode(const Call& call);
@@ -66,7 +67,7 @@ class Dispatcher {
   const int rank_;
   Planning planning_;
   pattern::Topology topology_{node_of_, planning_.order.site_of};
-  // The first operation on two levels finds the ranks of each node or site, and of this rank's rail if it is on one.
+  // The ranks of each node or site, and of this rank's rail if it is on one. The first two-level operation fills it in.
   struct Grouping {
     algo::Sites groups;
     std::vector<int> rail;

@@ -10,25 +10,26 @@
 namespace pycoll {
 namespace {
 
-constexpr int kEager = 200;  // polls of operations under way, before the thread rests
-constexpr double kLook =
-    0.02;  // seconds that it rests at most: nobody notifies it when a peer dies, or a deadline passes
+constexpr int kPollsBeforeSleep = 200;  // the polls for messages under way before the thread sleeps
+// The thread's longest sleep, in seconds. Nobody notifies it when a peer dies or a deadline passes.
+constexpr double kLongestSleep = 0.02;
 
 using namespace std::chrono_literals;
-constexpr auto kNap = 1ms;       // between the thread's looks at what is put off
-constexpr auto kLinger = 20ms;   // that it goes on looking after the last such call: to wake it is a system call
-constexpr auto kPrompt = 100us;  // after which a call counts as one that nobody waits for
-constexpr auto kSpin = 20us;     // that a waiter keeps its core to itself
-constexpr auto kDrive = 200us;   // after which it leaves its operation to the thread, and sleeps
+constexpr auto kDeferredCheckInterval = 1ms;  // the interval at which the thread checks for deferred calls
+constexpr auto kLinger = 20ms;  // how long it keeps checking after the last one, since waking it is a system call
+constexpr auto kUnattendedAfter = 100us;  // After this long, a deferred call counts as one that nobody waits for.
+constexpr auto kSpin = 20us;              // how long a waiting caller spins before it yields its core
+constexpr auto kDrive = 200us;            // After this long, the caller leaves its operation to the thread and sleeps.
 // A yield that takes this long has given the core to a thread that computes, and no message moves meanwhile. A sleeper
 // gets the core back when it is woken, so for a while the thread then sleeps whenever the program computes.
 constexpr auto kSlowYield = 500us;
 constexpr auto kNoYields = 2s;
-constexpr size_t kMostPutOff = 16;
-// A poll of sockets costs more than to post a message, so a program that posts many in a row polls once in so many.
+constexpr size_t kMostDeferred = 16;
+// Polling sockets costs more than posting a message, so a program that posts many in a row polls once per this many.
 constexpr unsigned kPostsPerPoll = 32;
-// Each short call earns one credit. One that was put off in vain has lost a nap, as much as so many others have gained.
-constexpr int kMiss = 64, kMostCredit = 4 * kMiss;
+// Each short call earns one credit. One that was deferred in vain costs kMissPenalty, because its delay cancels the
+// gain of that many others.
+constexpr int kMissPenalty = 64, kMostCredit = 4 * kMissPenalty;
 
 bool is_interrupt(const std::exception_ptr& error) {
   try {
@@ -60,7 +61,7 @@ Engine::~Engine() {
 void Engine::wake() {
   {
     const std::lock_guard lock(mutex_);
-  }  // a waiter that has looked is asleep by now
+  }  // A waiter that has tested its condition is asleep by now.
   changed_.notify_all();
 }
 
@@ -69,9 +70,9 @@ bool Engine::wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& re
   waiters_.fetch_add(1);
   heavy_fence();
   const auto end = Clock::now() + std::chrono::duration<double>(std::min(seconds, Work::kForever));
-  const bool came = changed_.wait_until(lock, end, ready);
+  const bool is_ready = changed_.wait_until(lock, end, ready);
   waiters_.fetch_sub(1);
-  return came;
+  return is_ready;
 }
 
 void Engine::check_not_nested(std::string_view operation) const {
@@ -80,7 +81,7 @@ void Engine::check_not_nested(std::string_view operation) const {
                   is_in_handler() ? ", which a signal interrupted while a peer was stopped or unreachable" : "");
 }
 
-// It needs the lock.
+// Starts the thread if necessary, and returns whether it is available. The caller must hold the lock.
 bool Engine::try_to_start() {
   try {
     if (!stopping_ && !thread_.joinable()) thread_ = std::thread([this] { loop(); });
@@ -90,7 +91,7 @@ bool Engine::try_to_start() {
   }
 }
 
-// Without a thread the caller goes on itself, and its signal handlers have to wait.
+// Passes `rest_` to the engine's thread. If none can start, the caller runs it, and its signal handlers have to wait.
 void Engine::hand_over() {
   std::unique_lock lock(mutex_);
   is_handed_over_ = try_to_start();
@@ -115,7 +116,7 @@ void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
   const bool is_message = point_to_point(call.kind), runs_next = call.runs_next;
   std::unique_lock lock(mutex_);
   PYCOLL_CHECK(!stopping_, name_of(call.kind), ": the communicator is closed");
-  // First, for where it cannot start nothing is to be queued.
+  // The thread starts first, so that nothing is queued if that fails.
   if (!thread_.joinable()) thread_ = std::thread([this] { loop(); });
   queue_.insert(runs_next ? queue_.begin() : queue_.end(), {std::move(call), std::move(work)});
   if (queued_.fetch_add(1) > 0 && queue_.size() == 1) has_new_front_ = true;
@@ -129,11 +130,11 @@ void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
   if (busy_ && !stopping_)
     for (Wakeup* wakeup : {wakeup_, node_wakeup_})
       if (wakeup) wakeup->notify();
-  leave(lock, is_short && !runs_next && credit_ > 0 && queue_.size() <= kMostPutOff);
+  leave(lock, is_short && !runs_next && credit_ > 0 && queue_.size() <= kMostDeferred);
 }
 
-// Messages keep their order. One stays behind a collective that has its arrays, and so does one on a device, since it
-// shares the collectives' stream.
+// Takes the first queued message, if it may start. Messages keep their order. One waits behind a collective that uses
+// its arrays, and so does one on a device, since it shares the collectives' stream.
 std::optional<Engine::Item> Engine::take_message() {
   const std::lock_guard lock(mutex_);
   const auto first = std::ranges::find_if(queue_, [](const Item& item) { return point_to_point(item.call.kind); });
@@ -204,7 +205,7 @@ void Engine::drive(const Work& work) {
     lock.lock();
   }
   leave(lock, work.ended());
-  // The signal's exception is this thread's, whichever operation it has ended.
+  // A signal's exception is raised in this thread, whichever operation it has ended.
   if (is_interrupt(error)) std::rethrow_exception(error);
 }
 
@@ -220,7 +221,8 @@ void Engine::make_due() {
   tending_ = pending_;
 }
 
-// How every caller gives up the lock: the thread will see to what is left, at once or, if it is put off, after a nap.
+// Releases a caller's lock, and leaves the remaining work to the engine's thread: at once, or at its next check if the
+// work is deferred.
 void Engine::leave(std::unique_lock<std::mutex>& lock, bool put_off) {
   const bool left = has_put_off();
   if (!put_off)
@@ -228,7 +230,7 @@ void Engine::leave(std::unique_lock<std::mutex>& lock, bool put_off) {
   else if (left)
     touched_ = Clock::now();
   const bool wakes = left && !stopping_ && !(put_off && napping_ && !tending_);
-  if (wakes && wakeup_) wakeup_->notify();  // under the lock: after stop() the transport may be gone
+  if (wakes && wakeup_) wakeup_->notify();  // The lock is held, because the transport may be gone after stop().
   lock.unlock();
   if (wakes) changed_.notify_all();
 }
@@ -253,7 +255,7 @@ std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, b
   }
   if (prepare) wakeup_->prepare();
   const Progress progress = polls ? poll_() : Progress{.pending = true};
-  item.reset();  // gives arrays back: not under the lock
+  item.reset();  // This releases arrays, which must not happen under the lock.
   lock.lock();
   pending_ = progress.pending, moving_ = progress.moving, buffering_ = progress.buffering;
   busy_ = false;
@@ -290,10 +292,10 @@ bool Engine::stop(double seconds) {
     due_ = 0;
     queued_.fetch_sub(int(dropped.size()));
   }
-  for (Item& item : dropped)  // gives arrays back: not under the lock
+  for (Item& item : dropped)  // This releases arrays, which must not happen under the lock.
     item.work->finish(std::make_exception_ptr(Error("the communicator was closed before this operation ran")));
   {
-    // A caller that runs an operation is waited for as the thread is: the operation has a deadline.
+    // This also waits for a caller that runs an operation, which has a deadline.
     std::unique_lock lock(mutex_);
     const auto none_runs = [&] { return caller_ == std::thread::id() || caller_ == std::this_thread::get_id(); };
     if (!none_runs()) wait(lock, Work::kForever, none_runs);
@@ -301,20 +303,20 @@ bool Engine::stop(double seconds) {
   changed_.notify_all();
   if (wakeup_) wakeup_->notify();
   if (thread_.joinable()) thread_.join();
-  return !busy_.exchange(true);  // and it stays so
+  return !busy_.exchange(true);  // `busy_` stays set for good.
 }
 
-// Not counted as a waiter: blocking calls go by without waking a thread that has nothing to do.
+// Sleeps until there is work. It does not count as a waiter, so blocking calls do not wake an idle thread.
 void Engine::await_due(std::unique_lock<std::mutex>& lock) {
   for (bool slept = false; !stopping_ && !due_ && !tending_ && !is_handed_over_; slept = true) {
     const auto quiet = Clock::now() - touched_;
-    if (has_put_off() && caller_ == std::thread::id() && quiet > kPrompt) {
-      if (slept) credit_ = std::max(credit_, 0) - kMiss;
+    if (has_put_off() && caller_ == std::thread::id() && quiet > kUnattendedAfter) {
+      if (slept) credit_ = std::max(credit_, 0) - kMissPenalty;
       return make_due();
     }
     napping_ = quiet < kLinger;
     if (napping_)
-      changed_.wait_for(lock, kNap);
+      changed_.wait_for(lock, kDeferredCheckInterval);
     else
       changed_.wait(lock);
     napping_ = false;
@@ -324,7 +326,7 @@ void Engine::await_due(std::unique_lock<std::mutex>& lock) {
 void Engine::loop() {
   own_thread_ = std::this_thread::get_id();
   enter_background(&trace_->blocked_since);
-  int polls = 0;  // in a row without a call
+  int polls = 0;  // consecutive polls without a call
   Clock::time_point yields_again;
   std::unique_lock lock(mutex_);
   for (;;) {
@@ -338,24 +340,24 @@ void Engine::loop() {
       continue;
     }
     if (stopping_) break;
-    if (busy_.exchange(true)) continue;  // a blocking call came first
+    if (busy_.exchange(true)) continue;  // A blocking call came first.
     if (!queue_.empty()) polls = 0;
-    const bool prepared = wakeup_ && polls >= kEager;  // what comes after this poll ends the rest
+    const bool prepared = wakeup_ && polls >= kPollsBeforeSleep;  // An event after this poll then ends the sleep.
     step(lock, !queue_.empty(), true, prepared);
     // A program that posts many messages in a row polls for them itself. Otherwise each would wake this thread.
-    const bool is_posting = posted_ >= kPostsPerPoll && credit_ > 0 && Clock::now() - touched_ < kPrompt;
+    const bool is_posting = posted_ >= kPostsPerPoll && credit_ > 0 && Clock::now() - touched_ < kUnattendedAfter;
     tending_ = pending_ && (moving_ || !is_posting);
     const bool idle = tending_ && queue_.empty() && !stopping_;
     polls = idle && !moving_ ? polls + 1 : 0;
     if (prepared) {
       lock.unlock();
-      if (wakeup_->wait(idle ? kLook : 0)) polls = 0;
+      if (wakeup_->wait(idle ? kLongestSleep : 0)) polls = 0;
       lock.lock();
-    } else if (idle && polls > kEager && !wakeup_) {  // polls more and more seldom
-      const auto rest = std::chrono::microseconds(std::min(1000, 5 * (polls - kEager)));
+    } else if (idle && polls > kPollsBeforeSleep && !wakeup_) {  // Without a wakeup, the polls back off.
+      const auto rest = std::chrono::microseconds(std::min(1000, 5 * (polls - kPollsBeforeSleep)));
       changed_.wait_for(lock, rest, [&] { return stopping_ || !queue_.empty(); });
     } else if (idle && wakeup_ && program_computes() && Clock::now() < yields_again) {
-      polls = kEager;
+      polls = kPollsBeforeSleep;
     } else if (idle) {
       lock.unlock();
       const Clock::time_point before = Clock::now();
@@ -364,7 +366,7 @@ void Engine::loop() {
       lock.lock();
     }
   }
-  // Closing: what is still under way is given up by the communicator.
+  // The communicator is closing, and abandons whatever is still under way.
   lock.unlock();
 }
 

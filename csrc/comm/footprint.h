@@ -11,7 +11,7 @@ namespace pycoll {
 
 class Footprint {
  public:
-  // Of a list, only the first `most` arrays count.
+  // Records the call's arrays, or the first `most` of a list.
   Footprint(const Call& call, int rank, size_t most = SIZE_MAX) {
     if (!call.device.is_host()) return;
     auto& out = call.kind == Kind::broadcast && rank == call.root ? read_ : written_;
@@ -23,7 +23,7 @@ class Footprint {
     sort(written_);
   }
 
-  // Error feedback changes its residual and its own state.
+  // Adds the residual and the state of error feedback, which the call writes.
   void add(const codec::Feedback& feedback) {
     written_.push_back({reinterpret_cast<const std::byte*>(&feedback), sizeof feedback});
     written_.push_back(feedback.residual);
@@ -43,7 +43,8 @@ class Footprint {
     std::erase_if(arrays, [](const ConstBuffer& array) { return !array.data || array.count == 0; });
     std::ranges::sort(arrays, {}, &ConstBuffer::data);
   }
-  // An array that ends before the other list's next one begins can overlap none of that list's later ones.
+  // Whether two sorted lists overlap. An array that ends before the other list's next one begins can overlap none of
+  // that list's later ones.
   static bool overlap(const Arrays& some, const Arrays& others) {
     for (auto one = some.begin(), other = others.begin(); one != some.end() && other != others.end();)
       if (one->at(one->count) <= other->data)

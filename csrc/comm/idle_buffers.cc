@@ -9,15 +9,15 @@
 namespace pycoll {
 namespace {
 
-// A group is idle once so many others have made long calls after it. If it came back after that, the program takes
-// turns with more groups, and only the time counts.
+// A group is idle once this many others have made long calls after it. If it is used again after a release, the program
+// alternates between more groups, and only the time counts from then on.
 constexpr size_t kActiveGroups = 4;
 constexpr double kIdleSeconds = 60;
 
 }  // namespace
 
 struct IdleBuffers::Group {
-  // True if it has no buffers any more.
+  // Releases the group's buffers if it is idle, and returns whether it now has none.
   bool release_if_idle(size_t later_groups, double now) {
     if (birth.in_fork()) return true;
     const std::lock_guard lock(mutex);
@@ -28,7 +28,7 @@ struct IdleBuffers::Group {
   }
 
   const Birth birth;
-  std::mutex mutex;  // of `release`
+  std::mutex mutex;  // guards `release`
   std::function<bool()> release;
   double used = 0;
   bool was_released = false;
@@ -42,7 +42,7 @@ void IdleBuffers::note_use() {
   // These outlive the threads that make calls while the process exits. The latest group is the last.
   static auto& mutex = *new std::mutex;
   static auto& groups = *new std::vector<std::shared_ptr<Group>>;
-  const std::unique_lock lock(mutex, std::try_to_lock);  // No call is to wait for this, least of all in a fork.
+  const std::unique_lock lock(mutex, std::try_to_lock);  // No call may block here, least of all in a fork.
   if (!lock) return;
   group_->used = Deadline::now();
   std::erase(groups, group_);

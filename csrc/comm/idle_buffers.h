@@ -1,5 +1,5 @@
-// Makes a process's idle groups give back the buffers of their long calls. It has no thread: each long call looks at
-// the other groups. A host's shared buffer stays if the process has pinned or locked memory, as with RDMA.
+// Makes a process's idle groups release the buffers of their long calls. It has no thread: each long call checks the
+// other groups. A host's shared buffer stays if the process has pinned or locked memory, as with RDMA.
 #pragma once
 #include <cstddef>
 #include <functional>
@@ -15,9 +15,9 @@ class IdleBuffers {
   explicit IdleBuffers(std::function<bool()> release);
   ~IdleBuffers() { close(); }
 
-  // To be called before each long call of this group, outside any operation.
+  // Marks this group as active, and releases idle ones. Call it before each long call, outside any operation.
   void note_use();
-  // `release` is not called once this has returned.
+  // Unregisters the group, after which `release` is never called.
   void close();
 
  private:

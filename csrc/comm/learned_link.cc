@@ -13,7 +13,7 @@ namespace {
 // A rate replaces the last one if it differs by more than this factor.
 constexpr double kChange = 1.2;
 
-// Both add in rank order, and round once.
+// Whether the plan's algorithm adds in rank order and rounds once.
 bool adds_in_rank_order(const Plan& plan) {
   return plan.algo() == Algo::direct || plan.algo() == Algo::pairwise;
 }
@@ -22,7 +22,7 @@ struct Metered {
   double rate = 0, full = 0;
 };
 
-// It prolongs a call on a distant link, so few ranks take one latency for it.
+// Gathers all ranks' meter readings. This prolongs a call on a distant link, so a small group does it in one round.
 std::vector<Metered> allgather_meters(Net& net, const RateMeter& meter) {
   std::vector<Metered> meters(size_t(net.size()));
   meters[size_t(net.rank())] = {meter.rate(), double(meter.is_full())};
@@ -41,7 +41,8 @@ std::string in_mbit(double rate) {
 
 }  // namespace
 
-// The slowest link that has been full counts. If none has, the rate can only rise above that of init().
+// The result is the rate of the slowest link that has been saturated. If none has, the rate can only rise above that of
+// init().
 double agree_on_rate(Net& net, const RateMeter& meter, const std::vector<int>& sharers) {
   std::vector<Metered> links(size_t(std::ranges::max(sharers)) + 1);
   for (size_t rank = 0; const Metered& each : allgather_meters(net, meter)) {

@@ -20,10 +20,11 @@ constexpr bool is_time_to_agree(uint64_t collective) {
   return collective >= 2 && std::has_single_bit(collective);
 }
 
-// Collective. Returns the new LinkSpeed::learned, the same on all ranks. sharers: for each rank, its site or host.
+// Agrees on the link's rate, and returns the new LinkSpeed::learned. All ranks must call it, and get the same result.
+// `sharers` has each rank's site or host.
 double agree_on_rate(Net& net, const RateMeter& meter, const std::vector<int>& sharers);
 
-// As plan_of(), but by the learned rate wherever that gives the same bits.
+// Returns plan_of(), but with the learned rate wherever that gives the same bits.
 Plan plan_by_rate(const Call& call, const Planning& planning, double learned);
 
 }  // namespace pycoll

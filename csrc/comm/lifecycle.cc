@@ -62,7 +62,7 @@ std::unique_ptr<HybridTransport> Communicator::make_hybrid(const Options& option
   try {
     if (!world_->watch_node(*node_)) return nullptr;
   } catch (const TransportError& error) {
-    // The others have their group by now, and would only see this rank leave it.
+    // The other ranks have created their group by now, and would otherwise only see this rank leave it.
     Peers& all = world_->peers();
     const std::string text = concat("creating a group: ", error.what(), "; ", all.status(all.rank()));
     const Failure failure{Failure::Kind::transport, -1, "", "", text};
@@ -100,7 +100,7 @@ std::string Communicator::warm_up() {
   return found;
 }
 
-// Once all ranks are in a collective, only one that is stopped or unreachable keeps it from ending.
+// Whether a peer is stopped or unreachable. Once all ranks are in a collective, nothing else keeps it from ending.
 bool Communicator::is_stalled() {
   constexpr double kSilence = 1;  // seconds
   Peers& all = world_->peers();
@@ -143,7 +143,7 @@ void Communicator::finish() {
   p2p_.begin_closing();
   if (!engine_->stop(timeout_)) return;
   devices_.close(Deadline::after(timeout_));
-  messages().abandon();  // first, since whoever learns that a send has ended may change its array
+  messages().abandon();  // This comes first, since a caller that sees its send end may change the array.
   p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
   trace_->closed = true;
 }
@@ -152,7 +152,7 @@ std::shared_ptr<Transport> Communicator::hand_over() {
   engine_->check_not_nested("shrink");
   PYCOLL_CHECK_AS(Error, !closed_.exchange(true), "shrink: rank ", world_rank(rank()), " has closed this communicator");
   idle_.close();
-  // Peers may be in an operation that this rank will not come to.
+  // Peers may be in an operation that this rank will never enter.
   if (!failed_) announce(own_failure("is shrinking the group"));
   finish();
   for (Transport* transport : {world_.get(), node_.get()})
@@ -178,7 +178,7 @@ void Communicator::announce(const Failure& failure) {
   if (&world_->peers() != &peers_) world_->peers().announce(failure);
 }
 
-// To be called in a catch block. It tells the peers if the group cannot continue, and rethrows.
+// Notifies the peers if the group cannot continue, and rethrows the current exception. Call it in a catch block.
 void Communicator::fail() {
   failures_.fetch_add(1, std::memory_order_relaxed);
   trace_->note_failure(std::current_exception());

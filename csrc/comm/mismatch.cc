@@ -12,17 +12,18 @@ namespace pycoll {
 namespace {
 
 constexpr size_t kTextBytes = 384;
-constexpr size_t kMostGroups = algo::kFewRanks;  // that a sentence names
-constexpr uint64_t kRefusal = 0;                 // in place of the hash of what a rank called
+constexpr size_t kMostGroups = algo::kFewRanks;  // the most groups of ranks that an error message names
+constexpr uint64_t kRefusal = 0;                 // replaces the hash of a call with invalid arguments
 
-// FNV-1a; never kRefusal.
+// Returns the FNV-1a hash of the text, which is never kRefusal.
 uint64_t hash_of_text(std::string_view text) {
   uint64_t hash = 1469598103934665603u;
   for (const char letter : text) hash = (hash ^ uint8_t(letter)) * 1099511628211u;
   return hash | 1;
 }
 
-// The ranks that have the same hash, in the order of their first ranks; or only the first rank that refuses.
+// Groups the ranks by hash, in the order of their first ranks. If some had invalid arguments, returns only the first of
+// those.
 std::vector<std::vector<int>> groups_of(const std::vector<uint64_t>& hashes) {
   std::vector<std::vector<int>> groups;
   std::unordered_map<uint64_t, size_t> places;
@@ -35,7 +36,7 @@ std::vector<std::vector<int>> groups_of(const std::vector<uint64_t>& hashes) {
   return groups;
 }
 
-// "rank 3", "ranks 0-2, 5".
+// Formats a list of ranks, as in "rank 3" or "ranks 0-2, 5".
 std::string name(const std::vector<int>& ranks) {
   std::string text;
   for (size_t first = 0, last; first < ranks.size(); first = last + 1) {
@@ -52,14 +53,14 @@ void put(std::byte* field, size_t bytes, const std::string& text) {
   field[count] = std::byte(0);
 }
 
-// "[3, 0, 5]", or the first eight of many.
+// Formats the first eight counts of a layout, as in "[3, 0, 5]".
 std::string list_of(const Layout& layout) {
   std::string text;
   for (size_t i = 0; i < std::min(layout.size(), size_t(8)); ++i) text += concat(i ? ", " : "", layout[i].count);
   return concat("[", text, layout.size() > 8 ? ", ...]" : "]");
 }
 
-// What this rank called, with all that its signature only has a hash of.
+// Describes this rank's call, including the details that its signature only hashes.
 std::string text_of(const Call& call, const Signature& signature) {
   if (call.kind == Kind::none) return call.site();
   std::string text = describe(signature);
@@ -70,11 +71,11 @@ std::string text_of(const Call& call, const Signature& signature) {
   return text;
 }
 
-// A rank that raises may end the job at once, so none does before all know why.
-void wait_until_all_know(Net& net) {
+// Waits until all ranks know the error, because a rank that raises may end the job at once.
+void barrier_before_raising(Net& net) {
   try {
     algo::dissemination_barrier(net);
-  } catch (const PeerFailed&) {  // one has passed it and ended: the next operation says so
+  } catch (const PeerFailed&) {  // A rank has passed the barrier and exited. The next operation reports that.
   }
 }
 
@@ -88,34 +89,35 @@ Buffer buffer_of_all(std::vector<T>& x, DType dtype) {
   return {reinterpret_cast<std::byte*>(x.data()), x.size(), dtype};
 }
 
-// Every rank learns only what it is sent. Then all learn the largest count, and the first pair that is wrong.
+// Checks the counts of many ranks. Each learns only what it is sent, and then all learn the largest count and the first
+// pair that is wrong.
 size_t check_pairs_of_many(Net& net, const Call& call) {
   const size_t ranks = size_t(net.size()), rank = size_t(net.rank());
-  std::vector<uint64_t> sent(ranks), coming(ranks);
+  std::vector<uint64_t> sent(ranks), incoming(ranks);
   for (size_t peer = 0; peer < ranks; ++peer) sent[peer] = call.layout[peer].count;
   Scratch scratch;
   algo::bruck_alltoall(net, buffer_of_all(sent, DType::u64), layout_of(Partition{ranks, ranks}),
-                       buffer_of_all(coming, DType::u64), scratch);
+                       buffer_of_all(incoming, DType::u64), scratch);
   const auto largest_of_all = [&](std::vector<uint64_t> own) {
     const Buffer x = buffer_of_all(own, DType::u64);
     algo::dense_allreduce(net, Algo::automatic, x, x, {ReduceOp::max}, scratch);
     return own;
   };
   size_t from = 0;
-  while (from < ranks && coming[from] == call.received[from].count) ++from;
+  while (from < ranks && incoming[from] == call.received[from].count) ++from;
   // Pairs are counted from the last one, so that the first has the largest number, and 0 stands for none.
   const uint64_t pairs = ranks * ranks, wrong = from < ranks ? pairs - (from * ranks + rank) : 0;
   const std::vector<uint64_t> found = largest_of_all({largest_of(call.layout), wrong});
   if (found[1] == 0) return found[0];
   const bool knows = found[1] == wrong;
-  const auto counts = largest_of_all({knows ? coming[from] : 0, knows ? call.received[from].count : 0});
-  wait_until_all_know(net);
+  const auto counts = largest_of_all({knows ? incoming[from] : 0, knows ? call.received[from].count : 0});
+  barrier_before_raising(net);
   throw_pair(net, (pairs - found[1]) / ranks, (pairs - found[1]) % ranks, counts[0], counts[1]);
 }
 
 }  // namespace
 
-// Ranks compare hashes of their texts, and only the first rank of each group that is named shows its own.
+// Ranks compare hashes of their texts. Only the first rank of each group that the error names sends its text.
 void report_mismatch(Net& net, const Call& call, const Signature& signature) {
   const std::string text = text_of(call, signature).substr(0, kTextBytes - 1);
   std::vector<uint64_t> hashes(size_t(net.size()));
@@ -125,7 +127,7 @@ void report_mismatch(Net& net, const Call& call, const Signature& signature) {
   std::vector<std::vector<int>> groups = groups_of(hashes);
   std::ranges::stable_sort(groups, {}, &std::vector<int>::size);
   size_t unnamed = 0;
-  if (groups.size() > kMostGroups) {  // the smallest ones stay, and the largest
+  if (groups.size() > kMostGroups) {  // The smallest groups and the largest one are kept.
     const auto first = groups.begin() + kMostGroups - 1, last = groups.end() - 1;
     for (auto group = first; group != last; ++group) unnamed += group->size();
     groups.erase(first, last);
@@ -139,7 +141,7 @@ void report_mismatch(Net& net, const Call& call, const Signature& signature) {
   }
   const Buffer all = buffer_of_all(texts, DType::u8);
   algo::dense_allreduce(net, Algo::automatic, all, all, {ReduceOp::max}, scratch);
-  wait_until_all_know(net);
+  barrier_before_raising(net);
 
   const auto field = [&](size_t i) {
     const auto* const begin = reinterpret_cast<const char*>(&texts[i * kTextBytes]);

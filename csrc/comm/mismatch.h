@@ -1,4 +1,4 @@
-// What ranks that do not mean the same operation are told.
+// The errors that ranks raise when their calls do not match.
 #pragma once
 #include "comm/call.h"
 #include "core/scratch.h"
@@ -6,18 +6,18 @@
 
 namespace pycoll {
 
-// All ranks raise it when one has refused its arguments. Any other InvalidArgument is one rank's alone.
+// The error that all ranks raise when one has invalid arguments. Any other InvalidArgument is raised by one rank alone.
 struct SharedRefusal : InvalidArgument {
   using InvalidArgument::InvalidArgument;
 };
 
-// Raises the same MismatchError on every rank: who called what, fewest first. "rank 3 called X at a.py:8; ranks 0-2
-// called Y at b.py:9". If a rank came only to refuse, InvalidArgument with its sentence. Collective; ranks can go on
-// after it.
+// Raises the same MismatchError on every rank, which lists the ranks' calls with the rarest first: "rank 3 called X at
+// a.py:8; ranks 0-2 called Y at b.py:9". If a rank had invalid arguments, it raises InvalidArgument with that rank's
+// message instead. All ranks must call it, and can continue afterwards.
 [[noreturn]] void report_mismatch(Net& net, const Call& call, const Signature& signature);
 
-// Of an alltoall with counts: what each rank sends to another must be what that one expects. All ranks learn all counts
-// and raise the same MismatchError. Returns the largest.
+// Checks that each rank of an alltoall with counts sends every peer what that peer expects, and returns the largest
+// count. Otherwise all ranks raise the same MismatchError.
 size_t check_pairs(Net& net, const Call& call);
 
 }  // namespace pycoll

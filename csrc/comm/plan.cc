@@ -16,14 +16,14 @@ constexpr size_t kEagerBytes = 64 << 10, kEagerReadBytes = 256 << 10;
 // A rank with invalid arguments joins the collective only to tell the others.
 constexpr algo::Algorithm kNoAlgorithm{"auto", Kind::none, [](const algo::Operands&) {}};
 
-// FNV-1a over the counts; never 0, which stands for even counts.
+// Returns the FNV-1a hash of the counts. It is never 0, which stands for even counts.
 uint64_t hash_of(const Layout& layout) {
   uint64_t hash = 1469598103934665603u;
   for (const Range& range : layout) hash = (hash ^ range.count) * 1099511628211u;
   return hash | 1;
 }
 
-// FNV-1a over the codec's parameters, `intra_node`, and the step if it was given.
+// Returns the FNV-1a hash of the codec's parameters, `intra_node`, and the step if it was given.
 uint64_t hash_of(const Compression& compression) {
   uint64_t hash = 1469598103934665603u;
   for (const char letter : compression.codec->describe()) hash = (hash ^ uint8_t(letter)) * 1099511628211u;
@@ -38,7 +38,8 @@ bool fits_eager_path(const algo::SelectionInput& input, size_t bytes) {
                          : bytes <= kEagerBytes && bytes * size_t(input.ranks) <= kEagerReadBytes;
 }
 
-// A tuned table goes by bytes. If it names the eager path for the widened array, that replaces its first choice.
+// Chooses again for the widened array, since a tuned table goes by bytes. Only the eager path replaces the first
+// choice.
 const algo::Algorithm* choose_after_widening(const Plan& plan, algo::SelectionInput input, const algo::Table& table) {
   if (input.medium != algo::Medium::shared || plan.algo() == Algo::nccl || !fits_eager_path(input, plan.bytes))
     return plan.algorithm;
@@ -159,7 +160,7 @@ Signature signature_of(const Call& call) {
     default:
       s.count = total_of(call.layout);
       s.detail = call.uneven ? hash_of(call.layout) : 0;
-      // Twice an odd number: never 0, and told from a hash of counts alone.
+      // Twice an odd number is never 0, and differs from any hash of counts alone.
       if (call.compression.codec) s.detail = 2 * (2 * s.detail + hash_of(call.compression));
       if (call.kind == Kind::scatter) s.dtype = call.out.dtype;
   }

@@ -46,7 +46,7 @@ enum class Path : uint8_t {
 };
 
 struct Plan {
-  // The arguments.
+  // The arguments of the call.
   Kind kind = Kind::none;
   Algo asked = Algo::automatic;
   ReduceOp op = ReduceOp::sum;
@@ -57,18 +57,18 @@ struct Plan {
   Device device;
   Layout layout;
   bool encoded = false;     // The call has a codec.
-  bool is_reusable = true;  // The arguments above are all that it depends on.
+  bool is_reusable = true;  // The plan depends only on the arguments above.
 
   Signature signature{};
   const algo::Algorithm* algorithm = nullptr;
   Path path = Path::algorithm;
   bool widen = false;    // 16-bit floats are summed as float32, in scratch memory.
   bool by_tree = false;  // Reduction::by_tree
-  size_t bytes = 0;      // A rank contributes so many, counted as float32 if they need widening.
+  size_t bytes = 0;      // the bytes that a rank contributes, counted as float32 if they need widening
 
   Algo algo() const { return algorithm->algo; }
   bool is_eager() const { return path == Path::eager || path == Path::eager_inline; }
-  // A codec's algorithms convert the host's halves by themselves.
+  // Whether the runner widens the input. A codec's algorithms convert 16-bit floats on the host by themselves.
   bool widens_first() const { return widen && !(encoded && device.is_host() && path == Path::algorithm && !premul()); }
   bool premul() const { return op == ReduceOp::premul_sum && reduces(kind); }
   bool fits(const Call& call) const {

@@ -14,7 +14,7 @@ constexpr size_t kScratchKept = 16 << 20, kRecurringCalls = 1024;
 // Timing the phases of a shorter call in shared memory would slow it down noticeably.
 constexpr size_t kTimedBytes = 32 << 10;
 
-// Arrays that lie side by side and get their own results, as in a bucket of gradients, need no packing.
+// Returns an in-place list as one array if its arrays are adjacent, as in a gradient bucket. It then needs no packing.
 std::optional<Buffer> as_one_array(const Call& call) {
   if (!call.compression.codec || !call.device.is_host() || call.pieces_out.empty()) return {};
   Buffer whole = call.pieces_out.front()[{0, 0}];

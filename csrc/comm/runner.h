@@ -14,19 +14,20 @@ class CollectiveRunner {
   CollectiveRunner(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream = nullptr);
   virtual ~CollectiveRunner() = default;
 
-  // `repeats` is what repeats() has said of the call. Unless it `completes`, the peers still see this rank in the call.
+  // Runs the call. `repeats` is the result of repeats(call). If `completes` is false, the peers still see this rank in
+  // the call afterwards.
   void run(Call& call, bool repeats, Deadline deadline, bool completes = true);
   // Whether the call has the same arguments as the last one of its kind.
   bool repeats(const Call& call) const { return plans_[size_t(call.kind)].fits(call); }
   const Planning& planning() const { return dispatcher_.planning(); }
-  // Only before the first collective on two levels.
+  // Sets what decides the order of sums. Call it only before the first collective on two levels.
   void set_order(const SumOrder& order);
-  // To be called when the transport's LinkSpeed::learned has changed.
+  // Discards the cached plans. Call it when the transport's LinkSpeed::learned has changed.
   void forget_plans() { plans_.fill(plans_[size_t(Kind::none)]); }
   ZeroCopy& zero_copy() { return zero_copy_; }
   // Releases each scratch buffer that is larger than `keep` bytes.
   virtual void trim(size_t keep);
-  // To be called after run() has failed, because a slow peer may still have the call's arrays mapped.
+  // Takes the arrays of a failed run() out of shared memory, because a slow peer may still have them mapped.
   void detach_arrays(const Call& call);
 
  protected:
@@ -49,9 +50,9 @@ class CollectiveRunner {
   void release_scratch(const Plan& plan);
 
   const Transport& world_;
-  std::array<Plan, kKinds> plans_;  // of the last collective of each kind
+  std::array<Plan, kKinds> plans_;  // the last plan of each kind of collective
   Scratch packed_, wide_in_, wide_out_;
-  std::optional<algo::ArrayList> list_;  // of the last call that had one
+  std::optional<algo::ArrayList> list_;  // the arrays of the last call that had an unpacked list
   ConstBuffer converted_in_;  // A resumed call needs these two, since its early sends may still be reading the input.
   Buffer converted_out_;
   size_t recent_ = 0;  // For so many further calls, a long one with a codec counts as recurring.

@@ -1,4 +1,4 @@
-// What a communicator wants of the arguments of a call.
+// Validates the arguments of a communicator's calls.
 #include "comm/communicator.h"
 #include "comm/cuda/nccl_collectives.h"
 
@@ -15,7 +15,7 @@ std::string why_refused(const Call& call, const std::string& transport, bool is_
 
 }  // namespace
 
-// Each sentence names the operation, this rank, what was wanted and what came.
+// Each error names the operation, this rank, what was expected and what was passed.
 void Communicator::check(const Call& call) const {
   const std::string_view kind = name_of(call.kind);
   const int self = world_rank(rank());
@@ -45,7 +45,7 @@ void Communicator::check(const Call& call) const {
   if (call.is_captured()) check_capture(call);
 }
 
-// Into a graph goes what no host has a part in.
+// Raises unless the call can be captured into a CUDA graph, which requires that the host takes no part in it.
 void Communicator::check_capture(const Call& call) const {
   const auto refuse = [&](const std::string& why) {
     throw InvalidArgument(concat(name_of(call.kind), ": rank ", world_rank(rank()),

@@ -1,4 +1,4 @@
-// A residual as algorithms take it, whatever the user keeps: f32, in the memory that has the arrays.
+// Presents the user's residual in the form that algorithms need: f32, in the same memory as the arrays.
 #pragma once
 #include "core/buffer.h"
 #include "core/scratch.h"
@@ -7,18 +7,19 @@ namespace pycoll {
 
 class WorkingResidual {
  public:
-  // stream: of the device that has the arrays; null: the host has them.
+  // `stream` is that of the arrays' device, or null for host arrays.
   explicit WorkingResidual(DeviceStream* stream) : moved_(stream), widened_(stream) {}
 
-  // kept: f32 or halves, in the host's memory or where the arrays are; without data there is none.
+  // Returns the working form of `kept`, which has f32 or 16-bit floats, on the host or beside the arrays. A `kept`
+  // without data means no residual.
   Buffer begin(Buffer kept);
-  // Puts back what has become of it, for the host's memory when the stream comes to it.
+  // Writes the updated residual back. A copy to host memory happens in stream order.
   void end();
   void trim(size_t keep);
 
  private:
   Scratch moved_, widened_;
-  Buffer kept_, near_, wide_;  // near: where the arrays are
+  Buffer kept_, near_, wide_;  // near_ is in the same memory as the arrays.
 };
 
 }  // namespace pycoll

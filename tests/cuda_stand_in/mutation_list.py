@@ -72,8 +72,8 @@ MUTATIONS = [
     Mutation(
         "csrc/comm/cuda/devices.cc",
         "memory that all ranks have dropped goes while it is used",
-        '      end.wait(Deadline::after(kLastUse), "empty");\n',
-        "      (void)kLastUse;\n",
+        '      end.wait(Deadline::after(kRegionReleaseTimeout), "empty");\n',
+        "      (void)kRegionReleaseTimeout;\n",
     ),
     # ---- Messages
     Mutation(MESSAGE, "a message does not follow the caller's stream", "  call_.ordering->begin(device_.stream());\n"),

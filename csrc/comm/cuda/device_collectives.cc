@@ -8,9 +8,9 @@
 namespace pycoll {
 namespace {
 
-constexpr double kMoment = 5;  // seconds that the device gets to end what was enqueued before a failure
+constexpr double kAbandonTimeout = 5;  // the seconds that the device gets to finish its queue after a failure
 // A stream holds about 1000 pending entries, of which an operation takes 4 or more.
-constexpr uint64_t kMarkEvery = 64;  // operations
+constexpr uint64_t kMarkEvery = 64;  // operations between two marks
 
 std::unique_ptr<DeviceBounce> bounce_of(Transport* node, DeviceStream& stream,
                                         const std::shared_ptr<NodeMemories>& memories) {
@@ -70,8 +70,8 @@ void DeviceCollectives::release_arrays() {
   while (!under_way_.empty() && under_way_.front()->end->reached()) under_way_.pop_front();
 }
 
-// A launch into a full stream blocks in the driver, deaf to Ctrl-C. So the host waits here, where it is not, and stays
-// less than two marks ahead of the device.
+// Keeps the host less than two marks ahead of the device. A launch into a full stream would block in the driver and
+// ignore Ctrl-C, whereas this wait can be interrupted.
 void DeviceCollectives::limit_lead(Deadline deadline, std::string_view operation) {
   if (++operations_ % kMarkEvery != 0) return;
   mark_.wait(deadline, operation);
@@ -106,17 +106,17 @@ bool DeviceCollectives::close(Deadline deadline) {
 }
 
 void DeviceCollectives::abandon() {
-  memories_->abort();  // first, since any CUDA call may block until the kernels have given up
+  memories_->abort();  // This comes first, since any CUDA call may block until the kernels have given up.
   std::optional<OnStream> on;
   try {
     on.emplace(&stream_);
   } catch (const DeviceError&) {
-    // The context is lost. What the hosts have under way must end all the same.
+    // The CUDA context is lost, but the host's transfers must still end.
   }
   runner_.abandon();
   for (const auto& staging : {&world_, &node_})
     if (*staging) (*staging)->abandon();
-  finish(Deadline::after(kMoment));  // or the device has failed as well, and nothing runs there any more
+  finish(Deadline::after(kAbandonTimeout));  // If this fails, so has the device, and nothing runs there any more.
 }
 
 }  // namespace pycoll

@@ -1,7 +1,6 @@
 // Collectives on the arrays of one CUDA device.
-//
-// They run on a stream of the communicator's, behind what the caller's stream has been given, and ahead of what it is
-// given next. The host takes part: it is the host's threads that pass data on, and that wait for copies.
+// They run on the communicator's own stream, after the work that the caller's stream already has and before its later
+// work. The host takes part: its threads forward data and wait for copies.
 #pragma once
 #include <deque>
 #include <memory>
@@ -16,17 +15,17 @@ namespace pycoll {
 
 class DeviceCollectives {
  public:
-  // The device is the calling thread's.
+  // `device` must be the calling thread's current device.
   DeviceCollectives(Device device, Routes host, const Planning& planning, std::vector<int> node_of,
                     const std::shared_ptr<NodeMemories>& memories);
   ~DeviceCollectives();
 
   void run(Call& call, Deadline deadline);
-  // Waits until the device is done with all operations; false if it is not.
+  // Waits until the device has finished all operations, and returns whether it has.
   bool finish(Deadline deadline);
   // Finishes, and returns scratch and pinned memory to the driver; false if the device is not done.
   bool close(Deadline deadline);
-  // After a failure: nothing that is under way touches the arrays any more.
+  // Stops the operations under way after a failure, so that none touches the arrays any more.
   void abandon();
 
   ZeroCopy& zero_copy() { return runner_.zero_copy(); }
@@ -40,10 +39,10 @@ class DeviceCollectives {
   DeviceStream stream_;
   SegmentPool pinned_;  // for messages
   const std::shared_ptr<NodeMemories> memories_;
-  const std::unique_ptr<Staging> world_, node_;  // node_: null where it is world_, or there is none
+  const std::unique_ptr<Staging> world_, node_;  // node_ is null if there is none, or if it would equal world_.
   DeviceRunner runner_;
-  std::deque<std::shared_ptr<Ordering>> under_way_;  // asynchronous, with the arrays that the device still uses
-  DeviceEvent mark_;                                 // of limit_lead()
+  std::deque<std::shared_ptr<Ordering>> under_way_;  // asynchronous calls whose arrays the device still uses
+  DeviceEvent mark_;                                 // recorded by limit_lead()
   uint64_t operations_ = 0;
 };
 

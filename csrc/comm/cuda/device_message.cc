@@ -9,7 +9,7 @@ constexpr size_t kPinnedParts = 4, kOutboxParts = 2;  // under way in each direc
 
 }  // namespace
 
-// A short send has to complete without its receiver, who alone can empty the outbox.
+// A short send bypasses the outbox, which only the receiver can empty, because it has to complete without the receiver.
 DeviceMessage::DeviceMessage(const Call& call, Devices& devices, double timeout)
     : call_(call),
       on_host_(call),
@@ -25,7 +25,7 @@ DeviceMessage::DeviceMessage(const Call& call, Devices& devices, double timeout)
   if (!sends_parts()) start_copies();
 }
 
-// As many as have room.
+// Starts copying as many parts as there is room for.
 void DeviceMessage::start_copies() {
   const size_t most = outbox_.empty() ? kPart : outbox_.size() / kOutboxParts, all = call_.in.bytes();
   while (staged_ < all && leaving_.size() < (outbox_.empty() ? kPinnedParts : kOutboxParts)) {
@@ -99,7 +99,7 @@ void DeviceMessage::finish() {
   if (pageable_) stream.synchronize(deadline, operation);  // The copy would wait for the stream without a deadline.
   if (!received_.empty()) device_runtime().copy(call_.out.data, received_.data(), received_.size(), stream.handle());
   call_.ordering->finish(stream, deadline, operation);
-  if (call_.out.count) stream.synchronize(deadline, operation);  // its memory is used again
+  if (call_.out.count) stream.synchronize(deadline, operation);  // Its staging memory is about to be reused.
   if (!received_.empty() && !pageable_) device_.pinned().give_back(received_.data(), received_.size());
   for (const auto* segments : {&leaving_, &landed_})
     for (const Segment& segment : *segments) device_.pinned().give_back(segment.memory.data(), segment.memory.size());

@@ -16,9 +16,9 @@ class DeviceMessage final : public Passage {
   DeviceMessage(const DeviceMessage&) = delete;
   DeviceMessage& operator=(const DeviceMessage&) = delete;
 
-  // The same call, whose arrays only this object touches.
+  // Returns the call in its host form, whose arrays only this object touches.
   const Call& on_host() const { return on_host_; }
-  // Once that is done.
+  // Completes the message on the device, once the host's call is done.
   void finish();
 
   bool sends_parts() const override { return !outbox_.empty() || call_.in.bytes() > kPart; }
@@ -44,10 +44,10 @@ class DeviceMessage final : public Passage {
   const double timeout_;
   const Bytes outbox_;
   std::deque<Segment> leaving_, landed_;
-  size_t staged_ = 0;  // bytes of what is sent
-  size_t handed_ = 0;  // So many of `leaving_` are on their way.
+  size_t staged_ = 0;  // bytes whose copies from the array have started
+  size_t handed_ = 0;  // the number of `leaving_` segments that are in flight
   Bytes received_;
-  std::unique_ptr<std::byte[]> pageable_;  // It has `received_` if that is too long to be pinned.
+  std::unique_ptr<std::byte[]> pageable_;  // It backs `received_` if that is too long to be pinned.
 };
 
 }  // namespace pycoll

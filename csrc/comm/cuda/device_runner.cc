@@ -130,8 +130,8 @@ void DeviceRunner::dispatch(const Call& call, const Plan& plan, Deadline deadlin
 
 void DeviceRunner::run_codec_kernels(const Call& call, Deadline deadline) {
   Net net(world_, deadline);
-  dispatcher_.with_codec(call, Algo::direct, [&](const algo::Compression& how) {
-    run_on_peers(call.kind, dispatcher_.operands_of(net, call), how, *node_, workspace_);
+  dispatcher_.with_codec(call, Algo::direct, [&](const algo::Compression& compression) {
+    run_on_peers(call.kind, dispatcher_.operands_of(net, call), compression, *node_, workspace_);
   });
 }
 

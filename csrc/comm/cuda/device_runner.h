@@ -8,7 +8,7 @@ namespace pycoll {
 
 class DeviceRunner final : public CollectiveRunner {
  public:
-  // `staged` carries device memory. `node` is null unless the GPUs of all ranks are on one node.
+  // `staged` has the transports for device memory. `node` is null unless the GPUs of all ranks are on one node.
   DeviceRunner(Routes staged, Planning planning, std::vector<int> node_of, DeviceStream& stream, DeviceBounce* node);
 
   void trim(size_t keep) override;
@@ -27,7 +27,7 @@ class DeviceRunner final : public CollectiveRunner {
   Transport& world_;
   DeviceBounce* const node_;
   Scratch workspace_;  // for a codec's kernels
-  // A short sum's copies on the host outlast a Suspension.
+  // Host copies of a short sum's arrays, which outlast a Suspension.
   std::vector<std::byte> short_in_, short_out_, short_residual_;
   codec::Feedback short_feedback_;
   NcclCollectives nccl_;

@@ -5,9 +5,11 @@
 namespace pycoll {
 namespace {
 
-constexpr double kLastUse = 60;  // seconds that operations on memory that all ranks have dropped may still take
+// The longest wait, in seconds, for operations on memory that all ranks have dropped.
+constexpr double kRegionReleaseTimeout = 60;
 
-// A kernel also ends when it times out, or when a peer's has. The failure is announced before kernels are aborted.
+// Raises the group's failure, if there is one. A kernel also ends when it or a peer's kernel times out, and the failure
+// is announced before kernels are aborted.
 void raise_failure(std::initializer_list<Transport*> transports, NodeMemories* memories) {
   for (Transport* transport : transports)
     if (const auto failure = transport ? transport->peers().failure() : std::nullopt) failure->raise();
@@ -47,7 +49,8 @@ DeviceCollectives& Devices::at(Device device) {
   return *found;
 }
 
-// Devices of different ranks wait for each other in the order of operations, and those of one rank are in no order.
+// Finishes the previous device before it switches to another. Ranks wait for each other in the order of operations, but
+// nothing orders the devices of one rank.
 void Devices::run(Call& call, Deadline deadline) {
   if (last_ != call.device && !last_.is_host()) at(last_).finish(deadline);
   last_ = call.device;
@@ -81,7 +84,7 @@ void Devices::await(double timeout) {
   raise_failure({node_.get(), world_.get()}, memories_.get());
 }
 
-// A rank's number on its node.
+// Returns a rank's index on its node.
 int Devices::place_of(int rank) const {
   return int(std::count(node_of_.begin(), node_of_.begin() + rank, node_of_[size_t(rank)]));
 }
@@ -123,13 +126,13 @@ void Devices::release_region(uint32_t id) {
       streams.push_back(&device->stream());
     }
   }
-  for (const DeviceStream* stream : streams) {  // without the lock, which the device's next operation needs
+  for (const DeviceStream* stream : streams) {  // The lock is released, because the device's next operation needs it.
     try {
       const OnDevice on(stream->device());
       DeviceEvent end;
       end.record(stream->handle());
-      end.wait(Deadline::after(kLastUse), "empty");
-    } catch (const DeviceError&) {  // it has failed, and nothing runs there any more
+      end.wait(Deadline::after(kRegionReleaseTimeout), "empty");
+    } catch (const DeviceError&) {  // The device has failed, so nothing runs there any more.
     }
   }
 }

@@ -20,20 +20,21 @@ class Devices final : public Outboxes {
   const Planning& planning() const { return planning_; }
   // Only before the first call on a device.
   void set_order(const SumOrder& order) { planning_.set_order(order); }
-  // Made when it is first asked for.
+  // Returns the collectives of a device, and creates them on first use.
   DeviceCollectives& at(Device device);
   void run(Call& call, Deadline deadline);
-  // Lets the Work of an asynchronous call end when its kernels have. `kept` lives until then at most.
+  // Makes the Work of an asynchronous call end when its kernels have. `kept` is released by then at the latest.
   void attach(const Call& call, Work& work, std::shared_ptr<void> kept);
   // Waits until the devices have finished every collective that has returned, and raises if one has failed.
   void await(double timeout);
   bool is_used() const { return used_.load(std::memory_order_relaxed); }
-  // Where this rank puts the parts of a message from `device` to `peer`; empty if they go through the host.
+  // Returns the memory in which this rank leaves message parts from `device` for `peer`. It is empty if they go through
+  // the host.
   Bytes outbox(int peer, Device device);
   bool fetch(int peer, size_t offset, Buffer to, Deadline deadline) override;
-  // Returns when the devices no longer use it.
+  // Removes a zero-copy region, and waits until the devices no longer use it.
   void release_region(uint32_t id);
-  // Waits until all are done with their operations, each until the deadline, and frees their memory.
+  // Waits until each device has finished or the deadline has passed, and frees the devices' memory.
   void close(Deadline deadline);
   void abandon();
 
@@ -46,8 +47,8 @@ class Devices final : public Outboxes {
   const std::vector<int> node_of_;
   std::shared_ptr<NodeMemories> memories_ = std::make_shared<NodeMemories>();
   std::mutex mutex_;                                       // guards the map and `enqueued_`
-  std::map<int, std::unique_ptr<DeviceCollectives>> all_;  // by their numbers
-  Device last_;                                            // that had an operation
+  std::map<int, std::unique_ptr<DeviceCollectives>> all_;  // by device number
+  Device last_;                                            // the device of the last operation
   std::optional<std::pair<Device, Deadline>> enqueued_;    // the last collective, until await() takes it
   std::atomic<bool> used_{false};
 };

@@ -32,7 +32,7 @@ std::optional<Type> type_of(DType dtype) {
 std::optional<Op> op_of(ReduceOp op) {
   switch (op) {
     case ReduceOp::sum:
-    case ReduceOp::premul_sum: return Op::sum;  // the arrays have been scaled
+    case ReduceOp::premul_sum: return Op::sum;  // The arrays have already been scaled.
     case ReduceOp::avg: return Op::avg;
     case ReduceOp::min: return Op::min;
     case ReduceOp::max: return Op::max;
@@ -45,9 +45,9 @@ bool even(const Layout& layout) {
   return std::all_of(layout.begin(), layout.end(), [&](Range chunk) { return chunk.count == layout[0].count; });
 }
 
-// Calls of NCCL's that it carries out as one.
+// Makes one NCCL call per rank inside an NCCL group, so that they run as one operation.
 template <class EachRank>
-Result as_one(const Nccl& nccl, const Layout& layout, EachRank&& call) {
+Result in_nccl_group(const Nccl& nccl, const Layout& layout, EachRank&& call) {
   Result failed = nccl.group_start();
   for (size_t rank = 0; rank < layout.size(); ++rank) {
     const Result result = call(int(rank), layout[rank]);
@@ -57,7 +57,8 @@ Result as_one(const Nccl& nccl, const Layout& layout, EachRank&& call) {
   return failed == Result::success ? ended : failed;
 }
 
-// By dissemination: before the round with a distance, `stamp` is the largest of so many ranks up to this one.
+// Returns the largest stamp of all ranks, by dissemination. Before each round, `stamp` is the largest of the `distance`
+// ranks up to this one.
 LaunchOrder::Stamp largest_stamp(Net net, LaunchOrder::Stamp stamp) {
   for (int distance = 1; distance < net.size(); distance *= 2) {
     LaunchOrder::Stamp other;
@@ -87,11 +88,11 @@ void NcclCollectives::make_group(Deadline deadline, std::string_view kind) {
   }
 }
 
-// What is only moved is moved as bytes, of whatever type.
+// Collectives that do not reduce move bytes, whatever the element type.
 void NcclCollectives::run(const Call& call, Deadline deadline) {
   const std::string_view kind = name_of(call.kind);
   const auto largest = [&](LaunchOrder::Stamp own) { return largest_stamp(Net(host_, deadline), own); };
-  if (!group_) {  // in a turn of its own, since a group's start may launch kernels too
+  if (!group_) {  // Creating a group may launch kernels too, so it takes its own turn.
     order_.in_turn(largest, deadline, [&] { make_group(deadline, kind); });
     largest({});  // A barrier: some rank may still be blocked in a CUDA call.
   }
@@ -108,12 +109,12 @@ void NcclCollectives::run(const Call& call, Deadline deadline) {
       case Kind::broadcast: return nccl.broadcast(out.data, out.data, out.bytes(), Type::u8, call.root, comm, stream);
       case Kind::reduce_scatter:
         if (even(call.layout)) return nccl.reduce_scatter(in.data, out.data, out.count, type, op, comm, stream);
-        return as_one(nccl, call.layout, [&](int root, Range chunk) {
+        return in_nccl_group(nccl, call.layout, [&](int root, Range chunk) {
           return nccl.reduce(in[chunk].data, out.data, chunk.count, type, op, root, comm, stream);
         });
       default:
         if (even(call.layout)) return nccl.allgather(in.data, out.data, in.bytes(), Type::u8, comm, stream);
-        return as_one(nccl, call.layout, [&](int root, Range chunk) {
+        return in_nccl_group(nccl, call.layout, [&](int root, Range chunk) {
           const Buffer to = out[chunk];
           return nccl.broadcast(size_t(root) == self ? in.data : to.data, to.data, to.bytes(), Type::u8, root, comm,
                                 stream);

@@ -1,4 +1,4 @@
-// Collectives that an installed NCCL does, on the arrays of one device.
+// Runs collectives on the arrays of one device through an installed NCCL.
 #pragma once
 #include <memory>
 #include <string>
@@ -10,12 +10,13 @@
 
 namespace pycoll {
 
-// Why NCCL cannot do a call of a kind that it has: its arrays, their type, the operator. "" if it can.
+// Returns why NCCL cannot run a call of a kind that it supports, or "" if it can. The reason is the arrays' location,
+// their type or the operator.
 std::string why_not_nccl(const Call& call);
 
 class NcclCollectives {
  public:
-  // `host` carries the host's memory between all ranks; `near`: those who see each other's processes.
+  // `host` carries host memory between all ranks. `near` has the ranks that can see each other's processes.
   NcclCollectives(Transport& host, Peers& near, DeviceStream& stream)
       : host_(host), near_(near), stream_(stream), order_(stream.device(), near) {}
 

@@ -14,7 +14,7 @@ class OneKernel {
         deadline_(deadline),
         reduction_(reduction_of(call, int(exchange.meeting.ranks))) {}
 
-  // Into this rank's array what it ends with, from those of all ranks.
+  // Reduces or copies this rank's result from all ranks' inputs.
   void collect(const std::vector<const std::byte*>& inputs) {
     const int rank = int(exchange_.meeting.rank), ranks = int(inputs.size());
     const bool is_root = rank == call_.root;
@@ -22,7 +22,7 @@ class OneKernel {
     switch (call_.kind) {
       case Kind::allreduce: return reduce(call_.out, {}, inputs, 0);
       case Kind::reduce_scatter: return reduce(call_.out, {}, inputs, begin());
-      case Kind::reduce:  // of nothing, where it is not wanted: ranks meet as often as the root does
+      case Kind::reduce:  // Other ranks reduce zero elements, so that they pass as many barriers as the root.
         return reduce(is_root ? call_.out : Buffer{nullptr, 0, call_.in.dtype, call_.device}, {}, inputs, 0);
       case Kind::broadcast:
         if (!is_root) copy(call_.out, inputs, call_.root, 0);
@@ -43,7 +43,7 @@ class OneKernel {
     });
   }
 
-  // dst, and each of `also`, = the sum of `dst.count` elements of all inputs, from element `first` on.
+  // Sums `dst.count` elements of all inputs, from element `first` on, into `dst` and each of `also`.
   void reduce(Buffer dst, const std::vector<std::byte*>& also, std::vector<const std::byte*> inputs, size_t first) {
     for (const std::byte*& input : inputs) input += first * size_of(dst.dtype);
     node_.run(exchange_, deadline_, [&](const DeviceExchange& exchange) {

@@ -22,7 +22,7 @@ size_t PeerExchange::total(const kernels::Chunks& chunks) const {
   return bytes;
 }
 
-// The value of Chunks::barriers for payloads that would take so many bytes of an inbox.
+// Returns the value of Chunks::barriers for payloads that would take `bytes` of an inbox.
 const uint64_t* PeerExchange::barriers_if_fits(size_t bytes) const {
   if (!codec_.uses_inboxes() || node_.hosts_wait() || bytes > DevicePipeline::kHalfBytes) return nullptr;
   return node_.exchange(deadline_).meeting.cells[rank_] + rank_;

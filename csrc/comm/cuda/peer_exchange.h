@@ -13,7 +13,7 @@ namespace pycoll {
 
 class PeerExchange {
  public:
-  // Launches the kernels that write these payloads. A barrier without ranks is none.
+  // A function that launches the kernels that write these payloads. A barrier without ranks is skipped.
   using Write = std::function<void(const kernels::Chunks& to, const DeviceMeeting& barrier)>;
   // Whether the chunk that a rank owns has a payload on that rank too.
   enum class Own { encoded, left_out };
@@ -21,8 +21,8 @@ class PeerExchange {
   PeerExchange(DeviceBounce& node, const kernels::ChunkCodec& codec, Scratch& scratch, Deadline deadline)
       : node_(node), codec_(codec), scratch_(scratch), deadline_(deadline), rank_(size_t(node.rank())) {}
 
-  // Both take one chunk for each rank, the same on all ranks. The returned payloads must be read before the next
-  // exchange through the inboxes or the same scratch memory.
+  // scatter() and gather() take one chunk for each rank, the same on all ranks. The returned payloads must be read
+  // before the next exchange through the inboxes or the same scratch memory.
 
   // Sends each chunk to its owner. Returns every rank's payload of this rank's chunk.
   kernels::Chunks scatter(const kernels::Chunks& chunks, Own own, const Write& write);

@@ -12,7 +12,7 @@ std::vector<Member> members_of(const Peers& peers) {
   return members;
 }
 
-// All ranks, or those of one node.
+// Returns all ranks, or those of one node.
 std::vector<int> ranks_on(const std::vector<int>& node_of, std::optional<int> node) {
   std::vector<int> ranks;
   for (size_t rank = 0; rank < node_of.size(); ++rank)
@@ -119,7 +119,7 @@ void FiberCall::await(const Awaited& awaited) {
   if (failure_) std::rethrow_exception(failure_);
 }
 
-// Whoever has set `failure_` has done it already.
+// If `failure_` is set, the transport has already been abandoned.
 void FiberCall::abandon() {
   has_abandoned_ = true;
   if (!failure_) transport_.abandon();

@@ -11,7 +11,7 @@
 
 namespace pycoll {
 
-// It has scratch memory of its own, and is reused for further collectives.
+// A fiber with its own scratch memory, which runs one collective after another.
 class FiberCall {
  public:
   // Once `failure` is set, the transports must not be used, and every wait raises it.
@@ -19,20 +19,20 @@ class FiberCall {
 
   // Runs the call until it has to wait.
   void begin(Call& call, std::shared_ptr<Work> work, uint32_t tag);
-  // Whether resume() would get further.
+  // Whether resume() would make progress.
   bool is_ready() const { return !has_ended() && (failure_ || !awaited_.transport); }
-  // The same after a look at the transport. Raises as Transport::test() does.
+  // Tests the awaited message, and returns is_ready(). Raises as Transport::test() does.
   bool test();
-  // Goes on until the call has to wait again.
+  // Continues the call until it has to wait again.
   void resume();
   bool has_ended() const { return fiber_.has_ended(); }
 
-  // What a call that has not ended waits for. The peer is a rank of the group.
+  // Return the peer, as a rank of the group, and the kind of data that an unfinished call waits for.
   int awaited_peer() const { return awaited_.peer; }
   Peers::Awaited awaited() const { return awaited_.what; }
   // Whether all ranks are known to have begun the same call.
   bool is_agreed() const { return world_.is_agreed(); }
-  // The thread has waited for so long while this call was the oldest. No other time of a suspended call is its own.
+  // Adds time that the thread has waited while this call was the oldest. No other suspended time counts for the call.
   void add_wait(Ticks span) { suspended_ += span; }
 
   const Call& call() const { return *call_; }
@@ -44,11 +44,11 @@ class FiberCall {
   std::shared_ptr<Work> take_work() { return std::move(work_); }
 
  private:
-  // What the algorithms see of a transport: its messages have the call's tag, and its waits yield. It has Peers of its
-  // own, since the group's show only the oldest call.
+  // The transport that a fiber's algorithms use. Its messages have the call's tag, and its waits yield. It has its own
+  // Peers, since the group's show only the oldest call.
   class Proxy final : public Transport {
    public:
-    // ranks: of its members in the group.
+    // `ranks` has the group's rank of each member of `target`.
     Proxy(FiberCall& owner, Transport& target, std::vector<int> ranks);
 
     std::string name() const override { return target_.name(); }
@@ -112,10 +112,10 @@ class FiberCall {
   Awaited awaited_;
   bool has_abandoned_ = false;
   uint64_t bytes_before_ = 0;
-  // These are the thread's own while the fiber runs.
+  // Thread-local state, which is switched in while the fiber runs.
   trace::Phases* phases_ = nullptr;
   const CallerArrays* arrays_ = nullptr;
-  Ticks suspended_ = 0;  // since when, plus its own waits
+  Ticks suspended_ = 0;  // the time of its last suspension, plus its own waits
 };
 
 }  // namespace pycoll

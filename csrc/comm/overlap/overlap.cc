@@ -9,8 +9,8 @@ namespace {
 
 static_assert(kTags <= trace::Trace::kMostOpen);
 
-// Later calls share the link with the oldest, and so delay it. They get only the bytes that keep the link busy while
-// calls wait for their round trips. On a near link those are for ranks that are late by a moment.
+// Returns how many bytes later calls may have in flight. They share the link with the oldest and delay it, so they get
+// only enough to keep the link busy during round trips. On a near link, the window covers ranks that are briefly late.
 size_t overlap_window(LinkSpeed link) {
   constexpr double kRoundTrips = 16, kNearSeconds = 0.5, kMostNearBytes = 1 << 20;
   const double in_flight = link.best_rate() * link.round_trip;
@@ -25,7 +25,7 @@ size_t array_bytes_of(const Call& call) {
   return bytes;
 }
 
-// About what a rank sends.
+// Estimates the bytes that a rank sends.
 size_t wire_bytes_of(const Call& call, size_t array_bytes) {
   const DType dtype = call.pieces_in.empty() ? call.in.dtype : call.pieces_in.front().dtype;
   const auto& codec = call.compression.codec;
@@ -35,8 +35,8 @@ size_t wire_bytes_of(const Call& call, size_t array_bytes) {
 
 }  // namespace
 
-// A barrier tells that all ranks have ended their earlier calls. A device's stream serves one call at a time.
-// An uneven alltoall chooses its algorithm only on its way.
+// Whether the call must run alone. A barrier promises that all ranks have ended their earlier calls. A device's stream
+// serves one call at a time. An uneven alltoall chooses its algorithm only while it runs.
 bool Overlap::needs_turn(const Call& call) const {
   if (call.kind == Kind::none || call.kind == Kind::barrier || point_to_point(call.kind) || call.runs_alone)
     return true;
@@ -48,7 +48,7 @@ bool Overlap::needs_turn(const Call& call) const {
   return !row.can_overlap(input) || (routes_.node && row.uses_host_buffer(input));
 }
 
-// Only the end of a call can lift a refusal, and a long list takes time to compare.
+// A refusal is cached, because only the end of a call can lift it, and a long list of arrays takes time to compare.
 bool Overlap::admit(const Call& call) {
   if (&call == refused_) return false;
   const bool is_admitted = reserve_for(call);
@@ -58,9 +58,10 @@ bool Overlap::admit(const Call& call) {
 
 bool Overlap::reserve_for(const Call& call) {
   if (failure_ || running_.size() == kTags || needs_turn(call)) return false;
-  // RandomK needs the same step on all ranks. A call without a codec counts for it only if that call fails.
-  const Compression& how = call.compression;
-  const bool counts = how.codec && !how.step && how.codec->properties().allreduce == codec::Allreduce::random_k;
+  // RandomK needs the same step on all ranks. A call without a codec advances that step only if it fails.
+  const Compression& compression = call.compression;
+  const bool counts =
+      compression.codec && !compression.step && compression.codec->properties().allreduce == codec::Allreduce::random_k;
   const auto is_plain = [](const Running& each) { return !each.slot->fiber->call().compression.codec; };
   if (counts && std::ranges::any_of(running_, is_plain)) return false;
   const size_t array_bytes = array_bytes_of(call), wire_bytes = wire_bytes_of(call, array_bytes);
@@ -79,11 +80,11 @@ bool Overlap::reserve_for(const Call& call) {
     admitted_ = {&slot_for(array_bytes), std::move(footprint), array_bytes, wire_bytes};
     return true;
   } catch (const std::bad_alloc&) {
-    return false;  // In turn it needs no further stack.
+    return false;  // The call can still run in turn, which needs no further stack.
   }
 }
 
-// Short calls leave the fibers that have much scratch memory to long ones.
+// Returns a free fiber. Short calls leave the fibers that have much scratch memory to long ones.
 Overlap::Slot& Overlap::slot_for(size_t array_bytes) {
   const auto misfit = [&](const Slot& slot) {
     return std::tuple(!slot.is_free, array_bytes - std::min(array_bytes, slot.largest), slot.largest);

@@ -20,8 +20,8 @@ class Overlap {
   // The arrays of the calls in flight have at most this many bytes together.
   static constexpr size_t kMostArrayBytes = 64 << 20;
 
-  // `planning` is that of the calls that run in turn, and stays valid. `routes` has a node only if that has several
-  // ranks, and there are other nodes.
+  // `planning` is that of the calls that run in turn, and must outlive this object. `routes` has a node only if that
+  // has several ranks, and there are other nodes.
   Overlap(Routes routes, const Planning& planning, std::vector<int> node_of)
       : routes_(routes), planning_(planning), node_of_(std::move(node_of)) {}
 
@@ -32,13 +32,14 @@ class Overlap {
   bool is_empty() const { return running_.empty(); }
   const FiberCall& oldest() const { return *running_.front().slot->fiber; }
   bool has_oldest_ended() const { return oldest().has_ended(); }
-  // Waits until a call can go on or is_interrupted(), and lets those go on that can. The deadline is the oldest call's.
+  // Waits until a call can continue or is_interrupted(), and resumes the calls that are ready. The deadline is the
+  // oldest call's.
   void advance(const std::function<bool()>& is_interrupted, Deadline deadline);
   // Takes the oldest call, which has ended. Its fiber is valid until the next admit().
   FiberCall& pop();
-  // The transports have been abandoned, so all calls that have not ended raise this.
+  // Makes all unfinished calls raise `error`, after the transports have been abandoned.
   void fail(std::exception_ptr error);
-  // Only while no call is in flight.
+  // Frees the fibers and their scratch memory. No call may be in flight.
   void release_buffers() { slots_.clear(); }
 
  private:
@@ -64,8 +65,8 @@ class Overlap {
   std::deque<Slot> slots_;
   std::deque<Running> running_;
   std::optional<Running> admitted_;
-  const Call* refused_ = nullptr;    // since the last pop()
-  bool is_agreement_shown_ = false;  // of the oldest call
+  const Call* refused_ = nullptr;    // the call that admit() has refused since the last pop()
+  bool is_agreement_shown_ = false;  // Whether the peers have been told that the ranks agree on the oldest call.
   std::exception_ptr failure_;
 };
 

@@ -1,4 +1,4 @@
-// What goes before every payload of a point-to-point message, and what ranks tell each other of them. See docs/wire.md.
+// The header of every point-to-point payload and control message. See docs/wire.md.
 #pragma once
 #include <chrono>
 #include <cstdint>
@@ -9,15 +9,16 @@
 namespace pycoll {
 
 struct MessageHeader {
-  // In the first two, the signature is the sender's, with a timestamp as its root. In the others only `detail` counts.
+  // The kind of header. In the first two, the signature is the sender's, with a timestamp as its root. In the others
+  // only `detail` counts.
   enum class Frame : uint16_t {
     message,          // The payload follows.
     request_to_send,  // The payload comes later.
-    payload,          // of the request with this sequence number
-    clear_to_send,    // that payload
+    payload,          // The payload of the request with this sequence number follows.
+    clear_to_send,    // The receiver asks for that payload.
     blocked,          // The sender waits for this request.
     credit,           // the total cost that the peer may send beyond its first window
-    closing,          // The sender starts no more operations, and has seen so many of the receiver's messages.
+    closing,          // The sender starts no more operations, and has seen this many of the receiver's messages.
     // A payload whose signature says `on_device` comes in parts, one payload after the other. `count` is their bytes.
     part,            // The bytes follow.
     part_in_outbox,  // They lie at this offset in the sender's outbox.
@@ -37,7 +38,7 @@ struct MessageHeader {
 };
 static_assert(sizeof(MessageHeader) == 32);
 
-// The wall clock in units of 64 microseconds, which hosts have roughly in common. A timestamp is its lowest 32 bits.
+// Returns the wall clock in units of 64 microseconds, on which hosts roughly agree. A timestamp is its lowest 32 bits.
 inline int64_t message_clock() {
   using namespace std::chrono;
   return duration_cast<microseconds>(system_clock::now().time_since_epoch()).count() / 64;

@@ -36,7 +36,7 @@ std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline,
       return nullptr;
     }
   } catch (...) {
-    staged_ = std::move(staged);  // After a failure, the transport has its memory until it has abandoned the message.
+    staged_ = std::move(staged);  // After a failure, the transport uses its memory until it has abandoned the message.
     throw;
   }
   const auto work = resumed ? resumed : std::make_shared<Work>();
@@ -66,13 +66,13 @@ void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
   try {
     p2p_.start(staged->on_host(), deadline, on_host, work.get());
   } catch (...) {
-    fail();  // the peer may have a part of it
+    fail();  // The peer may have received a part of the message.
   }
 }
 
 Engine::Progress Communicator::poll_messages() {
   try {
-    // Neighbours' messages alone would leave the sockets' events, and these would keep the engine's thread awake.
+    // Messages within the node alone would not consume the sockets' events, which would keep the engine's thread awake.
     if (hybrid_ && world_->wakeup() && !failed_) world_->progress();
     if (!p2p_.poll()) return {};
     return {.pending = true, .moving = messages().has_moved(), .buffering = !p2p_.has_operations()};

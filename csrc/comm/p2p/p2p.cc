@@ -1,4 +1,5 @@
-// The life of a point-to-point operation. No step looks at operations that only wait, so many cost linear time.
+// The life cycle of a point-to-point operation. No step visits operations that only wait, so many operations cost
+// linear time.
 #include "comm/p2p/p2p.h"
 
 #include <algorithm>
@@ -26,7 +27,7 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
     // The receive must not count as the whole operation while the send is still to be posted.
     if (call.kind != Kind::recv) operation.sending.state = Direction::State::header;
     // A send goes first, so that it travels while the receive is queued. Without credit it would read headers, and
-    // put aside the message of that receive.
+    // buffer the message of that receive.
     const bool sends_first = call.kind != Kind::recv && has_credit(peer_of(call.root), call.in.bytes());
     if (sends_first) post_send(call, operation);
     if (call.kind != Kind::send) post_receive(call, operation);
@@ -148,7 +149,8 @@ void PointToPoint::fail(const std::exception_ptr& error) {
   const bool has_any = !operations_.empty();
   abandoned_.splice(abandoned_.end(), operations_);
   for (auto operation = first; has_any && operation != abandoned_.end(); ++operation) {
-    if (operation->blocked()) record(*operation, trace::Outcome::failed);  // others may only have been listening
+    // The others may only have been posted ahead.
+    if (operation->blocked()) record(*operation, trace::Outcome::failed);
     operation->is_abandoned = true, operation->kept = nullptr;
     operation->receiving.message = {};
     if (const auto work = std::exchange(operation->work, nullptr)) work->finish(error);

@@ -1,10 +1,8 @@
 // The receiver's side of flow control, which is the same on all transports.
-//
 // Within its credit a sender posts header and payload at once. Beyond it, the sender posts a request, and the payload
 // follows when the receiver clears it or grants more credit. Half of the budget is divided into equal windows. The
 // other half is lent to the senders that need more. A rank that waits reads from all its peers, and lends beyond the
-// budget if it gets nowhere, since what it waits for may be behind a blocked send.
-//
+// budget if it makes no progress, since what it waits for may be behind a blocked send.
 // A rank counts as waiting while it waits or polls in any pycoll call, on any thread or communicator. Receiving a
 // message that has blocked its sender restarts that clock.
 #include <cmath>
@@ -20,7 +18,7 @@ constexpr uint64_t kLeastWindow = 2 * Transport::kShortSend;
 // After kStall seconds of waiting, twice the budget may be lent. That doubles every kDoubling seconds, so that a brief
 // straggler does not let an endless stream fill the memory.
 constexpr double kStall = 0.15, kDoubling = 0.1;
-constexpr double kDraining = 0.6;  // seconds after a wait, which bridge the pauses of a program that polls
+constexpr double kDraining = 0.6;  // Seconds of draining after a wait, which bridge the pauses of a program that polls.
 
 }  // namespace
 
@@ -42,7 +40,7 @@ void PointToPoint::grant(int rank, uint64_t least) {
   most_lent_ = std::max(most_lent_, lent_);
 }
 
-// A request costs a round trip. Most ranks hear from few peers, so those get wider windows while the budget lasts.
+// Widens a peer's window while the budget lasts. A request costs a round trip, and most ranks receive from few peers.
 void PointToPoint::widen(int rank, size_t bytes) {
   Peer& peer = peer_of(rank);
   const uint64_t window = window_ + peer.widened, wanted = std::min(widest(), 2 * std::max(window, cost_of(bytes)));
@@ -57,7 +55,8 @@ void PointToPoint::clear(int rank, uint64_t sequence, Message& message) {
   notify(rank, MessageHeader::Frame::clear_to_send, {.detail = sequence});
 }
 
-// The message has its receive. Only one that has held up its sender is progress: a heartbeat of the program's is not.
+// Returns the credit of a message that has found its receive. Only a message that has blocked its sender counts as
+// progress, so that a program's heartbeats do not.
 void PointToPoint::consume(const Direction& d, const Signature& sent) {
   Peer& peer = peer_of(d.peer);
   if (d.sequence <= peer.held_up) stalled_at_.reset();
@@ -66,8 +65,8 @@ void PointToPoint::consume(const Direction& d, const Signature& sent) {
   grant(d.peer, 0);
 }
 
-// The rank was waiting at that time. It finds the peers with messages that nobody has asked for, and progress() goes on
-// reading from them. A peer that is gone waits for nothing, and reading its memory would fail.
+// Finds the peers with unexpected messages, from which progress() then keeps reading. `since` is a time at which this
+// rank was waiting. A peer that is gone is skipped, since it waits for nothing and reading its memory would fail.
 void PointToPoint::drain(double since) {
   if (has_failed_ || Deadline::now() > since + kDraining) return;
   for (const int rank : transport_.senders()) peek(rank);
@@ -100,7 +99,8 @@ void PointToPoint::clear_blocked(int rank) {
   }
 }
 
-// Programs repeat themselves, so a rank that waits lends at once as much as it has had to before.
+// Whether the loans may grow to `total`. Programs repeat themselves, so a rank that waits lends at once as much as it
+// has had to before.
 bool PointToPoint::may_lend(const Peer& peer, uint64_t total) {
   if (total <= std::max(lent_, limits_.budget / 2)) return true;
   if (total <= most_lent_ && (peer.is_drained || (awaited_ && awaited_->blocked()))) return true;

@@ -1,4 +1,4 @@
-// What the trace is told of sends and receives. A sendrecv is one of each.
+// Records sends and receives in the trace. A sendrecv is one event of each kind.
 #include <utility>
 
 #include "comm/p2p/p2p.h"
@@ -29,7 +29,7 @@ void PointToPoint::record(const Operation& operation, trace::Outcome outcome) {
   if (sending.state != Direction::State::absent) {
     trace::Event event = event_of(operation, sending);
     event.outcome = sending.state == Direction::State::done ? trace::Outcome::done : outcome;
-    event.ended = receives ? event.started : ticks();  // the time of both is the receive's
+    event.ended = receives ? event.started : ticks();  // A sendrecv's time counts for its receive.
     if (receives) event.blocked = 0;
     trace_.add(event);
   }
@@ -37,7 +37,7 @@ void PointToPoint::record(const Operation& operation, trace::Outcome outcome) {
   trace::Event event = event_of(operation, receiving);
   event.outcome = outcome;
   event.ended = ticks();
-  // One that is posted ahead takes no time until its message comes, or the program waits for it.
+  // A receive that is posted ahead takes no time until its message arrives, or the program waits for it.
   const Ticks matched = receiving.matched ? receiving.matched : event.ended;
   event.started = event.blocked ? std::clamp(event.blocked, event.started, matched) : matched;
   event[trace::Phase::arrival] = matched - event.started;

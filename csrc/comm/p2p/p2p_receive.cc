@@ -9,7 +9,7 @@
 namespace pycoll {
 namespace {
 
-// The first entry of a peer and a tag.
+// Returns the first entry of a peer and a tag.
 auto first_of(auto& entries, int rank, uint64_t tag) {
   const auto found = entries.lower_bound({rank, tag, 0});
   const bool is_there = found != entries.end() && get<0>(found->first) == rank && get<1>(found->first) == tag;
@@ -36,7 +36,7 @@ void PointToPoint::post_receive(const Call& call, Operation& operation) {
   d.peer = call.kind == Kind::recv ? call.root : call.source;
   d.state = Direction::State::queued;
   auto found = d.peer == kAnySource ? earliest_aside(d.tag) : first_of(aside_, d.peer, d.tag);
-  if (found != aside_.end() && d.peer == kAnySource) {  // Another rank's may be older, and still unread.
+  if (found != aside_.end() && d.peer == kAnySource) {  // Another rank's message may be older, and still unread.
     listen_to_all(found->second.arrival);
     found = earliest_aside(d.tag);
   }
@@ -71,7 +71,7 @@ void PointToPoint::unqueue(Operation& operation) {
 }
 
 bool PointToPoint::is_ready(const Call& call) {
-  constexpr double kMoment = 10e-6;  // seconds; about what it takes to leave a receive to the engine
+  constexpr double kPollSeconds = 10e-6;  // seconds; about what it takes to leave a receive to the engine
   if (call.kind == Kind::send)
     return has_credit(peer_of(call.root), call.in.bytes()) && transport_.has_room(call.root, call.in.bytes());
   bool first = true;
@@ -80,11 +80,11 @@ bool PointToPoint::is_ready(const Call& call) {
       return found->second.state == Message::State::posted && complete(found->second.transfer);
     if (peek(call.root)) {
       take_header(call.root);
-      // The first message costs no look at the clock; those with other tags must not keep this going.
+      // The first message needs no clock read. Messages with other tags must not prolong the loop.
       if (std::exchange(first, false)) continue;
     }
     const double now = Deadline::now();
-    if (end == 0) end = now + kMoment;
+    if (end == 0) end = now + kPollSeconds;
     if (now > end) return false;
   }
 }
@@ -103,8 +103,8 @@ bool PointToPoint::peek(int rank) {
   return true;
 }
 
-// No transport says when a header came, so the sender's timestamp stands for that. A clock that is off cannot move it
-// before the looks that found nothing, or behind the first that found it.
+// Estimates when the peer's header arrived from the sender's timestamp, since no transport reports that. Against clock
+// skew, the result is clamped between the checks that found nothing and the first that found the header.
 int64_t PointToPoint::arrival_of(Peer& peer) {
   if (peer.arrival || transport_.size() <= 2) return peer.arrival;
   const int64_t now = message_clock(), age = int32_t(uint32_t(now) - uint32_t(peer.header.signature.root));
@@ -116,7 +116,7 @@ void PointToPoint::listen_to_all(int64_t until) {
   using Head = std::pair<int64_t, int>;
   std::priority_queue<Head, std::vector<Head>, std::greater<>> heads;
   const int64_t now = message_clock();
-  const auto look_at = [&](int rank) {
+  const auto poll_peer = [&](int rank) {
     Peer& peer = peer_of(rank);
     while (peek(rank) && !peer.header.is_new_message()) take_header(rank);
     if (peer.has_header)
@@ -124,15 +124,15 @@ void PointToPoint::listen_to_all(int64_t until) {
     else
       peer.earliest = std::max(peer.earliest, std::exchange(peer.last_empty, now));
   };
-  // MPI reports only in the next test what one has received, so a single look that finds nothing proves nothing.
+  // MPI reports a received message only in the next test, so a single check that finds nothing proves nothing.
   for (int pass = 0; pass < (heads.empty() ? 1 : 2); ++pass)
     for (int rank = 0; rank < transport_.size(); ++rank)
-      if (rank != transport_.rank() && !(pass && peer_of(rank).has_header)) look_at(rank);
+      if (rank != transport_.rank() && !(pass && peer_of(rank).has_header)) poll_peer(rank);
   while (!heads.empty() && (any_source_ || heads.top().first < until)) {
     const int rank = heads.top().second;
     heads.pop();
     take_header(rank);
-    if (any_source_ || until) look_at(rank);
+    if (any_source_ || until) poll_peer(rank);
   }
 }
 
@@ -147,7 +147,7 @@ void PointToPoint::take_header(int rank) {
     case Frame::payload: return take_payload(rank, sent.detail);
     case Frame::clear_to_send:
       peer.ignores_credit = false;
-      // Credit may have let it go meanwhile.
+      // New credit may have released the send meanwhile.
       if (const auto found = peer.requested.find(sent.detail); found != peer.requested.end()) {
         found->second->sending.is_cleared = true;
         send_requested(*found->second);
@@ -215,7 +215,8 @@ void PointToPoint::adopt(Operation& operation, Messages::node_type node) {
   if (message.state == Message::State::requested) clear(rank, sequence, message);
 }
 
-// From here on the receive has one source. A message that does not fit is its error, and is not written to the buffer.
+// Binds a receive to its source, and checks the message against it. A message that does not fit becomes the receive's
+// error, and is not written to the buffer.
 void PointToPoint::compare(Operation& operation, int rank, const Signature& sent) {
   Direction& d = operation.receiving;
   d.peer = rank;

@@ -82,7 +82,7 @@ void PointToPoint::take_credit(int rank, uint64_t total) {
   }
 }
 
-// The program waits for this send, so the receiver may have to buffer it.
+// Tells the receiver that the program waits for this send, which it may then have to buffer.
 void PointToPoint::tell_blocked(Operation& operation) {
   Direction& d = operation.sending;
   lacks_credit_ |= operation.blocked() != 0;

@@ -6,9 +6,9 @@
 namespace pycoll {
 namespace {
 
-// Seconds between two looks. A look visits every operation, so it is rarer where there are very many.
-constexpr double kLookEvery = 0.02, kLookPerOperation = 5e-6;
-constexpr double kPolling = 0.25;  // A program that asks for the end more often than this waits for it.
+// Seconds between two checks. A check visits every operation, so it is rarer if there are very many.
+constexpr double kCheckInterval = 0.02, kCheckIntervalPerOperation = 5e-6;
+constexpr double kPolling = 0.25;  // A program that polls at shorter intervals than this counts as waiting.
 // One poll counts as at most so many seconds of waiting, which alone do not make a rank exceed its budget.
 constexpr double kPoll = 0.14;
 // Seconds that a closing rank gives a peer to post its side, and by Gloo's rules to read what is in the transport.
@@ -16,7 +16,8 @@ constexpr double kClosing = 1, kClosingSends = 3;
 
 }  // namespace
 
-// The communicator's timeout counts only while somebody waits, since programs leave messages posted for long.
+// Whether nobody waits for the operation. The communicator's timeout counts only while somebody waits, since programs
+// leave messages posted for long.
 bool PointToPoint::is_unattended(const Operation& operation, double now) const {
   const Work* const work = operation.programs_work();
   if (!work || operation.own_timeout > 0 || work->is_awaited()) return false;
@@ -46,39 +47,41 @@ void PointToPoint::count_waits() {
   if (seconds) WaitClock::tick(*seconds);
 }
 
-// A message advances while its own data arrive, or those that it may be waiting behind: of other messages with its
-// peer, of sends that have ended here, or of an earlier operation that its peer is still in.
+// Extends the deadlines of messages that make progress. A message does so while its own data arrives, or data that it
+// may be queued behind: that of other messages with its peer, of sends that have ended here, or of an earlier operation
+// that its peer is still in.
 void PointToPoint::extend_deadlines() {
   using State = Direction::State;
   Peers& peers = transport_.peers();
-  struct Way {
+  struct PeerTraffic {
     uint64_t oldest_send = UINT64_MAX, oldest_receive = UINT64_MAX;  // of the operations that are in the transport
     Moved moved;
   };
-  std::map<int, Way> ways;
+  std::map<int, PeerTraffic> traffic_of;
   for (const Operation& operation : operations_)
     for (const Direction* const d : {&operation.receiving, &operation.sending}) {
       if (!d->is_open() || d->peer == kAnySource) continue;
-      const auto [way, is_new] = ways.try_emplace(d->peer);
-      if (is_new) way->second.moved = peers.messages_moved(d->peer);
-      uint64_t& oldest = d == &operation.sending ? way->second.oldest_send : way->second.oldest_receive;
+      const auto [traffic, is_new] = traffic_of.try_emplace(d->peer);
+      if (is_new) traffic->second.moved = peers.messages_moved(d->peer);
+      uint64_t& oldest = d == &operation.sending ? traffic->second.oldest_send : traffic->second.oldest_receive;
       if (d->state != State::queued && d->state != State::requested) oldest = std::min(oldest, operation.number);
     }
   const Peers::WaitBegin now{looked_, peers.started(transport_.rank()).value_or(0)};
-  const Operation* latest = nullptr;  // to advance while it was waited for
+  const Operation* latest = nullptr;  // the last one that made progress while it was awaited
   for (Operation& operation : operations_) {
     if (operation.work && !operation.is_timed && operation.polled == 0) continue;
     if (operation.messages_before == 0) operation.messages_before = started_, operation.wait_begin = now;
-    const auto extend_by = [&](int rank, const Way& way) {
+    const auto extend_by = [&](int rank, const PeerTraffic& traffic) {
       const uint64_t before = operation.messages_before;
-      operation.progressed = std::max({operation.progressed, way.oldest_receive <= before ? way.moved.received : 0,
-                                       way.oldest_send <= before || started_ == before ? way.moved.sent : 0,
-                                       peers.advanced(rank, operation.wait_begin, operation.deadline.timeout())});
+      operation.progressed =
+          std::max({operation.progressed, traffic.oldest_receive <= before ? traffic.moved.received : 0,
+                    traffic.oldest_send <= before || started_ == before ? traffic.moved.sent : 0,
+                    peers.advanced(rank, operation.wait_begin, operation.deadline.timeout())});
     };
     for (const Direction* const d : {&operation.receiving, &operation.sending}) {
-      if (d->is_open() && d->peer != kAnySource) extend_by(d->peer, ways.at(d->peer));
+      if (d->is_open() && d->peer != kAnySource) extend_by(d->peer, traffic_of.at(d->peer));
       if (d->is_open() && d->peer == kAnySource)
-        for (const auto& [rank, way] : ways) extend_by(rank, way);
+        for (const auto& [rank, traffic] : traffic_of) extend_by(rank, traffic);
     }
     operation.deadline = operation.deadline.extended(operation.progressed);
     if (operation.progressed > std::max(operation.wait_begin.time, latest ? latest->progressed : 0))
@@ -89,7 +92,7 @@ void PointToPoint::extend_deadlines() {
 
 void PointToPoint::look_around() {
   const double now = Deadline::now();
-  if (now - looked_ < std::max(kLookEvery, kLookPerOperation * double(operations_.size()))) return;
+  if (now - looked_ < std::max(kCheckInterval, kCheckIntervalPerOperation * double(operations_.size()))) return;
   looked_ = now;
   count_waits();
   extend_deadlines();
@@ -97,7 +100,7 @@ void PointToPoint::look_around() {
   if (closing_since_ != 0 && trace_.queued > 0) closing_since_ = now;  // A message may still wait for a collective.
   const bool is_closing = closing_since_ != 0 && now - closing_since_ > kClosing;
   if (is_closing) announce_closing();
-  // Each peer is looked at once, for an operation that somebody waits for if there is one.
+  // Each peer is checked once, preferably for an operation that somebody waits for.
   struct Wait {
     Operation* operation;
     Direction* direction;
@@ -113,25 +116,27 @@ void PointToPoint::look_around() {
                                            operation.programs_work()->has_limit());
     const bool was_timed = std::exchange(operation.is_timed, is_timed);
     if (operation.work && operation.own_timeout == 0 && !(is_timed && was_timed)) operation.deadline = renewed;
-    // A program that polls seldom waits too, unless it communicates in between, as a training loop does.
-    const bool polls_in_vain = !operation.lenient && operation.own_timeout == 0 &&
-                               operation.polled - std::max(operation.first_polled, operation.progressed) > patience_;
+    // A program that polls rarely also counts as waiting, unless it communicates in between, as a training loop does.
+    const bool has_polled_too_long =
+        !operation.lenient && operation.own_timeout == 0 &&
+        operation.polled - std::max(operation.first_polled, operation.progressed) > patience_;
     for (Direction* const d : {&operation.receiving, &operation.sending}) {
       if (d->state == Direction::State::requested && !unattended) {
-        // Rather than time out, it leaves the message to a receiver that reads on to find a later one.
+        // Shortly before its timeout the send ignores its credit, for a receiver that reads past it to find a later
+        // message.
         const double timeout = operation.own_timeout > 0 ? operation.own_timeout : patience_;
         if (operation.deadline.left() < timeout / 4) peer_of(d->peer).ignores_credit = true, send_requested(operation);
       }
       if (d->state == Direction::State::requested &&
           (operation.was_awaited || operation.polled != 0 || closing_since_ != 0))
         tell_blocked(operation);
-      if (!operation.work) continue;  // the transport looks around for whoever waits
+      if (!operation.work) continue;  // The transport checks the peer of a blocking call.
       if (is_closing && d->is_open()) look_at_closing(operation, *d, now);
       if (!d->is_open()) continue;
       const Wait wait{&operation, d, unattended};
       if (Wait& known = by_peer.try_emplace(d->peer, wait).first->second; known.is_unattended && !unattended)
         known = wait;
-      if ((is_timed && operation.deadline.passed()) || polls_in_vain) late.push_back(wait);
+      if ((is_timed && operation.deadline.passed()) || has_polled_too_long) late.push_back(wait);
     }
   }
   show_awaited();
@@ -154,7 +159,7 @@ void PointToPoint::look_at_peer(Operation& operation, Direction& d) {
   if (rank != kAnySource && d.is_open()) look_at_process(rank);
 }
 
-// The system is asked once a second for each peer.
+// Expires a peer whose process has been stopped for too long. It asks the system about once a second for each peer.
 void PointToPoint::look_at_process(int rank) {
   Peer& peer = peer_of(rank);
   Peers& peers = transport_.peers();
@@ -183,23 +188,24 @@ void PointToPoint::look_at_deadline(Operation& operation, Direction& d) {
 // Closing waits for a message only while its peer may still take part in it. Gloo does not wait even then.
 void PointToPoint::look_at_closing(Operation& operation, Direction& d, double now) {
   const bool is_impatient = follows_gloo_ && operation.lenient;
-  bool is_in_vain = false;
+  bool cannot_complete = false;
   if (d.state == Direction::State::queued) {
-    is_in_vain = is_impatient || !may_still_send(d.peer);
+    cannot_complete = is_impatient || !may_still_send(d.peer);
   } else if (d.state == Direction::State::requested) {
-    is_in_vain = is_impatient || peer_of(d.peer).its_closing >= d.sequence;
+    cannot_complete = is_impatient || peer_of(d.peer).its_closing >= d.sequence;
   } else if (&d == &operation.sending) {
-    is_in_vain = is_impatient && !d.is_cleared && !d.passage && now - closing_since_ > kClosingSends;
+    cannot_complete = is_impatient && !d.is_cleared && !d.passage && now - closing_since_ > kClosingSends;
   }
-  if (!is_in_vain) return;
+  if (!cannot_complete) return;
   const char* const outcome = &d == &operation.sending ? "was received" : "arrived";
   cancel(operation, d,
          std::make_exception_ptr(Error(concat(name_of(operation.kind), ": rank ", name(transport_.rank()),
                                               " closed its communicator before the message ", outcome))));
 }
 
-// Without this notice, closing ranks with messages for each other would wait until their timeout.
-// It is repeated for requests that come later, so that a sender knows when it has been seen and not cleared.
+// Tells the peers that this rank is closing. Without this notice, closing ranks with messages for each other would wait
+// until their timeout. It is repeated for requests that come later, so that a sender knows when it has been seen and
+// not cleared.
 void PointToPoint::announce_closing() {
   for (int rank = 0; rank < transport_.size(); ++rank) {
     if (rank == transport_.rank() || transport_.peers().has_closed(rank)) continue;
@@ -218,8 +224,9 @@ bool PointToPoint::may_still_send(int source) {
   return false;
 }
 
-// Called just before the group would fail, when nothing from the peer is in transit any more. True if the operations
-// that need it have failed instead. `first` is one of them, and awaited if any is.
+// Fails the operations that need a lost peer instead of the whole group, and returns whether it did. It is called just
+// before the group would fail, when nothing from the peer is in transit. `first` is one of those operations, and an
+// awaited one if there is any.
 bool PointToPoint::cancel_for_lost_peer(const Operation& first, int rank) {
   Peers& peers = transport_.peers();
   if (rank == kAnySource || peers.failed()) return false;

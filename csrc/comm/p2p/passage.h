@@ -7,7 +7,7 @@
 
 namespace pycoll {
 
-// The way of one message. A short payload passes through host memory whole, and a long one part by part.
+// Stages one message of a device array. A short payload passes through host memory whole, and a long one part by part.
 class Passage {
  public:
   static constexpr size_t kPart = 1 << 20;  // A part that passes through the host has at most so many bytes.
@@ -25,13 +25,13 @@ class Passage {
   virtual ConstBytes sent() = 0;
   // Waits until the next part has been copied. There is none while earlier ones take all the room.
   virtual std::optional<Part> next_part() = 0;
-  // The oldest part has left. has_sent() is true once all have.
+  // Frees the oldest part, which has been sent. has_sent() is true once all parts are freed.
   virtual void release_part() = 0;
   virtual bool has_sent() const = 0;
 
-  // Host memory for the whole payload, which goes to the device when the message is done.
+  // Returns host memory for the whole payload, which goes to the device when the message is done.
   virtual Bytes received() = 0;
-  // Host memory for the next part, and its copy to the array's byte `at` once it has arrived.
+  // landing() returns host memory for the next part. Once that has arrived, land() copies it to byte `at` of the array.
   virtual Bytes landing(size_t bytes) = 0;
   virtual void land(size_t at) = 0;
 };
@@ -40,7 +40,8 @@ class Passage {
 class Outboxes {
  public:
   virtual ~Outboxes() = default;
-  // Copies a part to an array of the host or a device, and waits for that. False if this rank has yet to open them.
+  // Copies a part to a host or device array, and waits for the copy. Returns false if this rank has not opened the
+  // outboxes yet.
   virtual bool fetch(int peer, size_t offset, Buffer to, Deadline deadline) = 0;
 };
 

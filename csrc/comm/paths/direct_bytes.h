@@ -1,10 +1,12 @@
-// What a rank sends where peers read its memory and no message is posted: each byte counts once for every reader.
+// Counts a rank's sent bytes where peers read its memory instead of receiving messages. Each byte counts once per
+// reader.
 #pragma once
 #include "comm/call.h"
 
 namespace pycoll {
 
-// For Algo::direct. In an allreduce, each peer reads its chunk of this rank's input, and then this rank's sum.
+// Returns the bytes that a rank sends with Algo::direct. In an allreduce, each peer reads its chunk of this rank's
+// input, and then this rank's sum.
 inline size_t direct_bytes(const Call& call, int rank, int ranks) {
   const size_t self = size_t(rank), peers = size_t(ranks - 1);
   const auto others_chunks = [&] { return call.in.bytes() - call.in[call.layout[self]].bytes(); };
@@ -24,7 +26,7 @@ inline size_t direct_bytes(const Call& call, int rank, int ranks) {
   }
 }
 
-// For the eager path, on which every rank of an allreduce reads the whole array.
+// Returns the bytes that a rank sends on the eager path, where every rank of an allreduce reads the whole array.
 inline size_t eager_bytes(const Call& call, int rank, int ranks) {
   return call.kind == Kind::allreduce ? call.in.bytes() * size_t(ranks - 1) : direct_bytes(call, rank, ranks);
 }

@@ -5,7 +5,7 @@
 
 namespace pycoll {
 
-// It runs on the dispatcher's ranks. Its functions return false on all of them if their calls differ.
+// Runs collectives among the dispatcher's ranks. Its functions return false on all of them if their calls differ.
 class FlatPath {
  public:
   FlatPath(Transport& world, Dispatcher& dispatcher, algo::LastArrival* last = nullptr)
@@ -17,7 +17,7 @@ class FlatPath {
   bool compare(const Signature& signature, bool is_resumed, Deadline deadline);
 
  private:
-  // What travels with the handshake.
+  // The data that travels with the handshake.
   struct Payload {
     ConstBuffer in = {};
     const Layout* chunks = nullptr;  // Each peer gets only its own.
@@ -32,7 +32,7 @@ class FlatPath {
   algo::AllPairsHandshake all_pairs_;
   algo::DoublingHandshake doubling_;
   EarlySends early_sends_;
-  ConstBytes encoded_;  // of a short call with a codec
+  ConstBytes encoded_;  // the payload of a short call with a codec
   Layout to_root_;
   Scratch received_;  // holds the peers' inputs
   algo::Inputs inputs_;

@@ -12,7 +12,7 @@ bool scatters_chunks(Kind kind) {
   return kind == Kind::reduce_scatter || kind == Kind::scatter;
 }
 
-// `part` of an array, of which `x` holds the range `held`.
+// Returns the range `part` of an array, of which `x` holds the range `held`.
 template <class Array>
 Array held_part(Array x, Range held, Range part) {
   return x[{part.count ? part.begin - held.begin : 0, part.count}];
@@ -24,14 +24,14 @@ bool LeaderPath::has_root(const Call& call, Range subtree) const {
   return contains(subtree, topology_.position_of[size_t(call.root)]);
 }
 
-// The elements that a subtree sends up.
+// Returns the elements that a subtree sends up.
 Range LeaderPath::input_of(const Call& call, Range subtree) const {
   if (call.kind == Kind::alltoall) return {subtree.begin * count_, subtree.count * count_};
   if (gathers_chunks(call.kind)) return joined(chunks_, subtree);
   return {0, reduces(call.kind) || (rooted(call.kind) && has_root(call, subtree)) ? count_ : 0};
 }
 
-// The elements that a subtree gets back.
+// Returns the elements that a subtree gets back.
 Range LeaderPath::result_of(const Call& call, Range subtree) const {
   if (call.kind == Kind::alltoall) return input_of(call, subtree);
   if (scatters_chunks(call.kind)) return joined(chunks_, subtree);

@@ -7,7 +7,7 @@
 namespace pycoll {
 namespace {
 
-// A subtree whose ranks differ shows this, which equals no call.
+// The signature of a subtree whose ranks disagree. It equals that of no call.
 constexpr Signature kDiffers{.root = -1};
 
 Bytes writable_bytes_of(auto& header) {

@@ -10,14 +10,15 @@ class LeaderPath {
  public:
   LeaderPath(Transport& world, const pattern::Topology& topology, const Planning& planning);
 
-  // False on all ranks if their signatures differ. Otherwise the call is complete, unless its kind is none.
+  // Runs the call through the leaders, and returns false on all ranks if their signatures differ. Otherwise the call is
+  // complete, unless its kind is none.
   bool run(const Call& call, const Signature& signature, Deadline deadline);
-  // The rank that came last to that call. Many leaders do not tell each other, and then it is kNobody.
+  // Returns the rank that entered that call last, or kNobody if the leaders are too many to tell each other.
   int last_to_come() const { return int(verdict_.last); }
   void trim(size_t keep);
 
  private:
-  // See docs/wire.md.
+  // The header that travels up and down the tree. See docs/wire.md.
   struct Header {
     Signature signature;
     uint32_t bytes, differs;
@@ -60,13 +61,13 @@ class LeaderPath {
   WorkingResidual residual_{nullptr};
 
   // These belong to the call under way, and outlast a Suspension.
-  size_t reported_ = 0;  // children
+  size_t reported_ = 0;  // the number of children that have reported
   bool is_combined_ = false;
   algo::LastArrival last_;
   Header own_{}, verdict_{};
   Transport::Ticket answer_ = 0;
   std::vector<Transport::Ticket> sends_;
-  size_t count_ = 0;  // of the whole array
+  size_t count_ = 0;  // the elements of the whole array
   Layout chunks_;     // by position
   Buffer gathered_, sorted_, result_, lost_;
   ConstBuffer input_;  // of this subtree

@@ -9,7 +9,8 @@ namespace {
 // An alltoall pads its chunks to one length while that costs less than so many bytes a message, as packet headers do.
 constexpr size_t kMostPadding = 128;
 
-// SplitMix64's finalizer. Equal sums of these show that senders and receivers agree on all counts.
+// Hashes one pair's count with SplitMix64's finalizer. Equal sums of these hashes show that senders and receivers agree
+// on all counts.
 uint64_t hash_of_pair(uint64_t from, uint64_t to, uint64_t count) {
   uint64_t x = (from << 32 | to) * 0x9e3779b97f4a7c15 + count;
   x = (x ^ x >> 30) * 0xbf58476d1ce4e5b9;
@@ -55,7 +56,7 @@ void NetworkPath::check(bool match, const Call& call, const Plan& plan, Deadline
   report_mismatch(net, call, plan.signature);
 }
 
-// The ranks gather summaries of their counts while they compare their calls. Returns the summary of all.
+// Gathers summaries of the ranks' counts while they compare their calls, and returns the summary of all.
 NetworkPath::Counts NetworkPath::compare_counts(const Call& call, const Plan& plan, Deadline deadline) {
   const size_t self = size_t(rank()), ranks = size_t(world_.size());
   if (!call.is_resumed) {

@@ -10,7 +10,7 @@ class NetworkPath {
  public:
   NetworkPath(Transport& world, Dispatcher& dispatcher) : world_(world), dispatcher_(dispatcher) { find_leaders(); }
 
-  // To be called when the dispatcher's topology has changed.
+  // Rebuilds the tree of leaders. Call it when the dispatcher's topology has changed.
   void find_leaders();
   void run(const Call& call, const Plan& plan, Deadline deadline);
   // Raises MismatchError on all ranks unless they make the same call.
@@ -21,7 +21,7 @@ class NetworkPath {
   }
 
  private:
-  // Of an alltoall with counts. The balances of all ranks add up to 0 if each expects what it is sent.
+  // A summary of an alltoall's counts. The balances of all ranks add up to 0 if each expects what it is sent.
   struct Counts {
     uint64_t largest, total, balance;
   };

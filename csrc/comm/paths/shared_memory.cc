@@ -32,7 +32,7 @@ void SharedMemoryPath::run(const Call& call, const Plan& plan, Deadline deadline
   world_.account(eager_bytes(call, rank_, size_));
 }
 
-// Of many ranks, the last one to arrive sums for all.
+// Runs a short allreduce of many ranks, in which the last one to arrive sums for all.
 void SharedMemoryPath::sum_in_barrier(const Call& call, const Plan& plan, Deadline deadline) {
   const Buffer sum{memory_.common(bounce_), call.out.count, call.out.dtype};
   const std::function<void()> reduce = [&] {
@@ -73,7 +73,8 @@ void SharedMemoryPath::run_buffered(const Call& call, const Plan& plan, Deadline
   phases->add_codec_time(std::max<int64_t>(uncounted() - before, 0));
 }
 
-// `then` is for many ranks: the last one to arrive calls it before it releases the others.
+// Raises MismatchError unless all ranks make the same call. With many ranks, the last one to arrive calls `then` before
+// it releases the others.
 [[gnu::always_inline]] inline void SharedMemoryPath::compare_calls(const Call& call, const Plan& plan,
                                                                    Deadline deadline,
                                                                    const std::function<void()>* then) {

@@ -71,7 +71,8 @@ void ZeroCopy::detach(uint32_t id, size_t offset, size_t bytes) {
   std::byte* const own = region->second.parts[size_t(transport_.rank())];
   const size_t page = size_t(sysconf(_SC_PAGESIZE)), first = offset / page * page,
                last = (offset + bytes - 1) / page * page;
-  // A write during the copy is lost, and the pages at both ends may hold other arrays. Alone they are copied quickly.
+  // A write during the copy is lost, and the pages at both ends may hold other arrays. So these are copied separately,
+  // which is quick.
   region->second.detach({own + first, page});
   if (last == first) return;
   region->second.detach({own + first + page, last - first - page});

@@ -1,5 +1,5 @@
-// Collectives on arrays that peers read and write where they are: in memory that all ranks have in common, or, large
-// ones, in private memory that the kernel lets them read.
+// Collectives on arrays that peers access in place: in shared memory, or for large arrays in private memory that the
+// kernel lets them read.
 #pragma once
 #include <functional>
 #include <map>
@@ -15,11 +15,11 @@ namespace pycoll {
 // Memory with one part for each rank of the transport.
 struct Region {
   std::shared_ptr<void> memory;
-  std::vector<std::byte*> parts;           // in rank order, where this rank reaches them
-  size_t bytes = 0;                        // of a part
+  std::vector<std::byte*> parts;           // each rank's part, at its address in this process
+  size_t bytes = 0;                        // the size of one part
   std::function<void(Bytes)> detach = {};  // makes whole pages of host memory private to this process
 
-  // Parts that lie side by side, `stride` bytes each.
+  // Returns a region of consecutive parts, `stride` bytes each.
   static Region of(const std::shared_ptr<std::byte>& memory, size_t stride, int ranks) {
     Region region{memory, {}, stride};
     for (int rank = 0; rank < ranks; ++rank) region.parts.push_back(memory.get() + size_t(rank) * stride);
@@ -37,7 +37,7 @@ struct ArrayLocation {
 };
 using Locations = std::vector<ArrayLocation>;  // by rank
 
-// Shorter arrays are copied even if peers could read them in place.
+// Whether a call is long enough for zero copy. Shorter arrays are copied even if peers could read them in place.
 inline bool tries_zero_copy(const Plan& plan) {
   return plan.bytes >= (8 << 10) && plan.algo() == Algo::direct;
 }
