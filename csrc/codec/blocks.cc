@@ -13,11 +13,11 @@ namespace {
 
 using kernels::Grid;
 
-// In the order of ValueFormat.
+// The description of a ValueFormat. kFormats has them in the order of that enum.
 struct Format {
   const char* name;
   CodecId id;
-  Grid grid;  // of those with blocks
+  Grid grid;  // only for formats with blocks
 };
 constexpr Format kFormats[kValueFormats] = {{"f32", CodecId::identity, {}},      {"f16", CodecId::cast, {}},
                                             {"bf16", CodecId::cast, {}},         {"int8", CodecId::int8, Grid::int8},

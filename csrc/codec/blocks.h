@@ -1,4 +1,4 @@
-// Codecs that write every element, each in the same number of bits: f32 as it is, halves, and the grids of
+// Codecs that encode every element in the same number of bits: plain f32, 16-bit floats, and the grids of
 // kernels/quantize.h with a scale for each block.
 #pragma once
 #include <cstdint>
@@ -11,9 +11,9 @@ namespace pycoll::codec {
 
 struct Blocks {
   ValueFormat format = ValueFormat::int8;
-  uint32_t block = 256;     // elements a scale: a power of two, 32 to 4096; not of f32, f16, bf16
+  uint32_t block = 256;     // elements per scale: a power of two from 32 to 4096; unused by f32, f16 and bf16
   bool stochastic = false;  // int8 and int4 only
-  uint64_t seed = 0;        // of the stochastic ones
+  uint64_t seed = 0;        // for stochastic rounding
 };
 
 class Dense : public Codec {
@@ -21,14 +21,14 @@ class Dense : public Codec {
   virtual Blocks parameters() const = 0;
 };
 
-// Identity, cast, int8, int4, fp8 or sign, by the format. Raises InvalidArgument.
+// Creates the identity, cast, int8, int4, fp8 or sign codec that the format names. Raises InvalidArgument.
 std::unique_ptr<Dense> make(const Blocks& blocks);
 
-// The parts of codec.h's check() and decoders for these codecs. The payload is as long as the header says.
+// The rest implements codec.h's check() and decoders for these codecs. A payload is as long as its header says.
 
-// The bytes that the payload must have; raises TransportError if codec, format and block do not go together.
+// Returns the length that the payload must have. Raises TransportError if codec, format and block do not match.
 size_t blocks_bytes(const WireHeader& header, const std::string& source);
-// Raises TransportError unless the scales are such as encode writes.
+// Raises TransportError if a scale is one that no encoder writes.
 void check_scales(const WireHeader& header, ConstBytes payload, const std::string& source);
 void decode_blocks(kernels::Store store, float* out, Range range, const WireHeader& header, ConstBytes payload);
 bool has_zero_blocks(Range range, const WireHeader& header, ConstBytes payload);

@@ -1,4 +1,4 @@
-// Codecs without blocks: f32 as it is, f16, bf16. blocks.h is the way to them.
+// Codecs without blocks: plain f32, f16 and bf16. Use make() of blocks.h to create them.
 #pragma once
 #include <memory>
 #include <span>

@@ -1,5 +1,4 @@
-// The checks before any decoding: each field of the header is compared with what it must be, then the payload with its
-// checksum.
+// The checks that precede any decoding: first each field of the header, then the payload's checksum.
 #include <cstring>
 
 #include "codec/blocks.h"
@@ -17,7 +16,7 @@
 namespace pycoll::codec {
 namespace {
 
-constexpr uint64_t kMostCount = uint64_t(1) << 56;  // so that no number of bytes overflows
+constexpr uint64_t kMostCount = uint64_t(1) << 56;  // Below this, no byte count overflows.
 
 template <kernels::Store store>
 void from_tiles(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source) {
@@ -55,7 +54,7 @@ constexpr Decoder kInt2Decoder{bytes_of_tiles, check_records, {}, {}, false, dec
 constexpr Decoder kTileDecoder{bytes_of_tiles, check_records, from_tiles<kernels::Store::into>,
                                from_tiles<kernels::Store::add>, false};
 
-// By CodecId. A new row goes at the end, because payloads carry the number.
+// The decoders, indexed by CodecId. A new row goes at the end, because payloads carry the number.
 constexpr Decoder kDecoders[] = {
     kBlockDecoder,                                            // identity
     kBlockDecoder,                                            // cast
@@ -116,7 +115,7 @@ WireHeader check(ConstBytes wire, size_t count, const std::string& source) {
 WireReader::WireReader(ConstBytes wire)
     : header_(header_of(wire)), payload_(payload_of(header_, wire)), decoder_(kDecoders[header_.codec]) {}
 
-// To add a zero is not nothing: it turns -0 into +0.
+// Adding a zero is no no-op, because it turns -0 into +0.
 void WireReader::decode(kernels::Store store, std::span<float> out, const std::string& source) const {
   const bool adds = store == kernels::Store::add;
   if (!decoder_.decode_range) return (adds ? decoder_.add : decoder_.into)(out, header_, payload_, source);

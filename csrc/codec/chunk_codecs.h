@@ -10,24 +10,26 @@
 
 namespace pycoll::codec {
 
-// All work goes to the calling thread's stream. `scratch` is memory of its device.
+// A factory of GPU kernels, whose work goes to the calling thread's stream. `scratch` is memory of its device.
 class ChunkCodecs {
  public:
   virtual ~ChunkCodecs() = default;
 
-  // Null if the codec has no such kernels.
+  // Returns the codec's kernels, or null if it has none.
   virtual std::unique_ptr<kernels::ChunkCodec> find(const Codec& codec, Scratch& scratch) = 0;
   virtual std::unique_ptr<kernels::TopkChunkCodec> top_k(const TopK& codec, Scratch& scratch) = 0;
-  // `terms` has an f32 array as long as `out` for each rank, and is overwritten.
+  // Sums the ranks' terms in the given order. `terms` has an f32 array as long as `out` for each rank, and is
+  // overwritten.
   virtual void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) = 0;
-  // Multiplies f32 or halves by a factor in the device's memory. It costs nothing if that is 1, and 0 clears NaN too.
+  // Multiplies f32 or 16-bit floats by a factor in the device's memory. It costs nothing if that is 1, and 0 clears NaN
+  // too.
   virtual void rescale(Buffer x, const float* factor) = 0;
-  // This alone takes its stream as an argument.
+  // Runs one step of the low-rank codec. Unlike the other methods, it takes its stream as an argument.
   virtual void run_low_rank(kernels::low_rank::Step step, const kernels::low_rank::Bucket& bucket,
                             std::span<const kernels::low_rank::Matrix> matrices, DeviceRuntime::Stream stream) = 0;
 };
 
-// Raises DeviceError where none was set.
+// Returns the implementation. Raises DeviceError if none was set.
 ChunkCodecs& chunk_codecs();
 void set_chunk_codecs(ChunkCodecs* codecs);
 

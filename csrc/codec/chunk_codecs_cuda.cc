@@ -14,8 +14,8 @@ class CudaChunkCodecs final : public ChunkCodecs {
   std::unique_ptr<kernels::ChunkCodec> find(const Codec& codec, Scratch& scratch) override {
     if (const auto* dense = dynamic_cast<const Dense*>(&codec)) {
       const Blocks blocks = dense->parameters();
-      const kernels::Quantizer how{.block = blocks.block, .stochastic = blocks.stochastic, .seed = blocks.seed};
-      return kernels::cuda::dense_chunk_codec(blocks.format, how, current_stream());
+      const kernels::Quantizer quantizer{.block = blocks.block, .stochastic = blocks.stochastic, .seed = blocks.seed};
+      return kernels::cuda::dense_chunk_codec(blocks.format, quantizer, current_stream());
     }
     if (const auto* tiled = dynamic_cast<const Tiled*>(&codec))
       return kernels::cuda::tile_chunk_codec(tiled->tiling(), current_stream());

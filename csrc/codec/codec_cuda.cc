@@ -40,7 +40,7 @@ kernels::Quantizer quantizer_of(const Blocks& blocks) {
   return {.grid = grid_of(blocks.format), .block = blocks.block, .stochastic = blocks.stochastic, .seed = blocks.seed};
 }
 
-// But for the checksum.
+// Returns the header without its checksum.
 WireHeader header_for(const Dense& codec, size_t count) {
   const Blocks blocks = codec.parameters();
   return {.codec = uint8_t(codec.id()),
@@ -59,9 +59,9 @@ size_t encode_dense(const Dense& codec, std::span<const float> in, float* residu
   const Blocks blocks = codec.parameters();
   const device::DenseWire to = wire_of(codec, in.size(), wire);
   if (has_blocks(blocks.format)) {
-    kernels::Quantizer how = quantizer_of(blocks);
-    how.step = moment.step, how.index = moment.index, how.stream = moment.stream;
-    device::quantize(how, to, in.data(), residual, stream);
+    kernels::Quantizer quantizer = quantizer_of(blocks);
+    quantizer.step = moment.step, quantizer.index = moment.index, quantizer.stream = moment.stream;
+    device::quantize(quantizer, to, in.data(), residual, stream);
   } else {
     device::narrow(blocks.format, to, in.data(), residual, stream);
   }
@@ -74,13 +74,13 @@ struct Sparse {
   size_t entries;
 };
 
-device::SparseWire sparse_wire(const Sparse& what, std::span<const float> in, float* residual, Bytes wire) {
+device::SparseWire sparse_wire(const Sparse& sparse, std::span<const float> in, float* residual, Bytes wire) {
   return {.in = in.data(),
           .residual = residual,
           .count = in.size(),
-          .entries = what.entries,
-          .format = what.format,
-          .sparse = words_of({.codec = uint8_t(what.id), .format = uint8_t(what.format), .count = in.size()}),
+          .entries = sparse.entries,
+          .format = sparse.format,
+          .sparse = words_of({.codec = uint8_t(sparse.id), .format = uint8_t(sparse.format), .count = in.size()}),
           .dense = words_of({.codec = uint8_t(CodecId::identity), .count = in.size()}),
           .wire = wire.data()};
 }
@@ -103,8 +103,8 @@ const std::string kSource = "given to decode";
   std::vector<std::byte> copy(wire.size());
   device::read(copy.data(), wire.data(), copy.size(), stream);
   codec::check(copy, count, source);
-  std::vector<float> nowhere(count);
-  codec::decode_into(nowhere, copy, source);
+  std::vector<float> discarded(count);
+  codec::decode_into(discarded, copy, source);
   throw DeviceError("cuda: the device finds fault with a payload in which the CPU finds none");
 }
 
@@ -117,7 +117,7 @@ bool is_elias(const WireHeader& header) {
 }
 
 size_t scales_of(const WireHeader& header) {
-  if (is_tiled(header) || is_elias(header)) return 0;  // theirs lie in their records
+  if (is_tiled(header) || is_elias(header)) return 0;  // Their scales lie in their records.
   return has_blocks(ValueFormat(header.format)) ? (header.count + header.parameter - 1) / header.parameter : 0;
 }
 
@@ -125,8 +125,8 @@ device::SparseFrom sparse_of(const WireHeader& header, ConstBytes payload) {
   return {payload.data(), header.count, header.parameter, ValueFormat(header.format)};
 }
 
-// check_header() leaves the length of sparse payloads unchecked.
-bool has_its_length(const WireHeader& header) {
+// Whether a sparse payload has the length that its header implies, which check_header() does not test.
+bool has_valid_length(const WireHeader& header) {
   const auto format = ValueFormat(header.format);
   if (!is_value_format(format) || header.parameter > header.count || header.count >> 32) return false;
   return header.bytes == (CodecId(header.codec) == CodecId::topk
@@ -134,11 +134,11 @@ bool has_its_length(const WireHeader& header) {
                               : random_bytes(format, header.parameter));
 }
 
-// As codec::check.
+// Validates a wire on the device as codec::check() does, and returns its header.
 WireHeader checked(ConstBytes wire, size_t count, const std::string& source, Stream stream) {
   const WireHeader header = header_of(wire, stream);
   check_header(header, wire.size(), count, source);
-  if (is_sparse(header) && !has_its_length(header)) refuse(wire, count, source, stream);
+  if (is_sparse(header) && !has_valid_length(header)) refuse(wire, count, source, stream);
   const ConstBytes payload = payload_of(header, wire);
   const device::Findings found =
       CodecId(header.codec) == CodecId::topk
@@ -170,15 +170,15 @@ std::optional<size_t> encode(const Codec& codec, std::span<const float> in, floa
     return most;
   }
   if (const auto* topk = dynamic_cast<const TopK*>(&codec)) {
-    const Sparse what{topk->id(), topk->format(), topk->entries(in.size())};
+    const Sparse sparse{topk->id(), topk->format(), topk->entries(in.size())};
     const auto choice = topk->exact() ? kernels::Choice::exact : kernels::Choice::near;
-    device::encode_topk(sparse_wire(what, in, residual, wire), choice, stream);
+    device::encode_topk(sparse_wire(sparse, in, residual, wire), choice, stream);
     return topk->exact() ? std::optional(most) : std::nullopt;
   }
   const auto* random = dynamic_cast<const RandomK*>(&codec);
   PYCOLL_CHECK(random, "encode: ", codec.describe(), " has no kernels for CUDA");
-  const Sparse what{random->id(), random->format(), random->entries(in.size())};
-  device::encode_random(sparse_wire(what, in, residual, wire), random->seed(), moment.step, stream);
+  const Sparse sparse{random->id(), random->format(), random->entries(in.size())};
+  device::encode_random(sparse_wire(sparse, in, residual, wire), random->seed(), moment.step, stream);
   return most;
 }
 

@@ -1,5 +1,4 @@
-// codec.h in the memory of a CUDA device: the same bytes. Compiled into _cuda.
-//
+// The operations of codec.h on CUDA memory, with the same bytes. It is compiled into _cuda.
 // Arrays and wires are memory of the current device, wires aligned to 4 bytes. Calls are enqueued on the stream. They
 // raise InvalidArgument and DeviceError.
 #pragma once
@@ -14,22 +13,22 @@ namespace pycoll::codec::cuda {
 
 using kernels::cuda::Stream;
 
-// What Codec::encode does with the default FeedbackRule; `wire` has most_bytes(). Returns the bytes of the wire, or
-// nothing where only its header knows: of TopK not exact.
+// Runs Codec::encode with the default FeedbackRule. `wire` has most_bytes(). Returns the wire's length, or nothing for
+// an approximate TopK, whose length only its header has.
 std::optional<size_t> encode(const Codec& codec, std::span<const float> in, float* residual, const Moment& moment,
                              Bytes wire, Stream stream);
 
-// The header that a wire begins with, unchecked. Waits for the stream. Raises TransportError if the wire is shorter.
+// Returns a wire's header, unchecked, after waiting for the stream. Raises TransportError if the wire is shorter.
 WireHeader header_of(ConstBytes wire, Stream stream);
 
-// As check() of codec.h. Returns the elements that the wire holds.
+// Validates a wire as codec::check() does, and returns its number of elements.
 size_t check(ConstBytes wire, Stream stream);
 
-// As those of codec.h. Wait for what is found in the wire, not for what is written.
+// Decode as the functions of codec.h do. They wait until the wire is checked, but not until the result is written.
 void decode_into(std::span<float> out, ConstBytes wire, Stream stream);
 void decode_add(std::span<float> acc, ConstBytes wire, Stream stream);
 
-// Either of them, with an error that says where the wire came from: "from rank 3".
+// Decodes or adds a wire. Its errors name the `source`, as in "from rank 3".
 void decode(kernels::Store store, std::span<float> out, ConstBytes wire, const std::string& source, Stream stream);
 
 }  // namespace pycoll::codec::cuda

@@ -68,7 +68,8 @@ class CudaCodecs final : public DeviceCodecs {
 }  // namespace
 
 DeviceCodecs& cuda_codecs() {
-  static auto* const codecs = new CudaCodecs;  // lives as long as the process: others may still hold it
+  // It is never destroyed, because other threads may still hold it at exit.
+  static auto* const codecs = new CudaCodecs;
   return *codecs;
 }
 

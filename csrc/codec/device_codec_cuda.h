@@ -1,4 +1,4 @@
-// What collectives with a codec need of CUDA, by CUDA.
+// The CUDA implementations of the interfaces that collectives with a codec use.
 #pragma once
 #include "codec/chunk_codecs.h"
 #include "codec/device_codec.h"

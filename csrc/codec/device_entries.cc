@@ -12,7 +12,7 @@ namespace {
 constexpr size_t kPage = 4096;
 constexpr size_t kThresholds = 4096, kThresholdBytes = 8;
 
-// A list has its number of entries, then the indices and the values, each aligned to 16 bytes.
+// Returns the bytes of a list: its number of entries, then the indices and the values, each aligned to 16 bytes.
 size_t list_bytes(size_t entries) {
   return 16 + 8 * kernels::round_up(entries, 4);
 }
@@ -23,7 +23,7 @@ kernels::Entries entries_in(std::byte* list, size_t entries) {
 
 }  // namespace
 
-// Twice the room, because the number of entries varies from call to call.
+// This allocates twice the room, because the number of entries varies from call to call.
 void DeviceEntries::reserve(size_t entries, Deadline deadline) {
   if (!used_) used_.emplace();
   used_->wait(deadline, "allreduce");
@@ -68,7 +68,7 @@ EntryList DeviceEntries::select(const TopK& codec, ConstBuffer in, Buffer residu
   return {{index, index + found}, {value, value + found}};
 }
 
-// A kernel reads each entry once and in order, so it does that in pinned memory.
+// Copies entries to pinned memory. A kernel reads each only once and in order, so they need no copy on the device.
 kernels::Entries DeviceEntries::upload(const EntryList& entries, Deadline deadline) {
   const size_t size = entries.index.size();
   reserve(size, deadline);

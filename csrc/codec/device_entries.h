@@ -15,13 +15,14 @@ class DeviceEntries {
   explicit DeviceEntries(DeviceStream* stream) : workspace_(stream), thresholds_(stream) {}
   ~DeviceEntries() { release_pinned(); }
 
-  // As in entries.h. Only select() waits for its kernels, but each waits for those of the call before.
+  // The operations of entries.h on a device's arrays. Only select() waits for its kernels, but each waits for those of
+  // the call before.
   EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, const Feedback& feedback, Deadline deadline);
   void add(Buffer x, const EntryList& entries, Deadline deadline);
   void put(Buffer x, const EntryList& entries, Deadline deadline);
 
-  // Where the device keeps the threshold of an exact selection for the next one with this feedback. Null for an
-  // approximate one, whose result must depend on its input alone.
+  // Returns the device memory that keeps an exact selection's threshold for the next call with this feedback. It is
+  // null for an approximate selection, whose result must depend on its input alone.
   std::byte* threshold_of(const TopK& codec, const Feedback& feedback);
   void trim(size_t keep);
 
@@ -33,9 +34,9 @@ class DeviceEntries {
   Scratch workspace_, thresholds_;
   std::map<const Feedback*, size_t> slots_;  // in thresholds_
   std::byte* pinned_ = nullptr;
-  std::byte* mapped_ = nullptr;      // the same, where kernels find it
+  std::byte* mapped_ = nullptr;      // the address of pinned_ for kernels
   size_t capacity_ = 0;              // bytes
-  std::optional<DeviceEvent> used_;  // behind the last kernel that reads the pinned memory
+  std::optional<DeviceEvent> used_;  // recorded after the last kernel that reads the pinned memory
 };
 
 }  // namespace pycoll::codec

@@ -9,7 +9,7 @@ namespace pycoll::codec {
 
 class Elias final : public Codec {
  public:
-  // bits: of the payload for each element, rounded to a multiple of 1/128. Raises InvalidArgument.
+  // `bits` is the payload's size per element, rounded to a multiple of 1/128. Raises InvalidArgument.
   explicit Elias(double bits);
 
   CodecId id() const override { return CodecId::elias; }
@@ -23,17 +23,17 @@ class Elias final : public Codec {
                     float* decoded) const override;
 
   kernels::EliasLayout layout(size_t count) const { return {words_, count}; }
-  // But for the checksum.
+  // Returns the header without its checksum.
   WireHeader header(size_t count) const;
 
  private:
   uint32_t words_;
 };
 
-// The parts of codec.h's check() and decoders for this codec. All raise TransportError.
+// The rest implements codec.h's check() and decoders for this codec. All functions raise TransportError.
 
 kernels::EliasLayout elias_layout(const WireHeader& header, const std::string& source);
-// The payload is as long as its layout.
+// Validates the records of a payload that is as long as its layout.
 void check_elias_records(const WireHeader& header, ConstBytes payload, const std::string& source);
 
 }  // namespace pycoll::codec

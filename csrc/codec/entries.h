@@ -19,25 +19,25 @@ struct EntryList {
   void push_back(uint32_t at, float x) { index.push_back(at), value.push_back(x); }
 };
 
-// The entries that `codec` selects of in, or of in + residual, as select_topk and select_near do.
+// Returns the entries that `codec` selects from `in`, or from in + residual, as select_topk and select_near do.
 EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::TopkState& state, Scratch& scratch);
-// Without sums that are zero.
+// Merges two lists by adding entries of the same index, and drops sums that are zero.
 EntryList sum_of_entries(const EntryList& a, const EntryList& b);
 
-// x[index[i]] += value[i] * weight.
+// Adds value[i] * weight to x[index[i]] for each entry.
 void add_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, float weight);
-// x = the entries, and 0 elsewhere.
+// Writes the entries to `x`, and zeros elsewhere.
 void put_entries(Buffer x, const EntryList& entries);
-// Sets NaN and infinities to 0: in a residual they would be sent again and again. `x` may be a device's.
+// Sets NaN and infinities to 0, which a residual would otherwise send again and again. `x` may be on a device.
 void drop_non_finite(Buffer x);
 
-// The header of a wire that this rank has written or checked.
+// Returns the header of a wire that this rank has written or checked.
 inline WireHeader header_of(ConstBytes wire) {
   WireHeader header;
   std::memcpy(&header, wire.data(), sizeof header);
   return header;
 }
-// Appends what a sparse wire of elements `range` carries. Raises TransportError as decode_into() does.
+// Appends the entries of a sparse wire that covers the elements `range`. Raises TransportError as decode_into() does.
 void append_entries(EntryList& to, ConstBytes wire, Range range, const std::string& source);
 
 }  // namespace pycoll::codec

@@ -1,4 +1,4 @@
-// What one array's compression leaves to the next step: what was not sent, and how the last step went.
+// The state that one array's compression keeps between steps: the residual, and a report on the last step.
 #pragma once
 #include <cstdint>
 
@@ -8,19 +8,19 @@
 
 namespace pycoll::codec {
 
-// One compressed operation on this rank.
+// Statistics of one compressed operation on this rank.
 struct Report {
-  double encode = 0, wire = 0, decode = 0;  // seconds of a processor; wire: of sending and waiting
+  double encode = 0, wire = 0, decode = 0;  // seconds: processor time, and for `wire` the time of sending and waiting
   uint64_t wire_bytes = 0;                  // sent, headers included
   uint64_t sent = 0;                        // elements that this rank's payloads carried
   uint64_t kept = 0;                        // elements of the result that are carried by payloads; `count` if dense
   uint64_t dense_payloads = 0;              // sparse chunks that were cheaper dense
 };
 
-// Error feedback: p = x + residual is sent, and residual becomes what the result lacks of it.
+// The state of error feedback. A call encodes x + residual, and the residual becomes what the result lacks of that.
 struct Feedback {
-  // f32, or halves, which are widened for an operation and rounded after it. In the host's memory, or in that of the
-  // device that has the arrays. Without data: no error feedback.
+  // The residual, on the host or on the arrays' device. It has f32, or 16-bit floats that are widened for an operation
+  // and rounded after it. Without data there is no error feedback.
   Buffer residual;
   kernels::TopkState topk;
   Report report;

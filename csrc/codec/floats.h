@@ -1,4 +1,4 @@
-// The numbers of an f32 buffer.
+// Returns the numbers of an f32 buffer.
 #pragma once
 #include "core/buffer.h"
 

@@ -13,13 +13,14 @@ class LowRankBucket {
  public:
   struct Shape {
     size_t rows, columns, rank;
-    size_t first;  // element in the residual
+    size_t first;  // the index of its first element in the residual
   };
   // These count elements of the flat arrays.
   struct Offsets {
     size_t short_factor, long_factor, system, work;
   };
-  // Of one call. A device only enqueues on the stream. `work` is the same array in all calls of one allreduce.
+  // The arguments that all steps share. A device only enqueues on the stream. `work` is the same array in all calls of
+  // one allreduce.
   struct Context {
     float* work;
     Device device = {};
@@ -31,11 +32,12 @@ class LowRankBucket {
 
   const std::vector<Shape>& shapes() const { return shapes_; }
   size_t residual_count() const { return residual_count_; }
-  // The lengths of the flat arrays. The short factors are followed by a shift for each matrix.
+  // Returns the lengths of the flat arrays. The short factors are followed by a shift for each matrix.
   Offsets counts() const;
   const std::vector<Offsets>& offsets() const { return offsets_; }
 
-  // In their order. A residual may have no data. first_guesses: for each matrix null, or an array for its first guess.
+  // The steps of an allreduce, in the order of their calls. A residual may have no data. `first_guesses` has, for each
+  // matrix, null or an array for its first guess.
   void add_gradients(const Context& context, std::span<const ConstBuffer> gradients, Buffer residual,
                      std::span<float* const> first_guesses);
   void scale_short(const Context& context, float* short_factors);

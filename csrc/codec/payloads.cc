@@ -71,7 +71,8 @@ WireReader quantized(ConstBytes wire, size_t count, int source) {
   return WireReader(wire);
 }
 
-// Sums start from +0 and so are never -0. Terms of zeros therefore change nothing. No reader stands for `what.own`.
+// Sums one block of all terms, where a missing reader stands for `what.own`. Sums start from +0 and so are never -0,
+// which means that terms of zeros can be skipped.
 void sum_block(const kernels::ChunkCodec::Sum& what, std::span<const std::optional<WireReader>> terms, Range block) {
   alignas(64) float values[kernels::kMostBlock];
   const Buffer sum{reinterpret_cast<std::byte*>(values), block.count, DType::f32};
@@ -269,7 +270,7 @@ void Payloads::sum_arrays(Buffer out, std::span<const ConstBuffer> terms, int di
     const ValueFormat half = dtype == DType::f16 ? ValueFormat::f16 : ValueFormat::bf16;
     std::vector<ConstBytes> payloads;
     for (const ConstBuffer& term : terms) payloads.push_back(term.span());
-    // Many terms take several kernels, of which the first would overwrite a later one.
+    // Many terms take several kernels, and the first would overwrite a later term that is also `out`.
     const Buffer first = terms.size() > Chunks::kMost ? floats_in(decoded_, out.count) : out;
     sum(*make_cast(is_half(dtype) ? half : ValueFormat::f32), {first, divisor}, payloads);
     return copy_into(out, first);

@@ -49,7 +49,7 @@ void want_of_random(const std::string& source, bool holds, const Parts&... what)
   PYCOLL_CHECK_AS(TransportError, holds, "random payload ", source, ": ", what...);
 }
 
-// The values that a payload carries.
+// Validates a payload, and returns its values.
 std::unique_ptr<float[]> checked_values(size_t count, const WireHeader& header, ConstBytes payload,
                                         const std::string& source) {
   const auto format = ValueFormat(header.format);

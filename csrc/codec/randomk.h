@@ -21,7 +21,7 @@ namespace pycoll::codec {
 
 class RandomK final : public Codec {
  public:
-  // format: of the values, one of values.h. Raises InvalidArgument.
+  // `format` is that of the values, one of those in values.h. Raises InvalidArgument.
   RandomK(Sparsity sparsity, uint64_t seed, ValueFormat format = ValueFormat::f32);
   CodecId id() const override { return CodecId::randomk; }
   Properties properties() const override {
@@ -30,7 +30,7 @@ class RandomK final : public Codec {
   }
   std::string describe() const override;
   size_t most_bytes(size_t count) const override;
-  // Depends on the step of the moment, not on its stream and index.
+  // The chosen elements depend on moment.step, and not on its stream or index.
   size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
 
   size_t entries(size_t count) const override { return sparsity_.of(count); }
@@ -43,29 +43,29 @@ class RandomK final : public Codec {
   ValueFormat format_;
 };
 
-// Bytes of a payload of k values that is no identity.
+// Returns the bytes of a payload of k values that is not an identity.
 size_t random_bytes(ValueFormat format, size_t k);
 
-// The k indices among `count` < 2^32, ascending; k <= count.
+// Writes the k chosen indices in ascending order. It requires k <= count < 2^32.
 void random_indices(uint64_t seed, uint64_t step, size_t count, size_t k, uint32_t* index);
 
-// For an allreduce of the chosen elements alone, of arrays of f32 in any memory: which ones follows from this, the
-// array's count and their number.
+// The random draw of an allreduce that sums only the chosen elements of f32 arrays, in any memory. Together with the
+// array's count and the number of values, it determines those elements.
 struct Draw {
   uint64_t seed, step;
 };
-// values = the chosen elements of the residual, which has been added to `in` and is 0 there afterwards; or of `in`
-// where the residual has no data. If `in` has a NaN or an infinity anywhere, all values are NaN, so that every rank
-// sees it, and the residual gets rid of its own.
+// Moves the chosen elements of the residual, to which `in` has been added, into `values`, and leaves zeros there.
+// Without a residual it copies them from `in`. If `in` has a NaN or an infinity anywhere, all values become NaN, so
+// that every rank sees it, and the residual's non-finite elements are cleared.
 void take_random(Draw draw, Buffer values, ConstBuffer in, Buffer residual);
-// out = values where they were taken from, and 0 elsewhere.
+// Writes the values to their chosen positions in `out`, and zeros elsewhere.
 void put_random(Draw draw, Buffer out, ConstBuffer values);
 
 // Raises TransportError unless the payload has the length that the header's entries and format give it.
 void check_random_length(const WireHeader& header, ConstBytes payload, const std::string& source);
 
-// out = what the wire says, 0 where it says nothing; acc += what the wire says. Raise TransportError, before they write
-// anything, if header and payload do not go together.
+// Decode a payload into `out`, with zeros elsewhere, or add it to `acc`. Both raise TransportError before they write
+// anything if header and payload do not match.
 void random_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source);
 void random_add(std::span<float> acc, const WireHeader& header, ConstBytes payload, const std::string& source);
 

@@ -12,7 +12,7 @@
 namespace pycoll::codec {
 namespace {
 
-// body(zero), a number of the codes' type.
+// Calls `body` with a zero of the codes' integer type.
 template <class Body>
 void with_codes(DType dtype, Body body) {
   dtype == DType::i8 ? body(int8_t{}) : body(int16_t{});

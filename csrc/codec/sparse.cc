@@ -28,7 +28,7 @@ void store(std::byte* to, size_t i, T value) {
 #define PYCOLL_WANT(condition, ...) \
   PYCOLL_CHECK_AS(TransportError, condition, "sparse payload ", source, ": ", __VA_ARGS__)
 
-// What the header says of the payload's length, before anything is computed from it.
+// Returns the payload's layout, after checking its length against the header.
 Layout checked_layout(const WireHeader& header, ConstBytes payload, const std::string& source) {
   const auto format = ValueFormat(header.format);
   PYCOLL_WANT(CodecId(header.codec) == CodecId::topk, "codec ", int(header.codec), " is not sparse");
@@ -41,7 +41,7 @@ Layout checked_layout(const WireHeader& header, ConstBytes payload, const std::s
   return layout;
 }
 
-// A payload whose parts fit together: no entry lies outside, or twice.
+// A validated payload, in which no index is out of range or repeated.
 struct Entries {
   const Layout layout;
   const ValueFormat format;

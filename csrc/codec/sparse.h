@@ -17,30 +17,31 @@ namespace pycoll::codec {
 
 inline constexpr size_t kSparseBlock = kernels::SparseLayout::kBlock;
 
-// Bytes of header and payload for `entries` entries among `count` elements.
+// Returns the bytes of header and payload for `entries` entries among `count` elements.
 size_t sparse_most_bytes(size_t count, size_t entries, ValueFormat format);
 
-// Writes header and payload of the elements [first, first + count) of an array of which `index` (ascending, all in
-// that range) and `value` are the entries. `wire` has sparse_most_bytes(). Returns the bytes written.
+// Encodes the entries of an array's elements [first, first + count), and returns the bytes of header and payload.
+// `index` ascends and lies in that range. `wire` has sparse_most_bytes().
 size_t sparse_encode(const uint32_t* index, const float* value, size_t entries, uint32_t first, size_t count,
                      ValueFormat format, CodecId id, Bytes wire);
-// For error feedback: value[i] becomes value[i] - what `wire`, which sparse_encode just wrote of these entries, carries
-// of it; 0 where that is not finite.
+// Replaces each value with its encoding error, or with 0 if that is not finite. `wire` is what sparse_encode() has just
+// written of these entries.
 void sparse_lost(float* value, size_t entries, ConstBytes wire);
 
-// The following read what sparse_encode wrote, identities among them, and the checksum has been compared. They raise
-// TransportError, before they write anything, if the payload contradicts itself or the header; `source` says where it
-// came from: "from rank 3".
+// The following functions read what sparse_encode() wrote, including identities, after the checksum has been verified.
+// They raise TransportError, before they write anything, if the payload contradicts itself or the header; `source` says
+// where it came from: "from rank 3".
 
-// Of the above, what the header says of the payload's length.
+// Checks only the payload's length against the header.
 void check_sparse_length(const WireHeader& header, ConstBytes payload, const std::string& source);
 
-// out = what the wire says, 0 where it says nothing; acc += what the wire says. As long as header.count.
+// Decode a payload into `out`, with zeros elsewhere, or add it to `acc`. Both arrays have header.count elements.
 void sparse_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source);
 void sparse_add(std::span<float> acc, const WireHeader& header, ConstBytes payload, const std::string& source);
 
-// The entries, indices counted from `first` of sparse_encode; of an identity, those that are not +0. `index` and
-// `value` have room for sparse_room(). Returns their number.
+// sparse_entries() extracts a payload's entries, and returns their number. Indices count from `first` of
+// sparse_encode(), and an identity yields its elements that are not +0. `index` and `value` need room for sparse_room()
+// entries.
 size_t sparse_room(const WireHeader& header);
 size_t sparse_entries(const WireHeader& header, ConstBytes payload, uint32_t* index, float* value,
                       const std::string& source);

@@ -12,7 +12,8 @@ namespace pycoll::codec {
 
 class Tiled final : public Codec {
  public:
-  // sparsity: of one tile. width: the bits of a value, 2, 4, 8, 16 or 32. Both raise InvalidArgument.
+  // Create the two codecs, or raise InvalidArgument. `sparsity` applies to each tile. `width` is the bits of a value:
+  // 2, 4, 8, 16 or 32.
   static std::unique_ptr<Tiled> top_k(Sparsity sparsity, uint32_t tile, uint32_t width);
   static std::unique_ptr<Tiled> int2(uint32_t block);
 
@@ -29,7 +30,7 @@ class Tiled final : public Codec {
 
   const kernels::Tiling& tiling() const { return tiling_; }
   kernels::TileLayout layout(size_t count) const { return {tiling_, count}; }
-  // But for the checksum.
+  // Returns the header without its checksum.
   WireHeader header(size_t count) const;
 
  private:
@@ -37,13 +38,13 @@ class Tiled final : public Codec {
   const kernels::Tiling tiling_;
 };
 
-// The parts of codec.h's check() and decoders for these codecs. Both raise TransportError.
+// The rest implements codec.h's check() and decoders for these codecs. Invalid payloads raise TransportError.
 
 inline bool is_tiled(const WireHeader& header) {
   return CodecId(header.codec) == CodecId::tiles || CodecId(header.codec) == CodecId::int2;
 }
 kernels::TileLayout tile_layout(const WireHeader& header, const std::string& source);
-// The payload is as long as its layout.
+// Validates the records of a payload that is as long as its layout.
 void check_records(const WireHeader& header, ConstBytes payload, const std::string& source);
 
 }  // namespace pycoll::codec

@@ -9,7 +9,8 @@
 namespace pycoll::codec {
 namespace {
 
-// Memory that a thread keeps between calls: to allocate it anew costs more than to select from a small array.
+// The scratch bytes that a thread keeps between calls. Allocating them anew costs more than selecting from a small
+// array.
 constexpr size_t kKept = size_t(32) << 20;
 thread_local Scratch selecting, selected;
 

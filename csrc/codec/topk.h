@@ -1,4 +1,4 @@
-// The largest elements, by kernels/topk.h, as a sparse payload.
+// The top-k codec, which sends the largest elements (kernels/topk.h) as a sparse payload.
 #pragma once
 #include "codec/codec.h"
 #include "codec/sparsity.h"
@@ -7,7 +7,8 @@ namespace pycoll::codec {
 
 class TopK final : public Codec {
  public:
-  // exact: by select_topk, else by select_near. format: of the values, one of values.h. Raises InvalidArgument.
+  // With `exact` it selects by select_topk, and otherwise by select_near. `format` is that of the values, one of those
+  // in values.h. Raises InvalidArgument.
   TopK(Sparsity sparsity, bool exact, ValueFormat format);
   CodecId id() const override { return CodecId::topk; }
   Properties properties() const override {

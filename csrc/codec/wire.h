@@ -11,7 +11,7 @@ namespace pycoll::codec {
 enum class CodecId : uint8_t { identity, cast, int8, int4, fp8, sign, topk, randomk, int2, tiles, elias };
 
 using kernels::kValueFormats;
-using kernels::ValueFormat;  // what the numbers of a payload are written in
+using kernels::ValueFormat;  // the format of a payload's numbers
 
 inline constexpr uint32_t kMagic = 0x57594350;  // "PCYW" in memory
 inline constexpr uint8_t kVersion = 1;
@@ -20,12 +20,12 @@ struct WireHeader {
   uint32_t magic = kMagic;
   uint8_t version = kVersion;
   uint8_t codec = 0;       // CodecId
-  uint8_t format = 0;      // ValueFormat; of int2 and tiles: the bits of a value
+  uint8_t format = 0;      // a ValueFormat; for int2 and tiles, the bits of a value
   uint8_t reserved = 0;    // 0
   uint64_t count = 0;      // elements when decoded
-  uint64_t bytes = 0;      // of the payload, which follows
-  uint32_t parameter = 0;  // elements a block; of topk and randomk: entries; see also tiles.h and elias.h
-  uint32_t check = 0;      // kernels/checksum.h: that of the payload plus that of this header with check = 0
+  uint64_t bytes = 0;      // the length of the payload, which follows
+  uint32_t parameter = 0;  // elements per block, or the entries of topk and randomk; see also tiles.h and elias.h
+  uint32_t check = 0;      // the checksum (kernels/checksum.h) of the payload plus that of this header with check = 0
 };
 static_assert(sizeof(WireHeader) == 32);
 
@@ -33,11 +33,10 @@ inline ConstBytes payload_of(const WireHeader& header, ConstBytes wire) {
   return wire.subspan(sizeof(WireHeader), header.bytes);
 }
 
-// The value of `check` for this header.
+// Returns the value of `check` for this header.
 uint32_t check_of(WireHeader header, uint32_t payload_checksum);
 
-// What encoders end with: writes `header`, check filled in, in front of the payload, whose checksum is given. Returns
-// the bytes of the wire.
+// Writes `header`, with its check filled in, in front of a payload whose checksum is given. Returns the wire's length.
 size_t seal(Bytes wire, WireHeader header, uint32_t payload_checksum);
 
 }  // namespace pycoll::codec

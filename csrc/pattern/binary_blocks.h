@@ -10,7 +10,7 @@
 
 namespace pycoll::pattern {
 
-// Half of a window: the lower corner of a hypercube keeps the first, which is the larger one.
+// Returns one half of a window. The lower corner of a hypercube keeps the first half, which is the larger one.
 constexpr Range half_of(Range window, bool is_upper) {
   const Range part = Partition{window.count, 2}[is_upper];
   return {window.begin + part.begin, part.count};
@@ -20,7 +20,7 @@ struct BinaryBlock {
   int first, size;
 
   constexpr bool has(int rank) const { return rank >= first && rank < first + size; }
-  // What a rank has of so many elements once the block has halved them.
+  // Returns the range of `count` elements that a rank holds once the block has halved them.
   constexpr Range window(size_t count, int rank) const {
     Range range{0, count};
     for (int bit = 1; bit < size; bit *= 2) range = half_of(range, (rank - first) & bit);
@@ -41,7 +41,7 @@ class BinaryBlocks {
     BinaryBlock own, other;
   };
 
-  // root: -1 if there is none.
+  // `root` is -1 if there is none.
   BinaryBlocks(int rank, int size, int root) : rank_(rank), root_(root) {
     const Sum all = sum({0, size});
     last = all.block, rounds = all.rounds;

@@ -13,7 +13,8 @@ struct Dissemination {
   constexpr int distance(int round) const { return int(1u << round); }
   constexpr int above(int round) const { return (rank + distance(round)) % size; }
   constexpr int below(int round) const { return (rank + size - distance(round)) % size; }
-  // Blocks that an allgather passes on in `round`: all that it holds, the last time as many as are missing.
+  // Returns the blocks that an allgather forwards in `round`: all that it holds, or in the last round those that are
+  // missing.
   constexpr int blocks(int round) const { return std::min(distance(round), size - distance(round)); }
 };
 

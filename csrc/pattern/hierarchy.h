@@ -1,4 +1,4 @@
-// Two levels: the ranks of a node, and the ranks of equal place ("rail") on all nodes.
+// Two levels: the ranks of a node, and the ranks with the same index on all nodes, which form a rail.
 #pragma once
 #include <algorithm>
 #include <unordered_map>
@@ -9,9 +9,9 @@
 namespace pycoll::pattern {
 
 struct Hierarchy {
-  std::vector<int> node_of;  // of each rank; any numbers
+  std::vector<int> node_of;  // each rank's node, with any numbering
 
-  // As many as the smallest node has ranks: a chunk of the data each, in the same place on every node.
+  // Returns the number of rails, which is the size of the smallest node. Each rail carries one chunk of the data.
   int rails() const {
     std::unordered_map<int, int> sizes;
     for (const int node : node_of) ++sizes[node];
@@ -19,7 +19,7 @@ struct Hierarchy {
     for (const auto& [node, size] : sizes) fewest = std::min(fewest, size);
     return fewest;
   }
-  // Rank `rail` of every node, in the order of first ranks.
+  // Returns rank number `rail` of every node, in the order of the nodes' first ranks.
   std::vector<int> across(int rail) const {
     struct Node {
       size_t place;
@@ -41,7 +41,7 @@ struct Hierarchy {
 struct UnevenRails {
   const std::vector<std::vector<int>>& nodes;
   const Layout& layout;
-  size_t place, size;  // of this rank on its node, and of that node
+  size_t place, size;  // this rank's index on its node, and the size of that node
 
   Range chunk(const std::vector<int>& node, size_t rail) const {
     return rail < node.size() ? layout[size_t(node[rail])] : Range{0, 0};
@@ -69,7 +69,7 @@ struct UnevenRails {
   }
 };
 
-// Chunks for the first `rails` ranks of a node of `size`; the others own nothing.
+// Returns one chunk for each of the first `rails` ranks of a node of `size`. The others own nothing.
 inline Layout rail_layout(size_t count, int size, int rails) {
   Layout layout(size_t(size), Range{count, 0});
   for (size_t rail = 0; rail < size_t(rails); ++rail) layout[rail] = Partition{count, size_t(rails)}[rail];

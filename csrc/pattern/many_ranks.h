@@ -1,5 +1,5 @@
-// Where the algorithms for few ranks end. Above, a rank has O(log P) partners, if possible at distances that are powers
-// of two: every partner costs a connection, and all patterns can share those.
+// The limit of the algorithms for few ranks. Above it, a rank has O(log P) partners, if possible at distances that are
+// powers of two: every partner costs a connection, and all patterns can share those.
 #pragma once
 
 namespace pycoll::pattern {

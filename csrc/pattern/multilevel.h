@@ -12,7 +12,7 @@ struct Spread {
   enum Shape {
     chain,     // Nobody sends a piece twice, so it suits any shares.
     star,      // It takes one step, and loads the links evenly if the shares are equal.
-    binomial,  // The same holds in log n steps, with log n peers.
+    binomial,  // Like a star, it suits equal shares. It takes log n steps, with log n peers.
     two_trees  // It takes log n steps from a single source, with half of the pieces in each tree.
   } shape;
 
@@ -57,11 +57,11 @@ class Multilevel {
   };
 
   Layout pieces;  // of the array
-  Range own{};    // the pieces that are at home on this host
+  Range own{};    // the pieces whose home is this host
   std::vector<Step> steps;
 
-  // sites: as in Topology. shares: the range of the array that is at home on each host. Each is cut into `parts`
-  // pieces, which enter a larger site by different hosts.
+  // `sites` is as in Topology, and `shares` has the range of the array whose home is each host. Each share is cut into
+  // `parts` pieces, which enter a larger site through different hosts.
   Multilevel(Layout sites, size_t host, const Layout& shares, size_t parts, Spread inside, Spread between)
       : sites_(std::move(sites)),
         host_(host),

@@ -8,9 +8,11 @@ struct Ring {
 
   constexpr int next() const { return (rank + 1) % size; }
   constexpr int prev() const { return (rank + size - 1) % size; }
-  // A reduce-scatter is rounds [0, size - 1), an allgather rounds [size - 1, 2 size - 2).
+  // Returns the rounds of one pass. A reduce-scatter is rounds [0, size - 1), an allgather rounds [size - 1, 2 size -
+  // 2).
   constexpr int rounds() const { return size - 1; }
-  // Chunk sent in `round`. The one received is chunk(round + 1), and is sent next. chunk(rounds()) is the own one.
+  // Returns the chunk that is sent in `round`. The one received is chunk(round + 1), and is sent next. chunk(rounds())
+  // is this rank's own.
   constexpr int chunk(int round) const { return (rank + 2 * size - 1 - round % size) % size; }
 };
 

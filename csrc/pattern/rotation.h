@@ -1,5 +1,5 @@
-// Rotation: in turn `distance` every rank sends to the one so far above it and receives from the one so far below, so
-// that nobody is sent to by all at once.
+// A rotation: in turn `distance`, every rank sends to the one that far above it and receives from the one that far
+// below. So no rank receives from all others at once.
 #pragma once
 
 namespace pycoll::pattern {
@@ -9,7 +9,7 @@ struct Rotation {
 
   constexpr int to(int distance) const { return (rank + distance) % size; }
   constexpr int from(int distance) const { return (rank + size - distance) % size; }
-  // The distance at which `peer` is received from: from(distance(peer)) == peer, 1 to size - 1.
+  // Returns the distance, from 1 to size - 1, at which this rank receives from `peer`: from(distance(peer)) == peer.
   constexpr int distance(int peer) const { return (rank + size - peer) % size; }
 };
 

@@ -41,7 +41,7 @@ struct Topology {
   std::vector<int> ranks_at(Range positions) const {
     return {rank_at.begin() + ptrdiff_t(positions.begin), rank_at.begin() + ptrdiff_t(positions.end())};
   }
-  // The ranks' chunks in the order of their positions.
+  // Returns the ranks' chunks in the order of their positions.
   Layout sorted(const Layout& by_rank) const {
     Layout chunks;
     chunks.reserve(rank_at.size());

@@ -19,15 +19,14 @@ struct Binomial {
   constexpr int span() const { return std::min(is_root() ? size : place() & -place(), size - place()); }
 };
 
-// Where one rank stands in one tree. none: no such neighbour.
+// The rank that stands for a missing neighbour in a Place, which is one rank's position in one tree.
 inline constexpr int none = -1;
 struct Place {
   int parent;
-  std::array<int, 2>
-      children;  // data of children[0] comes before the own data in the order of sums, children[1]'s after
-  int height;    // edges down to the farthest leaf below
-  int level;     // edges up to the root
-  int depth;     // of the whole tree
+  std::array<int, 2> children;  // In a sum, children[0] comes before this rank's data, and children[1] after it.
+  int height;                   // edges down to the farthest leaf below
+  int level;                    // edges up to the root
+  int depth;                    // of the whole tree
   constexpr bool is_leaf() const { return height == 0; }
   constexpr bool is_root() const { return parent == none; }
 };
@@ -77,7 +76,7 @@ struct DoubleTree {
   }
 };
 
-// The same with a given rank above both trees; the others form the trees.
+// A double tree with a given root above both trees, which the other ranks form.
 struct RootedDoubleTree {
   int rank, size, root;
 

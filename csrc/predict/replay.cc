@@ -33,7 +33,7 @@ class Replay {
   }
 
  private:
-  // The times at which the messages from one rank to another end, and how many of them have been asked for.
+  // The completion times of the messages from one rank to another, and how many of them have been posted.
   struct Ends {
     std::vector<double> times;
     size_t posted = 0;
@@ -53,7 +53,7 @@ class Replay {
     }
   };
 
-  // False if the rank waits for a message that has not been sent yet.
+  // Executes one event. Returns false if the rank waits for a message that has not been sent yet.
   bool step(int rank, const Event& event) {
     Rank& state = ranks_[size_t(rank)];
     if (event.kind == Event::Kind::post_send) send(rank, event);

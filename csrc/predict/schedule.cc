@@ -11,7 +11,7 @@
 namespace pycoll::predict {
 namespace {
 
-// Memory that nobody touches takes no pages.
+// A call whose arrays are never touched, and so take no pages.
 struct UntouchedCall {
   Scratch in, out, residual;
   codec::Feedback feedback;
@@ -47,7 +47,7 @@ class UntouchedHost final : public Recorder, public SharedMemory {
 };
 
 void check(const Job& job, const Collective& collective, int rank) {
-  constexpr int64_t kMostRanks = 1 << 24;  // that a ticket of Net has room for
+  constexpr int64_t kMostRanks = 1 << 24;  // A ticket of Net has room for this many.
   PYCOLL_CHECK(job.nodes > 0 && job.per_node > 0 && int64_t(job.nodes) * job.per_node <= kMostRanks, "record: got ",
                job.nodes, " nodes of ", job.per_node, " ranks, wanted 1 to ", kMostRanks, " ranks");
   const bool are_whole = job.per_host == 0 && std::ranges::all_of(job.sites, [](int nodes) { return nodes > 0; }) &&

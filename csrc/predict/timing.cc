@@ -26,20 +26,22 @@ class Timeline {
   Timing timing() const { return {std::max(now_, last_arrival_), kernels_, bytes_}; }
 
  private:
-  // One end of a message whose like has not been posted yet. time: of a send its arrival, of a receive its posting.
-  struct Unpaired {
+  // An unmatched send or receive. `time` is when a send arrives, or when a receive was posted.
+  struct Unmatched {
     Event event;
     double time;
   };
-  using Queue = std::deque<Unpaired>;
+  using Queue = std::deque<Unmatched>;
 
-  // Chunks differ by an element, and sparse payloads by more; a header and its payload are not to be confused.
-  static Queue::iterator like(Queue& queue, size_t bytes) {
-    return std::ranges::find_if(
-        queue, [&](const Unpaired& other) { return other.event.bytes <= 2 * bytes && bytes <= 2 * other.event.bytes; });
+  // Finds a message within a factor of two of `bytes`. Chunks differ by an element, and sparse payloads by more, but a
+  // header must not be matched with its payload.
+  static Queue::iterator find_similar_size(Queue& queue, size_t bytes) {
+    return std::ranges::find_if(queue, [&](const Unmatched& other) {
+      return other.event.bytes <= 2 * bytes && bytes <= 2 * other.event.bytes;
+    });
   }
   static Queue::iterator find(Queue& queue, size_t ticket) {
-    return std::ranges::find_if(queue, [&](const Unpaired& other) { return other.event.ticket == ticket; });
+    return std::ranges::find_if(queue, [&](const Unmatched& other) { return other.event.ticket == ticket; });
   }
   double& end_of(size_t ticket) {
     if (ticket >= ends_.size()) ends_.resize(2 * ticket + 1);
@@ -49,7 +51,7 @@ class Timeline {
     now_ += seconds;
     kernels_ += seconds;
   }
-  // If every rank sends so far, this share of a node's ranks sends to another node, and has its link for themselves.
+  // Returns the share of a node's ranks that use its link if every rank sends to the one `peer` ranks above it.
   double crossing(int peer) const {
     if (rails_) return peer < job_.per_node ? 0 : double(rails_) / job_.per_node;
     if (peer < job_.per_node && last_source_ < job_.per_node) return 0;
@@ -63,14 +65,16 @@ class Timeline {
       work(double(event.bytes) * speeds_.inside);
       arrival = end_of(event.ticket) = now_;
     } else {
-      // A connection that is still busy when another begins shares the lines with it until all is quiet.
-      spreads_ = free_ + speeds_.latency > now_ && (spreads_ || event.peer != last_target_);
-      free_ = end_of(event.ticket) = std::max(free_, now_) + bytes / (spreads_ ? speeds_.spread : speeds_.bandwidth);
-      arrival = last_arrival_ = free_ + speeds_.latency;
+      // If a connection is still busy when another begins, both share the link until it is idle.
+      has_several_targets_ =
+          link_free_at_ + speeds_.latency > now_ && (has_several_targets_ || event.peer != last_target_);
+      link_free_at_ = end_of(event.ticket) =
+          std::max(link_free_at_, now_) + bytes / (has_several_targets_ ? speeds_.spread : speeds_.bandwidth);
+      arrival = last_arrival_ = link_free_at_ + speeds_.latency;
       last_target_ = event.peer;
       bytes_ += bytes;
     }
-    const auto receiving = like(receives_, event.bytes);
+    const auto receiving = find_similar_size(receives_, event.bytes);
     if (receiving == receives_.end()) return sends_.push_back({event, arrival});
     end_of(receiving->event.ticket) = arrival;
     receives_.erase(receiving);
@@ -78,7 +82,7 @@ class Timeline {
 
   void receive(const Event& event) {
     last_source_ = event.peer;
-    const auto sending = like(sends_, event.bytes);
+    const auto sending = find_similar_size(sends_, event.bytes);
     if (sending == sends_.end()) return receives_.push_back({event, now_});
     end_of(event.ticket) = sending->time;
     sends_.erase(sending);
@@ -87,8 +91,8 @@ class Timeline {
   void wait(size_t ticket) {
     if (const auto sending = find(sends_, ticket); sending != sends_.end()) sends_.erase(sending);
     if (const auto receiving = find(receives_, ticket); receiving != receives_.end()) {
-      // This rank sends nothing like it. Its sender is as far in the algorithm as this rank was when it asked, but not
-      // before it has what this rank has just sent it.
+      // This rank sends no message of similar size. So the sender is assumed to send when this rank posted the receive,
+      // but not before it has received what this rank last sent it.
       const Event& event = receiving->event;
       const double bytes = double(event.bytes), share = crossing(event.peer);
       const double left = std::max(receiving->time, event.peer == last_target_ ? last_arrival_ : 0);
@@ -102,10 +106,10 @@ class Timeline {
   const Job& job_;
   const int rails_;
   const Speeds& speeds_;
-  double now_ = 0, free_ = 0, last_arrival_ = 0;  // free_: when the link has sent all that was posted
+  double now_ = 0, link_free_at_ = 0, last_arrival_ = 0;  // link_free_at_: when the link has sent all that was posted
   double kernels_ = 0, bytes_ = 0;
   int last_source_ = 0, last_target_ = 0;
-  bool spreads_ = false;
+  bool has_several_targets_ = false;
   Queue sends_, receives_;
   std::vector<double> ends_;  // by ticket
 };
