@@ -21,7 +21,6 @@ static std::optional<DType> integer(size_t bytes, bool is_signed) {
   }
 }
 
-// A struct-module format of one element, its byte order removed.
 std::optional<DType> from_format(const char* format, size_t bytes) {
   if (!std::strcmp(format, "Zf")) return DType::c64;
   if (!std::strcmp(format, "Zd")) return DType::c128;
@@ -74,7 +73,7 @@ std::optional<DType> from_name(const std::string& name) {
 std::optional<DType> moved_as(const std::string& name) {
   if (name == "bits16") return DType::u16;
   if (name == "complex32") return DType::u32;
-  for (const char* family : {"float8_", "float6_", "float4_", "bits", "int", "uint"})  // int4 has a byte, too
+  for (const char* family : {"float8_", "float6_", "float4_", "bits", "int", "uint"})  // int4 also takes a byte.
     if (name.starts_with(family)) return DType::u8;
   return {};
 }

@@ -1,5 +1,4 @@
-// What arrays of other libraries say of themselves: element types by their many names, and the sentences for what they
-// are not.
+// Translates other libraries' names of element types, and raises the errors for arrays that are not supported.
 #pragma once
 #include <pybind11/pybind11.h>
 
@@ -14,14 +13,14 @@ namespace py = pybind11;
 
 std::string type_of(py::handle x);
 
-// A struct-module format of one element, its byte order removed.
+// Parses the struct-module format of one element, without its byte order.
 std::optional<DType> from_format(const char* format, size_t bytes);
 std::optional<DType> from_dlpack_type(uint8_t code, uint8_t bits);
-// "float32"
+// Parses a name such as "float32".
 std::optional<DType> from_name(const std::string& name);
-// For a name that from_name() does not know, float8_e4m3fn for example: unsigned integers of the same width.
+// Returns the unsigned type of the same width for a name that from_name() does not know, such as float8_e4m3fn.
 std::optional<DType> moved_as(const std::string& name);
-// "<f4", of an array interface.
+// Parses an array interface's typestr, such as "<f4".
 std::optional<DType> from_typestr(const std::string& typestr);
 
 [[noreturn]] void refuse_dtype(const char* operation, py::handle x, const std::string& got);

@@ -1,4 +1,4 @@
-// One function a topic; module.cc calls them all.
+// The binding functions, one per topic. module.cc calls them all.
 #pragma once
 #include <pybind11/pybind11.h>
 
@@ -8,7 +8,7 @@ void bind_tcp(pybind11::module_& m);
 void bind_tls(pybind11::module_& m);
 void bind_membership(pybind11::module_& m);
 void bind_communicator(pybind11::module_& m);
-// Communicator._call, which all operations go through.
+// Binds Communicator._call, which all operations go through.
 void bind_call(pybind11::handle communicator_class);
 void bind_trace(pybind11::module_& m);
 void bind_plain_call(pybind11::module_& m);

@@ -1,4 +1,4 @@
-// A copy of an array whose library cannot be asked for one.
+// A backup copy of an array whose own library cannot be asked for one.
 #include <cstring>
 
 #include "bind/bind.h"
@@ -8,7 +8,8 @@
 namespace pycoll::bind {
 namespace {
 
-// Made, restored and dropped by one thread. Of a device's array, copies are made in the order of its stream.
+// A saved copy of an array, which one thread creates, restores and drops. A device array is copied in the order of its
+// stream.
 class Backup {
  public:
   Backup(const py::object& array, double timeout)

@@ -5,8 +5,8 @@
 namespace pycoll::bind {
 namespace {
 
-// _call(operation, x, out, result, wait, **options): see _core.pyi. Takes its arguments as Python has them: by way of
-// pybind11 they would cost more than a small operation.
+// Implements _call(operation, x, out, result, wait, **options) of _core.pyi. It parses its arguments itself, because
+// pybind11 would take longer than a small operation.
 PyObject* call(PyObject* self, PyObject* const* given, Py_ssize_t count, PyObject* names) {
   try {
     PYCOLL_CHECK(count == 5, "_call: got ", count, " arguments, wanted operation, x, out, result and wait");

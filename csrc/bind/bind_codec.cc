@@ -47,7 +47,7 @@ std::shared_ptr<Codec> shared_scale(int bits, uint32_t block) {
   return std::make_shared<codec::SharedScale>(bits, block);
 }
 
-// An array of f32, borrowed.
+// A borrowed array of f32.
 class Floats {
  public:
   Floats(Object x, const char* operation, Access access) : array_(x, operation, access) {
@@ -84,7 +84,7 @@ void decode_with(Object out, Object wire) {
   decode(to.span(), from.buffer().span(), "given to decode");
 }
 
-// No operation may be using the feedback.
+// Sets the feedback's rule. No operation may be using the feedback.
 void set_rule(PyFeedback& self, float bound, float feed) {
   self.state.rule = {bound, feed};
 }

@@ -23,23 +23,23 @@ py::dict stats(const Communicator& self) {
   return result;
 }
 
-// (collective, shares memory, ranks, bytes, algorithm, on devices), as the tuned table's file has them.
+// One rule of the tuned table's file: (collective, shares memory, ranks, bytes, algorithm, on devices).
 using RuleTuple = std::tuple<std::string, bool, int, size_t, std::string, bool>;
 
 std::shared_ptr<Communicator> make(std::shared_ptr<Transport> node, std::shared_ptr<Transport> world, double timeout,
                                    const py::object& algo, std::vector<int> node_of,
                                    const std::vector<RuleTuple>& rules, size_t events,
                                    std::pair<uint64_t, uint64_t> buffers) {
-  kernels::simd();  // raises here, not in a collective, if PYCOLL_SIMD is wrong
+  kernels::simd();  // An invalid PYCOLL_SIMD thus raises here, and not in a collective.
   std::vector<algo::Rule> table;
   for (const auto& [kind, shared, ranks, bytes, name, on_device] : rules)
     table.push_back({parse_kind(kind), shared ? algo::Medium::shared : algo::Medium::messages, ranks, bytes,
                      algo::parse_algo(name), on_device});
   Options options{timeout, parse_algo(algo), algo::Table(std::move(table)), std::move(node_of), events};
   options.buffers = {buffers.first, buffers.second};
-  // Its engine may need the GIL to give arrays back before it ends: the last reference is dropped without holding it.
+  // The communicator is destroyed without the GIL, which its engine may need to release arrays before it ends.
   return {new Communicator(std::move(node), std::move(world), std::move(options)), [](Communicator* last) {
-            if (last->in_fork()) return;  // its threads are not there to be joined
+            if (last->in_fork()) return;  // A fork has no threads to join.
             if (!PyGILState_Check()) return delete last;
             const py::gil_scoped_release unlocked;
             delete last;

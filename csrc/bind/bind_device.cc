@@ -10,7 +10,8 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-// CUDA waits for a device before it takes memory away, and a stream may call a function that needs the GIL.
+// Calls `f` without the GIL. CUDA waits for a device before it frees memory, and a stream may call a function that
+// needs the GIL.
 template <typename F>
 void unlocked(F&& f) {
   if (!PyGILState_Check()) return f();

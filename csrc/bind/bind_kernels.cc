@@ -61,7 +61,7 @@ py::tuple find_reflections(const Matrix& sketch) {
   return py::make_tuple(v, w, norms, pivots);
 }
 
-// Without nccl and mpi, which only some arrays and jobs have.
+// Returns a collective's algorithms, without nccl and mpi, which only some arrays and jobs have.
 py::list algorithm_names(const std::string& name) {
   const Kind kind = parse_kind(name);
   py::list names;

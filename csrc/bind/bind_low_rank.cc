@@ -16,7 +16,7 @@ using codec::LowRankBucket;
 using Array = py::handle;
 constexpr const char* kName = "allreduce with PowerSGD";
 
-// The arrays of one call, which are all where `work` is.
+// The borrowed arrays of one call, which must all be on the device of `work`.
 class LowRankArrays {
  public:
   LowRankArrays(const LowRankBucket& bucket, Array work) : bucket_(bucket), counts_(bucket.counts()) {
@@ -30,7 +30,7 @@ class LowRankArrays {
                  name_of(memory.device), ", wanted ", count, " in ", name_of(device()));
     return memory;
   }
-  // Null for None.
+  // Borrows a writable array and returns its data, or null for None.
   template <class T = float>
   T* take(Array array, size_t count, DType dtype = DType::f32) {
     if (array.is_none()) return nullptr;
@@ -75,7 +75,7 @@ py::tuple counts(const LowRankBucket& bucket) {
   return py::make_tuple(short_factors, long_factors, systems, work);
 }
 
-// For each matrix, where its short factor, its long one and its flags begin.
+// Returns the offsets of each matrix's short factor, long factor and flags.
 std::vector<std::array<size_t, 3>> offsets(const LowRankBucket& bucket) {
   std::vector<std::array<size_t, 3>> all;
   for (const auto& each : bucket.offsets()) all.push_back({each.short_factor, each.long_factor, each.work});

@@ -14,10 +14,10 @@ namespace {
 using Array = const py::object&;
 constexpr const char* kName = "compress_hook";
 
-// Payloads for one call. On a device they only enqueue, on the stream that the array's library is using.
+// A codec::Payloads for one call. On a device it only enqueues, on the stream that the array's library is using.
 class OnCallersStream {
  public:
-  // The default stream does for calls that enqueue nothing.
+  // The default stream is enough for calls that enqueue nothing.
   explicit OnCallersStream(Device device, DeviceRuntime::Stream stream = nullptr)
       : device_(device),
         stream_(device.is_host() ? nullptr : std::make_unique<DeviceStream>(device, stream)),
@@ -34,15 +34,15 @@ class OnCallersStream {
 
 class PyPayloads {
  public:
-  using Parts = std::vector<std::array<size_t, 3>>;  // of each, the first element, the count, and the payload's offset
+  using Parts = std::vector<std::array<size_t, 3>>;  // each part's first element, count and payload offset
 
-  // All arrays must be where `like` is.
+  // All later arrays must be on the device of `like`.
   explicit PyPayloads(Array like) : device_(Borrowed(like, kName, Access::read).buffer().device) {}
 
   size_t bytes(const codec::Codec& codec, size_t count) const { return OnCallersStream(device_)->bytes(codec, count); }
   bool takes_halves(const codec::Codec& codec) const { return OnCallersStream(device_)->takes_halves(codec); }
 
-  // rule: the bound and the feed of a FeedbackRule.
+  // Encodes parts of `x` into `wire`. `rule` has the bound and the feed of a FeedbackRule.
   void encode(const codec::Codec& codec, Array x, Array residual, const Parts& parts, Array wire, uint64_t step,
               uint32_t stream, uint64_t index, int weight, const std::array<float, 2>& rule) const {
     const Borrowed in = floats_for(codec, x), to = borrow(wire, DType::u8);
@@ -54,7 +54,8 @@ class PyPayloads {
     });
   }
 
-  // out = (x + residual + payloads) / divisor, with x in the place of the offset None. The residual is cleared.
+  // Computes out = (x + residual + payloads) / divisor, and clears the residual. An offset of None marks the position
+  // of x among the terms.
   void sum(const codec::Codec& codec, Array out, Array x, Array residual,
            const std::vector<std::optional<size_t>>& offsets, Array wire, int divisor) const {
     const Borrowed to = borrow(out, DType::f32), own = floats_for(codec, x), from = borrow(wire, DType::u8);
@@ -89,7 +90,7 @@ class PyPayloads {
     });
   }
 
-  // As ChunkCodecs::rescale(), on a device.
+  // Calls ChunkCodecs::rescale() on a device array.
   void rescale(Array x, Array factor) const {
     const Borrowed array(x, kName, Access::write), by = borrow(factor, DType::f32);
     want(array, is_half(array.buffer().dtype) ? array.buffer().dtype : DType::f32);

@@ -11,7 +11,8 @@ namespace {
 
 class StreamMark {
  public:
-  // Arrays that are not on the first one's device are left out: an operation refuses them.
+  // Records an event on each array's stream. Arrays on another device than the first are skipped, since an operation
+  // refuses them.
   explicit StreamMark(const std::vector<py::object>& arrays) {
     Ordering ordering;
     for (const py::object& each : arrays) {

@@ -9,7 +9,8 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-// What a signal handler raises ends the wait, and is only reported, as in __del__.
+// Waits until the link's data has arrived. A signal handler's exception ends the wait, and is only reported, as in
+// __del__.
 void linger_in_destructor(TcpLink& link) {
   const py::gil_scoped_acquire locked;
   const py::error_scope under_way;
@@ -31,7 +32,7 @@ std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, s
   PYCOLL_CHECK(key.size() == bytes.size(), "TcpLink: got a key of ", key.size(), " bytes, wanted ", bytes.size());
   std::ranges::copy(std::as_bytes(std::span(key)), bytes.begin());
   return {new TcpLink(bytes, rank, size, {silence.first, silence.second}, hosts, std::move(tls)), [](TcpLink* last) {
-            if (last->in_fork()) return;  // its thread is not there to be joined
+            if (last->in_fork()) return;  // A fork has no thread to join.
             if (Py_IsInitialized() && PyGILState_GetThisThreadState()) linger_in_destructor(*last);
             std::optional<py::gil_scoped_release> unlocked;
             if (PyGILState_Check()) unlocked.emplace();
@@ -47,7 +48,7 @@ void connect(TcpLink& link, const std::vector<PlaceTuple>& given, const std::vec
   std::vector<tcp::Place> places;
   for (const auto& [name, hosts, port, rails, unbound, prefix, named] : given) {
     places.push_back({name, hosts, port, rails, unbound, prefix});
-    for (const auto& [host, its_port] : named) places.back().named.emplace_back(host, its_port);
+    for (const auto& [host, named_port] : named) places.back().named.emplace_back(host, named_port);
   }
   link.roster().connect(places, interfaces, first_new);
 }

@@ -8,7 +8,8 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-// Calls keep the GIL. They never wait, and it keeps a thread that writes apart from one that reads or closes.
+// Runs a TLS call, and raises OSError for a broken socket. Such calls never wait, and keep the GIL, which serializes a
+// thread that writes with one that reads or closes.
 template <class Call>
 auto with_os_errors(Call call) {
   try {

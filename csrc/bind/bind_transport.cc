@@ -18,8 +18,8 @@ Member member(int world_rank, std::string host, int pid, uint64_t started, int w
   return {world_rank, std::move(host), {pid, started, program}, weight};
 }
 
-// One rank's part of a segment, for as long as any array looks at it. `mark`, a byte of the segment, tells the peers
-// when none does any more.
+// One rank's part of a segment, which lives as long as any array refers to it. It then sets the segment's byte `mark`,
+// which tells the peers.
 class Part {
  public:
   Part(std::shared_ptr<Segment> segment, size_t offset, size_t bytes, size_t mark)
@@ -66,7 +66,8 @@ bool decompress_buffer(const py::buffer& data, const py::buffer& out) {
   return kernels::lossless::decompress(contiguous_bytes(data.request()), contiguous_bytes(out.request(true)));
 }
 
-// For the probe of init(), before a communicator has the transport. Nothing counts or traces these messages.
+// Sends or receives a message for the probe of init(), before a communicator has the transport. Nothing counts or
+// traces these messages.
 void transfer(Transport& self, int peer, const py::buffer& data, bool sends, double seconds) {
   const py::buffer_info info = data.request(true);
   const Bytes bytes = contiguous_bytes(info);

@@ -4,7 +4,7 @@ namespace pycoll::bind {
 
 PyWork::~PyWork() {
   if (!work || !unheeded || birth.in_fork() || work->done()) return;
-  const py::error_scope raised;  // the program may be on its way out with an exception, which says more
+  const py::error_scope raised;  // The program may be exiting with an exception, which says more.
   if (raised.type) return;
   try {
     warn_user(

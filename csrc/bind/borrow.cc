@@ -16,8 +16,8 @@
 namespace pycoll::bind {
 namespace {
 
-// The descriptors of the latest ndarrays that were asked for their element type, held so that their addresses stay
-// theirs. NumPy has one for each ordinary type, but an array that was unpickled brings its own.
+// A cache of the element types of recent NumPy descriptors, which it holds so that their addresses are not reused.
+// NumPy has one for each ordinary type, but an array that was unpickled brings its own.
 struct Descriptors {
   struct Known {
     PyObject* descriptor;
@@ -41,9 +41,9 @@ struct Descriptors {
     Py_XDECREF(std::exchange(known[added++ % known.size()], {Py_NewRef(descriptor), dtype}).descriptor);
   }
 };
-constinit Descriptors descriptors;  // with the GIL
+constinit Descriptors descriptors;  // guarded by the GIL
 
-// Arrays of JAX and TensorFlow never change, though DLPack would hand out their memory.
+// Raises for arrays of JAX and TensorFlow, which are immutable although DLPack would hand out their memory.
 void want_mutable(py::handle array, const char* operation) {
   const std::string module = py::str(py::type::handle_of(array).attr("__module__"));
   const char* const library = module.starts_with("jax") ? "JAX" : module.starts_with("tensorflow") ? "TensorFlow" : "";
@@ -84,7 +84,8 @@ Borrowed::Borrowed(Borrowed&& other) noexcept
   other.view_.obj = nullptr;
 }
 
-// Reads the array's own structure. False for whatever is new or wrong: the other ways learn it, or say what is wrong.
+// Reads an ndarray's C structure directly. It returns false for an unknown or invalid array, which the slower methods
+// then cache or report.
 bool Borrowed::from_known_ndarray(py::handle array, Access access) {
   if (Py_TYPE(array.ptr()) != descriptors.ndarray) return false;
   const auto& facts = *py::detail::array_proxy(array.ptr());
@@ -101,14 +102,14 @@ bool Borrowed::from_known_ndarray(py::handle array, Access access) {
   return true;
 }
 
-// False if the object cannot export its element type this way (bfloat16 of ml_dtypes).
+// Borrows by the buffer protocol. Returns false if that cannot export the element type, as for bfloat16 of ml_dtypes.
 bool Borrowed::from_buffer(py::handle array, const char* operation, Access access) {
   if (PyObject_GetBuffer(array.ptr(), &view_, PyBUF_STRIDES | PyBUF_FORMAT) != 0) {
     PyErr_Clear();
     view_.obj = nullptr;
     return false;
   }
-  // From here on the destructor does not run if this throws: release by hand.
+  // The destructor does not run if the constructor throws, so the view is released explicitly.
   const auto refuse = [&](const std::string& sentence) {
     PyBuffer_Release(&view_);
     if (access == Access::write) want_mutable(array, operation);
@@ -138,7 +139,7 @@ bool Borrowed::from_buffer(py::handle array, const char* operation, Access acces
   return true;
 }
 
-// NumPy arrays of element types that the buffer protocol does not know.
+// Borrows a NumPy array whose element type the buffer protocol does not know.
 void Borrowed::from_interface(py::handle array, const char* operation, Access access, Use use) {
   const auto interface = array.attr("__array_interface__").cast<py::dict>();
   const std::string name = py::str(array.attr("dtype").attr("name"));
@@ -156,7 +157,7 @@ void Borrowed::from_interface(py::handle array, const char* operation, Access ac
 
 void Borrowed::from_dlpack(py::handle array, const char* operation, Use use) {
   constexpr int kCpu = DLTensor::kCpu, kCuda = DLTensor::kCuda;
-  std::pair<int, int> where{kCpu, 0};  // of those who do not say
+  std::pair<int, int> where{kCpu, 0};  // the default without __dlpack_device__
   if (py::hasattr(array, "__dlpack_device__")) where = array.attr("__dlpack_device__")().cast<std::pair<int, int>>();
   const auto [place, number] = where;
   PYCOLL_CHECK(place == kCpu || place == kCuda, operation, ": got a ", type_of(array), " on DLPack device ", place,

@@ -13,18 +13,20 @@ namespace pycoll::bind {
 namespace py = pybind11;
 
 enum class Access { read, write };
-// What is only moved needs no arithmetic: it may have an element type that the core does not know, float8 for example.
+// What an operation does with an array. One that is only moved may have an element type that the core does not know,
+// such as float8.
 enum class Use { computed, moved };
 
-// Whether a tensor of torch is known at a glance to be usable in place: contiguous, in the host's memory, of an element
-// type that the core knows, and none of autograd's. Its elements if so. Its storage is not looked at.
+// Returns a torch tensor's elements if a quick check shows that they are usable in place: contiguous, in host memory,
+// of a known element type, and not requiring a gradient. The storage is not checked.
 std::optional<Buffer> glance_at(py::handle tensor);
 
 class Borrowed {
  public:
-  // `operation` names the call in errors. The GIL is held, here and at destruction.
+  // Borrows an array. `operation` names the call in errors. The GIL must be held, here and at destruction.
   Borrowed(py::handle array, const char* operation, Access access, Use use = Use::computed);
-  // Of a tensor that glance_at() accepts, or would without its gradient, and whose storage has its elements; else none.
+  // Borrows a tensor that glance_at() accepts, or would accept without its gradient, if its storage holds its elements.
+  // Otherwise it returns nothing.
   static std::optional<Borrowed> at_a_glance(py::handle tensor);
   ~Borrowed();
   Borrowed(Borrowed&& other) noexcept;
@@ -32,15 +34,15 @@ class Borrowed {
   Borrowed& operator=(const Borrowed&) = delete;
 
   const Buffer& buffer() const { return buffer_; }
-  // Of a device's array: what has to be done before it is used; and whether its library uses it on no stream that could
-  // be told when a result is there.
+  // Return the stream whose work must precede the use of a device array, and whether the host must wait for results
+  // because the array's library names no stream.
   const std::optional<DeviceRuntime::Stream>& stream() const { return stream_; }
   bool host_waits() const { return host_waits_; }
   // Asks the array's library for both again, on the array's device. The answer holds for this thread and this call.
   void ask_stream(const char* operation);
-  // The array, if it was borrowed by its __cuda_array_interface__; else null.
+  // Returns the array if it was borrowed by its __cuda_array_interface__, and null otherwise.
   py::handle interface() const { return has_interface_ ? py::handle(keep_) : py::handle(); }
-  // What holds the memory of a device's array; of a tensor, its storage.
+  // Returns the object that holds a device array's memory, which for a tensor is its storage.
   const py::object& holder() const { return keep_; }
   operator Buffer() const { return buffer_; }
 
@@ -60,7 +62,7 @@ class Borrowed {
   std::optional<DeviceRuntime::Stream> stream_;
   bool host_waits_ = false, has_interface_ = false;
   Py_buffer view_{};  // held if view_.obj is set
-  py::object keep_;   // held otherwise; of a tensor, its storage
+  py::object keep_;   // held otherwise; for a tensor, its storage
 };
 
 }  // namespace pycoll::bind

@@ -12,7 +12,7 @@
 namespace pycoll::bind {
 namespace {
 
-// Names of what a tensor is asked for, made once: a short call spends most of its time on these questions.
+// The interned names of a tensor's attributes. A short call spends most of its time on these look-ups.
 struct Names {
   static py::handle interned(const char* name) { return PyUnicode_InternFromString(name); }
   const py::handle dtype = interned("dtype"), is_cpu = interned("is_cpu"), is_contiguous = interned("is_contiguous"),
@@ -36,7 +36,7 @@ bool is_true(const py::object& answer) {
   return answer.ptr() == Py_True;
 }
 
-// torch.dtype objects are singletons: looked up by address, after the first time.
+// Returns the DType of a torch.dtype. These are singletons, so they are cached by address.
 std::optional<DType> known_dtype(const py::object& dtype) {
   static std::unordered_map<PyObject*, DType> known;
   if (const auto found = known.find(dtype.ptr()); found != known.end()) return found->second;
@@ -55,13 +55,13 @@ DType torch_dtype(py::handle tensor, const char* operation, Use use) {
   return *moved;
 }
 
-// Raises unless the tensor has plain storage of its own. It is slow, and for tensors that have given cause for doubt.
+// Raises unless the tensor has plain storage of its own. It is slow, and only used for suspicious tensors.
 void check_storage(py::handle tensor, const char* operation) {
   const std::string why = py::str(py::module_::import("pycoll.base.device_arrays").attr("lacks_storage")(tensor));
   PYCOLL_CHECK(why.empty(), operation, ": got ", why);
 }
 
-// Whether the class is torch.Tensor or torch.nn.Parameter. A subclass may answer anything, and warn when it is asked.
+// Whether the class is torch.Tensor or torch.nn.Parameter. A subclass may override any attribute, or warn on access.
 bool is_of_torch(py::handle tensor) {
   const std::string_view name = Py_TYPE(tensor.ptr())->tp_name;
   return name == "Tensor" || name == "Parameter";
@@ -73,33 +73,36 @@ size_t number_of(py::handle object, py::handle method) {
   return answer;
 }
 
-// Whether its memory holds other values than it shows.
+// Whether the tensor is lazily conjugated or negated, so that its memory differs from its values.
 bool is_lazy(py::handle tensor, DType dtype) {
   const bool complex = is_complex(dtype) || dtype == DType::u32;  // u32: complex32
   return (complex && is_true(call_method(tensor, names().is_conj))) || is_true(call_method(tensor, names().is_neg));
 }
 
-// Whether autograd would have to see a write. torch's own operations in place refuse such a tensor, too.
-bool is_recorded(py::handle tensor) {
+// Whether autograd would have to record a write. torch's own in-place operations refuse such a tensor, too.
+bool is_tracked_by_autograd(py::handle tensor) {
   return is_true(py::getattr(tensor, names().requires_grad)) &&
          py::cast<bool>(py::module_::import("torch").attr("is_grad_enabled")());
 }
 
-// The tensor's storage if it has all these elements, else null. An address alone says nothing: without memory it is the
-// offset from 0. The storage is what a borrower holds, as the tensor can be given other memory (`x.data = y`).
+// Returns the tensor's storage if it holds all these elements, and null otherwise. The address alone proves nothing,
+// since without memory it is the offset from 0. A borrower holds the storage, because the tensor can be given other
+// memory (`x.data = y`).
 py::object storage_with(const Buffer& elements, py::handle tensor) {
-  const Names& ask = names();
-  const size_t before = number_of(tensor, ask.storage_offset) * size_of(elements.dtype);
-  py::object storage = call_method(tensor, ask.untyped_storage);
+  const Names& attributes = names();
+  const size_t before = number_of(tensor, attributes.storage_offset) * size_of(elements.dtype);
+  py::object storage = call_method(tensor, attributes.untyped_storage);
   if (!elements.count) return storage;
-  const bool has = uintptr_t(elements.data) > before && number_of(storage, ask.nbytes) >= before + elements.bytes();
+  const bool has =
+      uintptr_t(elements.data) > before && number_of(storage, attributes.nbytes) >= before + elements.bytes();
   return has ? storage : py::object();
 }
 
-// torch's way to describe a tensor in one call of C. Null for all but Tensor and Parameter, and where torch has none.
+// Returns torch's DLPack exchange API, which describes a tensor in one C call. It is null for classes other than Tensor
+// and Parameter, and if torch has none.
 const DLPackExchange* exchange_of(py::handle tensor) {
   struct Class {
-    PyTypeObject* type;  // held
+    PyTypeObject* type;  // a strong reference
     const DLPackExchange* exchange;
   };
   static Class classes[2] = {};
@@ -121,8 +124,8 @@ const DLPackExchange* exchange_of(py::handle tensor) {
   return exchange;
 }
 
-// The elements of a contiguous tensor of the host whose memory holds what it shows; none of all else.
-std::optional<Buffer> described(py::handle tensor) {
+// Returns the elements of a contiguous host tensor that is not lazy, and nothing for any other object.
+std::optional<Buffer> plain_elements_of(py::handle tensor) {
   const DLPackExchange* const exchange = exchange_of(tensor);
   if (!exchange) return {};
   DLTensor facts;
@@ -131,7 +134,7 @@ std::optional<Buffer> described(py::handle tensor) {
     return {};
   }
   if (facts.device.type != DLTensor::kCpu || facts.dtype.lanes != 1 || !facts.contiguous()) return {};
-  // DLPack calls torch's integers of fewer bits, such as uint4, integers of 8.
+  // DLPack reports torch's narrower integers, such as uint4, as having 8 bits.
   const auto dtype = facts.dtype.bits > 8 ? from_dlpack_type(facts.dtype.code, facts.dtype.bits)
                                           : known_dtype(py::getattr(tensor, names().dtype));
   if (!dtype || !facts.data || is_lazy(tensor, *dtype)) return {};
@@ -141,11 +144,11 @@ std::optional<Buffer> described(py::handle tensor) {
 }  // namespace
 
 std::optional<Buffer> glance_at(py::handle tensor) {
-  const auto elements = described(tensor);
+  const auto elements = plain_elements_of(tensor);
   return elements && !is_true(py::getattr(tensor, names().requires_grad)) ? elements : std::nullopt;
 }
 
-// False if it is none.
+// Borrows a torch tensor, or returns false if the object is none.
 bool Borrowed::from_tensor(py::handle array, const char* operation, Access access, Use use) {
   if (from_plain_tensor(array, access)) return true;
   if (!PyObject_HasAttr(array.ptr(), names().data_ptr.ptr())) return false;
@@ -159,14 +162,14 @@ bool Borrowed::from_tensor(py::handle array, const char* operation, Access acces
   return true;
 }
 
-// False for all but a contiguous tensor of the host that is right in every way: from_torch() says what is wrong.
+// Borrows a valid, contiguous host tensor. It returns false for any other, and from_torch() then reports what is wrong.
 bool Borrowed::from_plain_tensor(py::handle tensor, Access access) {
-  const auto elements = described(tensor);
-  return elements && !(access == Access::write && is_recorded(tensor)) && hold(*elements, tensor);
+  const auto elements = plain_elements_of(tensor);
+  return elements && !(access == Access::write && is_tracked_by_autograd(tensor)) && hold(*elements, tensor);
 }
 
 std::optional<Borrowed> Borrowed::at_a_glance(py::handle tensor) {
-  const auto elements = described(tensor);  // torch's backends ignore whether it requires a gradient.
+  const auto elements = plain_elements_of(tensor);  // torch's backends ignore whether it requires a gradient.
   if (Borrowed borrowed; elements && borrowed.hold(*elements, tensor)) return borrowed;
   return {};
 }
@@ -182,18 +185,18 @@ bool Borrowed::hold(const Buffer& elements, py::handle tensor) {
 }
 
 void Borrowed::from_torch(py::handle tensor, const char* operation, Access access, Use use) {
-  const Names& ask = names();
+  const Names& attributes = names();
   const DType dtype = torch_dtype(tensor, operation, use);
-  const bool on_host = is_true(py::getattr(tensor, ask.is_cpu));
+  const bool on_host = is_true(py::getattr(tensor, attributes.is_cpu));
   PYCOLL_CHECK(on_host || is_true(tensor.attr("is_cuda")), operation, ": got a tensor on ",
                std::string(py::str(tensor.attr("device"))), ", wanted one in CPU memory or on a CUDA device");
-  want_contiguous(is_true(call_method(tensor, ask.is_contiguous)), operation, tensor);
+  want_contiguous(is_true(call_method(tensor, attributes.is_contiguous)), operation, tensor);
   PYCOLL_CHECK(!is_lazy(tensor, dtype), operation,
                ": got a lazily conjugated or negated tensor, wanted .resolve_conj() or .resolve_neg()");
-  PYCOLL_CHECK(access == Access::read || !is_recorded(tensor), operation,
+  PYCOLL_CHECK(access == Access::read || !is_tracked_by_autograd(tensor), operation,
                ": got a tensor that requires grad, wanted .detach() of it, or to be called under torch.no_grad()");
-  const size_t address = number_of(tensor, ask.data_ptr);
-  buffer_ = {reinterpret_cast<std::byte*>(address), number_of(tensor, ask.numel), dtype};
+  const size_t address = number_of(tensor, attributes.data_ptr);
+  buffer_ = {reinterpret_cast<std::byte*>(address), number_of(tensor, attributes.numel), dtype};
   keep_ = storage_with(buffer_, tensor);
   PYCOLL_CHECK(keep_, operation, ": got a tensor without memory, wanted one with plain storage of its own");
   if (!on_host) {

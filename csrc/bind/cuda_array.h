@@ -16,7 +16,7 @@ struct CudaArray {
   std::byte* data = nullptr;
   size_t count = 0;  // elements
 
-  // `type` is the typestr that is wanted, "<f4" or "|u1". Raises InvalidArgument instead of copying.
+  // Borrows an array whose typestr must be `type`, "<f4" or "|u1". Raises InvalidArgument instead of copying.
   CudaArray(const py::handle& object, const char* name, std::string_view type, Access access) : name(name) {
     PYCOLL_CHECK(py::hasattr(object, "__cuda_array_interface__"), "cuda: ", name,
                  " is no array of a CUDA device: it has no __cuda_array_interface__");
@@ -44,7 +44,8 @@ struct CudaArray {
   float* floats() const { return reinterpret_cast<float*>(data); }
 };
 
-// The device that has all of them; the calling thread's if they are empty. Raises InvalidArgument where there is none.
+// Returns the device of these arrays, or the calling thread's if all are empty. Raises InvalidArgument unless they are
+// on one device.
 inline Device device_of(std::initializer_list<const CudaArray*> arrays) {
   const CudaArray* first = nullptr;
   Device device;

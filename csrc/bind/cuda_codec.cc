@@ -112,7 +112,7 @@ void follow(uintptr_t stream, uintptr_t other, Object array) {
 }  // namespace
 
 void bind_cuda_codec(py::module_& module) {
-  py::module_::import("pycoll._core");  // has the type of codecs
+  py::module_::import("pycoll._core");  // It registers the type of codecs.
   module.def(
       "encode",
       [](const Codec& codec, Object x, Object wire, Object residual, uint64_t step, uint32_t rank, uint64_t index,

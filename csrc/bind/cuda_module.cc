@@ -20,7 +20,7 @@ using namespace pycoll;
 
 namespace {
 
-// The value of an enumeration of `count` values that is called `name`.
+// Returns the value that is called `name`, in an enumeration of `count` values.
 template <class Enum>
 Enum named(std::string_view name, int count, const char* what) {
   for (int i = 0; i < count; ++i) {

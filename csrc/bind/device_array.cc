@@ -16,7 +16,7 @@ namespace {
 const auto kDefaultStream = reinterpret_cast<DeviceRuntime::Stream>(1);
 const auto kThreadStream = reinterpret_cast<DeviceRuntime::Stream>(2);
 
-// CuPy names the current stream of the current device.
+// Returns the stream in an array's __cuda_array_interface__. CuPy names the current stream of the current device.
 std::optional<DeviceRuntime::Stream> named_stream(py::handle array, const char* operation) {
   const auto facts = array.attr("__cuda_array_interface__").cast<py::dict>();
   if (!facts.contains("stream") || facts["stream"].is_none()) return {};
@@ -27,7 +27,7 @@ std::optional<DeviceRuntime::Stream> named_stream(py::handle array, const char* 
   return reinterpret_cast<DeviceRuntime::Stream>(stream);
 }
 
-// An empty array has no address that would tell.
+// Returns the device of an empty array, which has no address to look up.
 Device device_of_empty(py::handle array) {
   if (py::hasattr(array, "__dlpack_device__")) {
     const auto [place, number] = array.attr("__dlpack_device__")().cast<std::pair<int, int16_t>>();
@@ -50,14 +50,14 @@ void load_device_runtime(const std::string& wanted) {
 }
 
 DeviceRuntime::Stream torch_stream(Device device) {
-  // What torch.cuda.current_stream(device).cuda_stream is, without making an object of it.
+  // This returns torch.cuda.current_stream(device).cuda_stream without creating a stream object.
   static const py::handle current =
       py::object(py::module_::import("torch").attr("_C").attr("_cuda_getCurrentRawStream")).release();
   return reinterpret_cast<DeviceRuntime::Stream>(current(int(device.cuda)).cast<uintptr_t>());
 }
 
 DeviceRuntime::Stream dlpack_stream(Device device) {
-  static auto& streams = *new std::map<int, DeviceRuntime::Stream>;  // with the GIL
+  static auto& streams = *new std::map<int, DeviceRuntime::Stream>;  // guarded by the GIL
   const auto found = streams.find(device.cuda);
   if (found != streams.end()) return found->second;
   const OnDevice on(device);
@@ -167,7 +167,7 @@ CurrentStreams::Held CurrentStreams::hold_up(const DeviceEvent& event, Device de
     streams.insert(now);
     same &= now == before && (now != kThreadStream || thread_ == std::this_thread::get_id());
   };
-  // A copy, since another thread may call keep_only() while Python code runs.
+  // The list is copied, since another thread may call keep_only() while Python code runs.
   for (const auto& [array, before] : std::vector(interfaces_)) {
     const auto stream = named_stream(array, "wait");
     if (stream) note(*stream, before);
@@ -189,7 +189,7 @@ void CurrentStreams::keep_only(py::handle result) {
   std::set<PyObject*> kept{result.ptr()};
   if (PyList_Check(result.ptr()) || PyTuple_Check(result.ptr()))
     for (const py::handle array : result) kept.insert(array.ptr());
-  // They go at the end, because their destructors may run Python code.
+  // The old references are released last, because their destructors may run Python code.
   const auto storages = std::exchange(storages_, {});
   const auto interfaces = std::exchange(interfaces_, {});
   for (const Interface& each : interfaces)

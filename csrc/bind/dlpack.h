@@ -46,7 +46,8 @@ struct DLPackExchange {
   uint32_t major, minor;
   const DLPackExchange* older;
   void *allocate, *export_managed, *import_managed;
-  // May be null. Returns 0, or sets Python's error. The description holds until the array is changed.
+  // Describes an array, and returns 0 or sets Python's error. It may be null. The description is valid until the array
+  // is changed.
   int (*describe)(void* array, DLTensor* out);
 };
 

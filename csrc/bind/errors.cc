@@ -59,7 +59,7 @@ void share_error(py::handle communicator) {
   py::error_already_set error;
   try {
     communicator.attr("_share")(error.value());
-  } catch (py::error_already_set& later) {  // The first one counts, unless this one ends the program.
+  } catch (py::error_already_set& later) {  // The first error counts, unless this one ends the program.
     if (!later.matches(PyExc_Exception)) return later.restore();
   }
   error.restore();

@@ -1,10 +1,10 @@
-// C++ exceptions become the classes of pycoll/errors.py, with the same sentence.
+// Translates C++ exceptions to the classes of pycoll/errors.py, with the same message.
 #pragma once
 #include <pybind11/pybind11.h>
 
 namespace pycoll::bind {
-// For one extension module; each needs its own.
+// Registers the translator. Each extension module has to call this.
 void translate_errors();
-// The Python exception that is set stays so; other ranks hear of it: Communicator._share().
+// Tells the other ranks of the pending Python exception by Communicator._share(), and leaves it set.
 void share_error(pybind11::handle communicator);
 }  // namespace pycoll::bind

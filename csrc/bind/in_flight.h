@@ -1,4 +1,4 @@
-// Operations that the user's program has under way, so that a call that is given their arrays warns, and waits for
+// Tracks the operations that the user's program has under way, so that a call on the same arrays warns and waits for
 // them. All of this needs the GIL.
 #pragma once
 #include <memory>
@@ -11,12 +11,13 @@
 
 namespace pycoll::bind {
 
-// "allreduce f32[8] sum at train.py:3"
+// Describes a call and its site, as in "allreduce f32[8] sum at train.py:3".
 std::string describe_at(const Signature& signature, const std::string& site);
 
 class InFlight {
  public:
-  static constexpr size_t kWatched = 32;  // the latest operations, and the first arrays of each: a call stays cheap
+  // Only this many of the latest operations, and of the arrays of each, are tracked, so that a call stays cheap.
+  static constexpr size_t kWatched = 32;
 
   static void add(const Communicator& communicator, const std::shared_ptr<Work>& work, Footprint memory,
                   const Signature& signature, std::string site);

@@ -16,7 +16,7 @@ using namespace pycoll;
 
 namespace {
 
-// An MPI_Comm points to one. XLA ignores what MPI_Comm_split returns, so a failed split raises at each use.
+// The object that an MPI_Comm points to. XLA ignores what MPI_Comm_split returns, so a failed split raises at each use.
 struct Group {
   Communicator* communicator = nullptr;
   int rank = 0;
@@ -26,7 +26,8 @@ struct Group {
 Group world;
 bool is_loaded = false;
 py::handle split;  // It is never released, and neither are the groups: XLA's threads may outlive Python.
-// Collectives since the last one of all ranks. Messages of a ppermute do not count, since some ranks may have none.
+// The number of collectives since the last one of all ranks. Messages of a ppermute do not count, since some ranks may
+// have none.
 std::atomic<long> partial_calls{0};
 thread_local std::string last_error;
 thread_local Call permutation;  // XLA posts at most one receive and one send, and then waits for them.
@@ -86,7 +87,7 @@ void run_collective(const Group* group, Call call) {
   run(group, std::move(call));
 }
 
-// The first wait then makes one blocking call, which saves the way through the engine's thread.
+// Records one half of a ppermute. The first wait then makes one blocking call, which avoids the engine's thread.
 void post(Group* group, Kind kind) {
   PYCOLL_CHECK(!permuting || (permuting == group && permutation.kind == Kind::recv && kind == Kind::send),
                "ppermute: rank ", group->rank, " got several destinations from JAX, wanted one");
@@ -174,7 +175,7 @@ int MPIABI_Reduce_scatter(void* x, void* y, const int* counts, long type, long o
   });
 }
 
-// It is a step of an all-to-all.
+// XLA calls this for each step of an all-to-all.
 int MPIABI_Sendrecv(void* x, int count, long type, int to, int, void* y, int, long, int source, int, Group* group,
                     void*) {
   return guarded([&] {

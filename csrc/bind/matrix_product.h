@@ -10,7 +10,7 @@
 
 namespace pycoll::bind {
 
-// The addresses are left to the caller.
+// Returns the product's dimensions. The caller fills in the addresses.
 inline kernels::MatrixProduct product_of(pybind11::handle out, pybind11::handle a, pybind11::handle b,
                                          bool is_transposed) {
   const auto shape_of = [](pybind11::handle x) { return x.attr("shape").cast<std::array<uint64_t, 2>>(); };

@@ -1,4 +1,5 @@
-// _core: the core library for Python. No logic here: each method borrows, lets go of the GIL, calls.
+// _core: the core library for Python. It has no logic: each method borrows its arrays, releases the GIL and calls the
+// core.
 #include <pybind11/stl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -44,7 +45,8 @@ int write_line(void* owned) {
   }
 }
 
-// Python's logging would run signal handlers, so inside a blocking call the line waits until that has returned.
+// Writes a log line. Python's logging would run signal handlers, so inside a blocking call the line is deferred until
+// that has returned.
 void log(const char* level, const std::string& sentence) {
   if (!Py_IsInitialized()) return;
   const pybind11::gil_scoped_acquire locked;

@@ -38,7 +38,7 @@ uintptr_t handle_of(MPI_Comm comm) {
   return handle;
 }
 
-// Set-up waits like everything else: with a deadline.
+// Waits for a set-up request, at most `seconds`.
 void complete(MPI_Request request, const char* what, double seconds, bool sleeps = false) {
   const py::gil_scoped_release unlocked;
   const Deadline deadline = Deadline::after(seconds);
@@ -53,7 +53,7 @@ void complete(MPI_Request request, const char* what, double seconds, bool sleeps
   }
 }
 
-// Over a communicator of the same ranks for pycoll alone.
+// Creates a link over a duplicate of the communicator, which only pycoll uses.
 MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> silence) {
   auto* const made = new MPI_Comm;  // It stays if the wait raises, because MPI may still write to it.
   MPI_Request request;
@@ -67,7 +67,7 @@ MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> s
   return add_link(copy, {silence.first, silence.second});
 }
 
-// Collective over the link.
+// Probes the link's network, unless that has been done. All ranks of the link must call it.
 void probe(MpiLink& link, const std::vector<int>& probers, double seconds) {
   if (link.network.has_value()) return;
   const ProbeResult found = probe_network(link.comm(), probers, [=](MPI_Request request, bool is_idle) {
@@ -116,7 +116,7 @@ void release(uintptr_t handle) {
   if (!finalized) PYCOLL_MPI(MPI_Comm_free(&comm));
 }
 
-// Every rank's bytes, which may differ in number, in rank order.
+// Returns every rank's bytes, in rank order. Their lengths may differ.
 std::vector<py::bytes> allgather(uintptr_t handle, const std::string& mine, double seconds) {
   struct Buffers {
     std::string mine, all;
@@ -127,7 +127,7 @@ std::vector<py::bytes> allgather(uintptr_t handle, const std::string& mine, doub
   int size = 0;
   PYCOLL_MPI(MPI_Comm_size(comm, &size));
   const size_t ranks = size_t(size);
-  // Left alive if a wait raises: MPI may still write to them.
+  // These are leaked if a wait raises, because MPI may still write to them.
   auto* const b = new Buffers{mine, "", int(mine.size()), 0, std::vector<int>(ranks), std::vector<int>(ranks)};
   MPI_Request request;
   PYCOLL_MPI(MPI_Iallgather(&b->count, 1, MPI_INT, b->counts.data(), 1, MPI_INT, comm, &request));
@@ -143,7 +143,7 @@ std::vector<py::bytes> allgather(uintptr_t handle, const std::string& mine, doub
   return parts;
 }
 
-// What this MPI says of itself. MPICH has Open MPI's function too, but aborts in it in version 3.4.
+// Whether this MPI claims to support CUDA memory. MPICH has Open MPI's function too, but aborts in it in version 3.4.
 bool claims_devices() {
   constexpr int kCuda = 0;  // MPIX_GPU_SUPPORT_CUDA
   int is_supported = 0;
@@ -198,7 +198,7 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
   m.def("rank_and_size", &rank_and_size, py::arg("handle"));
   m.def("allgather", &allgather, py::arg("handle"), py::arg("mine"), py::arg("seconds"));
 
-  // Never destroyed: MPI looks at it when it ends.
+  // A link is never destroyed, because MPI still uses it during finalization.
   py::class_<MpiLink, std::unique_ptr<MpiLink, py::nodelete>>(m, "Link", "What the groups of some MPI ranks share.")
       .def(py::init(&make_link), py::arg("handle"), py::arg("seconds"), py::arg("silence"))
       .def_property_readonly("handle", [](const MpiLink& link) { return handle_of(link.comm()); })

@@ -1,4 +1,4 @@
-// What users write, as the core has it. Each throws InvalidArgument for anything else.
+// Parsers of Python arguments. Each throws InvalidArgument for an invalid value.
 #pragma once
 #include <pybind11/pybind11.h>
 
@@ -17,7 +17,7 @@ inline std::string_view text_of(pybind11::handle x, const char* what) {
   return {text, size_t(bytes)};
 }
 
-// A Python number; `what` names it, "timeout" for example.
+// Converts a Python number. `what` names the argument in errors, such as "timeout".
 inline double number(pybind11::handle x, std::string_view operation, const char* what) {
   const double value = PyFloat_AsDouble(x.ptr());
   if (value != -1 || !PyErr_Occurred()) return value;
@@ -31,7 +31,7 @@ inline double seconds(pybind11::handle x, std::string_view operation) {
   return value;
 }
 
-// A whole number that an Integer holds.
+// Converts a Python integer that must fit into Integer.
 template <class Integer>
 Integer whole(pybind11::handle x, std::string_view operation, std::string_view what) {
   const auto index = pybind11::reinterpret_steal<pybind11::object>(PyNumber_Index(x.ptr()));

@@ -1,5 +1,5 @@
-// The calls of the torch.distributed backend on plain tensors. They take their arguments as Python has them: by way of
-// pybind11 that would cost more than a short operation.
+// The calls of the torch.distributed backend on plain tensors. They parse their arguments themselves, because pybind11
+// would take longer than a short operation.
 #include "bind/bind.h"
 #include "bind/errors.h"
 #include "bind/parse.h"
@@ -8,7 +8,7 @@
 namespace pycoll::bind {
 namespace {
 
-// is_plain(x) and is_plain(x, other): see _core.pyi.
+// Implements is_plain(x) and is_plain(x, other) of _core.pyi.
 PyObject* is_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   try {
     PYCOLL_CHECK(count == 1 || count == 2, "is_plain: got ", count, " arguments, wanted x, or x and other");
@@ -23,7 +23,8 @@ PyObject* is_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   }
 }
 
-// False for what is not plain, or wrong: the backend's other way copies it, or says what is wrong in torch's terms.
+// Borrows the call's tensors. It returns false unless they are plain and valid, and the backend's slow path then copies
+// them or reports the error in torch's terms.
 bool take_tensors(PyObject* x, PyObject* out, const Communicator& communicator, Call& call,
                   std::vector<Borrowed>& borrowed) {
   const bool gives = call.kind != Kind::barrier && call.kind != Kind::recv;
@@ -48,7 +49,7 @@ bool take_tensors(PyObject* x, PyObject* out, const Communicator& communicator, 
   return true;
 }
 
-// Calls each of a tuple of functions, which is quicker here than in Python.
+// Whether any function of a tuple returns true. The loop is faster here than in Python.
 bool any_true(PyObject* functions) {
   PYCOLL_CHECK(PyTuple_Check(functions), "got obstacles that are no tuple");
   for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(functions); ++i) {
@@ -59,7 +60,7 @@ bool any_true(PyObject* functions) {
   return false;
 }
 
-// A message that is not ready leaves its arrays to the caller.
+// Runs a blocking call. For a message that is not ready, it returns false and leaves the arrays to the caller.
 template <class Arrays>
 bool run_blocking(Communicator& communicator, Call& call, Arrays& arrays) {
   call.site = call_site;
@@ -70,7 +71,7 @@ bool run_blocking(Communicator& communicator, Call& call, Arrays& arrays) {
   return true;
 }
 
-// call_plain(communicator, operation, x, out, op, root, tag, wait, obstacles): see _core.pyi.
+// Implements call_plain(communicator, operation, x, out, op, root, tag, wait, obstacles) of _core.pyi.
 PyObject* call_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   Call call;
   try {
@@ -94,7 +95,7 @@ PyObject* call_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   return nullptr;
 }
 
-// allreduce_plain(communicator, x, op, obstacles): see _core.pyi.
+// Implements allreduce_plain(communicator, x, op, obstacles) of _core.pyi.
 PyObject* allreduce_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   Communicator* const communicator = count == 4 ? communicator_of(given[0]) : nullptr;
   if (!communicator) Py_RETURN_FALSE;

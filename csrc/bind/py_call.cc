@@ -102,7 +102,7 @@ PyWork PyCall::submit(Object result) {
     work.signature.count += piece.count;
   }
   work.unheeded = call_.device.is_host() && called_by_user();
-  // Nothing shows the site of a message that torch's backend makes, and to find it takes a tenth of a short one.
+  // The site of a message from torch's backend is never shown, and finding it would take a tenth of a short call.
   if (!result.is_none() || !point_to_point(call_.kind)) work.site = call_site();
   call_.site = [site = work.site] { return site; };
   struct Kept {

@@ -1,4 +1,4 @@
-// An operation that Python asked for: its arrays are borrowed, its options in the core's terms.
+// An operation that Python has requested, with its arrays borrowed and its options parsed.
 #pragma once
 #include <pybind11/pybind11.h>
 
@@ -24,7 +24,8 @@ struct Keywords {
   PyObject* const* values;
 };
 
-// Null if it is none. pybind11's own cast looks the class up in a table, which takes a tenth of a short call.
+// Returns the object's Communicator, or null if it is none. pybind11's own cast looks the class up in a table, which
+// takes a tenth of a short call.
 inline Communicator* communicator_of(PyObject* self) {
   static auto* const owner = reinterpret_cast<PyTypeObject*>(py::type::of<Communicator>().ptr());
   if (!PyObject_TypeCheck(self, owner)) return nullptr;
@@ -41,8 +42,8 @@ template <class... Arrays>
   return owner;
 }
 
-// Of a blocking call. MPI may go on using long arrays after the call has failed, so they get an owner that it can
-// share. A short call pays only for one comparison.
+// Gives the long arrays of a blocking call an owner that MPI can share, because MPI may go on using them after the call
+// has failed. A short call pays only for one comparison.
 template <class... Arrays>
 [[gnu::always_inline]] inline std::shared_ptr<void> share_with_mpi(const Communicator& communicator, Call& call,
                                                                    Arrays&... arrays) {
@@ -52,9 +53,10 @@ template <class... Arrays>
 
 class PyCall {
  public:
-  // x and out: an array, a list of arrays, or None. options: those that _core.pyi names; None is not given.
+  // `x` and `out` are each an array, a list of arrays, or None. _core.pyi names the options, and None selects an
+  // option's default.
   PyCall(Communicator& communicator, Kind kind, Object x, Object out, const Keywords& options);
-  // Of a call on the host that is complete, and whose arrays are these.
+  // Wraps a fully prepared call on host arrays, which `borrowed` holds.
   PyCall(Communicator& communicator, Call&& call, std::vector<Borrowed> borrowed)
       : communicator_(communicator),
         name_(name_of(call.kind)),
@@ -62,7 +64,7 @@ class PyCall {
         borrowed_(std::move(borrowed)) {}
 
   void run();
-  // result: what the Work gives when the operation is done.
+  // Starts the call asynchronously. The Work returns `result` when the operation is done.
   PyWork submit(Object result);
 
  private:

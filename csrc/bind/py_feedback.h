@@ -14,10 +14,10 @@ namespace pycoll::bind {
 struct PyFeedback {
   codec::Feedback state;
   std::optional<Borrowed> array;  // holds the residual's memory
-  // Where a device's residual was filled. The stream itself may be gone at the first call.
+  // The event at which a device's residual was filled. The stream itself may be gone by the first call.
   std::shared_ptr<DeviceEvent> made;
 
-  // residual: an array of f32 or bf16, or None.
+  // `residual` is an array of f32 or bf16, or None.
   explicit PyFeedback(const py::object& residual);
 };
 

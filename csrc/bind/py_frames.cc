@@ -8,12 +8,13 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-// What is known of a function. Every asynchronous call asks, and to find it out takes longer than a short operation.
+// Cached facts about a Python function. Every asynchronous call needs them, and computing them takes longer than a
+// short operation.
 struct Code {
-  py::object code;  // held, so that its address stays its own
-  bool of_communicator = false, of_package = false, passed_over = false;
+  py::object code;  // held, so that its address is not reused
+  bool of_communicator = false, of_package = false, is_library_code = false;
   std::string file;
-  long instruction = -2;  // that `site` is of
+  long instruction = -2;  // the instruction that `site` belongs to
   std::string site;
 };
 
@@ -21,14 +22,15 @@ PyFrameObject* as_frame(const py::object& frame) {
   return reinterpret_cast<PyFrameObject*>(frame.ptr());
 }
 
-// str() would run pending signal handlers, and the caller may hold a communicator that they use.
+// Converts a string without str(), which would run pending signal handlers while the caller may hold a communicator
+// that they use.
 std::string string_of(const py::object& text) {
   return py::isinstance<py::str>(text) ? text.cast<std::string>() : "";
 }
 
-// Valid until Python code runs, or this is called again.
+// Returns the cache entry of a frame's code. It is valid until Python code runs, or this is called again.
 Code& code_of(const py::object& frame) {
-  static auto& known = *new std::array<Code, 251>;  // with the GIL
+  static auto& known = *new std::array<Code, 251>;  // guarded by the GIL
   auto code = py::reinterpret_steal<py::object>(reinterpret_cast<PyObject*>(PyFrame_GetCode(as_frame(frame))));
   Code& place = known[uintptr_t(code.ptr()) % known.size()];
   if (place.code.is(code)) return place;
@@ -49,11 +51,11 @@ Code& code_of(const py::object& frame) {
 }
 
 struct Found {
-  py::object frame;  // null: there is none
-  int level;         // as warnings count
+  py::object frame;  // null if there is none
+  int level;         // the stack level for a warning
 };
 
-// The innermost frame whose code is not `skipped`.
+// Returns the innermost frame whose code is not `skipped`.
 Found first_frame(bool Code::* skipped) {
   auto frame = py::reinterpret_borrow<py::object>(reinterpret_cast<PyObject*>(PyEval_GetFrame()));
   int level = 1;
@@ -67,7 +69,7 @@ Found first_frame(bool Code::* skipped) {
 std::string call_site() {
   const py::gil_scoped_acquire locked;
   static const py::handle lasti = PyUnicode_InternFromString("f_lasti");
-  const py::object frame = first_frame(&Code::passed_over).frame;
+  const py::object frame = first_frame(&Code::is_library_code).frame;
   if (!frame) return "";
   const long instruction = py::cast<long>(py::getattr(frame, lasti));
   Code& code = code_of(frame);

@@ -4,11 +4,11 @@
 
 namespace pycoll::bind {
 
-// "train.py:3": the first frame outside this package. Takes the GIL.
+// Returns the first frame outside this package, as in "train.py:3". Takes the GIL.
 std::string call_site();
-// Whether the program itself has called the communicator. pycoll's own systems count on the order of their calls.
+// Whether the program itself has called the communicator. pycoll's own higher layers rely on the order of their calls.
 bool called_by_user();
-// A RuntimeWarning at the program's line. Raises where warnings are errors.
+// Issues a RuntimeWarning at the program's line. It raises if warnings are errors.
 void warn_user(const std::string& sentence);
 
 }  // namespace pycoll::bind

@@ -20,7 +20,7 @@ std::string class_name(py::handle object) {
   return Py_TYPE(object.ptr())->tp_name;
 }
 
-// Text that came from bytes that are not UTF-8 has surrogates for them (PEP 383), and becomes the same bytes again.
+// Encodes text as UTF-8. Surrogates that stand for undecodable bytes (PEP 383) become those bytes again.
 std::string_view utf8(py::handle text, std::string& room) {
   Py_ssize_t bytes;
   if (const char* data = PyUnicode_AsUTF8AndSize(text.ptr(), &bytes)) return {data, size_t(bytes)};
@@ -46,7 +46,7 @@ std::string_view bytes_of(py::handle object) {
   return {PyBytes_AS_STRING(object.ptr()), size_t(PyBytes_GET_SIZE(object.ptr()))};
 }
 
-// False if it needs more than 64 bits.
+// Converts a Python integer, and returns false if it needs more than 64 bits.
 bool whole_from(py::handle number, int64_t& x) {
   int overflow;
   x = PyLong_AsLongLongAndOverflow(number.ptr(), &overflow);
@@ -54,7 +54,7 @@ bool whole_from(py::handle number, int64_t& x) {
   return !overflow;
 }
 
-// A NumPy number, or another one, as Python's.
+// Converts a NumPy scalar or another number to a Python int or float. The result is null for any other object.
 py::object plain_number(py::handle object) {
   PyObject* plain = nullptr;
   if (PyIndex_Check(object.ptr()))
@@ -66,7 +66,8 @@ py::object plain_number(py::handle object) {
 }
 
 py::object pickle(const char* function) {
-  static const auto* const pickle = new py::module_(py::module_::import("pickle"));  // never freed: Python may be gone
+  // It is never freed, because Python may be gone by then.
+  static const auto* const pickle = new py::module_(py::module_::import("pickle"));
   return pickle->attr(function);
 }
 

@@ -9,7 +9,8 @@
 
 namespace pycoll::bind {
 
-// Each writes into `room`, which the result looks into. All raise for what they cannot take; the GIL is held.
+// Convert Python objects to keys and values, and raise for unsupported types. A result may point into `room`. The GIL
+// must be held.
 records::Key key_from(pybind11::handle object, std::string& room);
 std::string_view value_from(pybind11::handle object, std::string& room);
 records::Number number_from(pybind11::handle object, const records::Key& key);
@@ -18,7 +19,7 @@ uint64_t id_from(pybind11::handle object, const records::Key& key);
 pybind11::object key_to(const records::Key& key);
 pybind11::object value_to(std::string_view value);
 
-// For messages.
+// Formats a key for error messages.
 std::string shown(const records::Key& key);
 
 }  // namespace pycoll::bind

@@ -17,10 +17,10 @@ namespace pycoll::bind {
 
 namespace py = pybind11;
 
-// Something of Python's that threads of the core hold, and give back with the GIL.
-template <class Thing>
-std::shared_ptr<Thing> held_by_core(Thing&& thing) {
-  return {new Thing(std::move(thing)), [](Thing* last) {
+// Wraps a value that holds Python objects, so that any thread of the core can drop it. Its deleter takes the GIL.
+template <class Value>
+std::shared_ptr<Value> held_by_core(Value&& value) {
+  return {new Value(std::move(value)), [](Value* last) {
             if (!Py_IsInitialized()) return;
             on_thread_stack([last] {
               const py::gil_scoped_acquire locked;
@@ -32,16 +32,16 @@ std::shared_ptr<Thing> held_by_core(Thing&& thing) {
 struct PyWork {
   std::shared_ptr<Work> work;
   py::object array;
-  Device device = {};  // that has the arrays
+  Device device = {};  // where the arrays are
   CurrentStreams streams = {};
   std::shared_ptr<Ordering> ordering = nullptr;  // It keeps a device's arrays, also of an operation that has failed.
-  // The host's arrays, until the end has been seen here. If the engine's thread had the last reference, it would need
+  // Host arrays, held until this object has seen the end. If the engine's thread had the last reference, it would need
   // the GIL just when the waiting thread does.
   std::shared_ptr<void> arrays = nullptr;
   Signature signature = {};
-  std::string site = {};  // of the call, in the user's program
+  std::string site = {};  // the call's location in the user's program
   double since = Deadline::now();
-  bool unheeded = false;  // it is the user's own, who has not asked how it goes yet
+  bool unheeded = false;  // The user made the call, and has not waited for it or polled it yet.
   Birth birth;
 
   PyWork() = default;
@@ -96,7 +96,7 @@ struct PyWork {
 
  private:
   // Seconds past its deadline in which an operation's kernels give up, and its own error is raised.
-  static constexpr double kGivingUp = 3;
+  static constexpr double kKernelAbortSeconds = 3;
 
   // A fork lacks the thread that would end the operation.
   void check_not_inherited(const char* name) const {
@@ -107,8 +107,8 @@ struct PyWork {
     const auto kept = std::move(ordering->kept);
     streams.keep_only(array);
   }
-  // Arrays of a device: the host waits for the device if `on_host`, or if one has no stream; else the current streams
-  // do.
+  // Waits for the operation. For device arrays, the host waits for the device if `on_host` is set or an array has no
+  // stream. Otherwise the current streams wait.
   void wait_for(const py::object& timeout, const char* name, bool on_host) {
     check_not_inherited(name);
     unheeded = false;
@@ -129,7 +129,7 @@ struct PyWork {
     if (held == Held::some) {
       const bool has_own = seconds < Work::kForever;
       const py::gil_scoped_release unlocked;
-      work->end()->wait(Deadline::after(has_own ? deadline.left() : ordering->due->left() + kGivingUp), name);
+      work->end()->wait(Deadline::after(has_own ? deadline.left() : ordering->due->left() + kKernelAbortSeconds), name);
       work->check_end();
     }
     // An allocator reuses memory in the order of the call's stream, which must not overtake the operation.

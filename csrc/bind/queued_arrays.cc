@@ -8,7 +8,8 @@ namespace pycoll::bind {
 
 std::vector<QueuedArrays::Collective> QueuedArrays::collectives_;
 
-// One on a device counts until its Work is dropped: to ask the device would end the capture of a CUDA graph.
+// A collective on a device counts until its Work is dropped, because querying the device would end the capture of a
+// CUDA graph.
 bool QueuedArrays::Collective::has_ended() const {
   const auto held = work.lock();
   return !held || (held->ended() && !held->end());

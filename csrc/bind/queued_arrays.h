@@ -17,7 +17,7 @@ class QueuedArrays {
     bool is_written;
   };
 
-  // A message has none, since no call waits for one.
+  // Returns the memory that a call uses. A message has none, since no call waits for one.
   static std::vector<Span> spans_of(const Call& call, int rank);
   static void add(const Communicator& communicator, const std::shared_ptr<Work>& work, std::vector<Span> spans);
   // Waits for the communicator's collectives that write this memory, or that use it if it is to be written. On a

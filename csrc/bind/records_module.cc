@@ -37,7 +37,7 @@ Folder make_folder(std::string path, bool encrypted) {
   return {std::move(path), encrypted ? Storage::encrypted : Storage::plain};
 }
 
-// A key with its type in front, as samples are sent.
+// Returns a key with its type in front, which is how samples are sent.
 std::string with_type(const std::pair<std::string, uint8_t>& key) {
   return char(key.second) + key.first;
 }
@@ -51,14 +51,14 @@ std::string_view text_of(const Borrowed& array) {
   return {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
 }
 
-// With the GIL released, whether it was held or not.
+// Runs `work` with the GIL released, whether it was held or not.
 void unlocked(const std::function<void()>& work) {
   if (!PyGILState_Check()) return work();
   const py::gil_scoped_release released;
   work();
 }
 
-// The collector with the fold that it was made with: how a value is read depends on it.
+// A collector that remembers its fold, which decides how a value is read.
 struct PyCollector : Collector {
   Fold fold;
   PyCollector(const std::string& fold, const std::string& order, size_t memory, const Folder& folder)
@@ -123,15 +123,15 @@ std::vector<Segments> between(const PyCollector& self, const std::optional<std::
   return self.between(from ? &lower : nullptr, to ? &upper : nullptr);
 }
 
-// A merge, and what rows are taken from it with.
+// A merge, and the reader of its rows.
 struct PyMerge {
   Merge core;
   Rows rows{core};
-  std::string key_bytes{};  // of `key`, the last one that pairs() gave
+  std::string key_bytes{};  // the bytes of `key`, the last one that pairs() returned
   KeyType key_type = KeyType::text;
   py::object key{};
 
-  // Equal keys are one object, so that they are the same to Python as well: NaN is not equal to itself.
+  // Returns the same object for equal keys, so that Python finds them equal too, although NaN is not equal to itself.
   py::object key_of(const Record& record) {
     if (!key || record.key != Key{key_bytes, key_type}) {
       key_bytes = record.key.bytes;
@@ -173,7 +173,7 @@ py::bytes lines(PyMerge& self, size_t most) {
   return py::bytes(text);
 }
 
-// A vector of C++ as an array that owns it.
+// Moves a C++ vector into a NumPy array that owns it.
 template <class T>
 py::array_t<T> array_of(std::vector<T>&& values) {
   auto* const owned = new std::vector<T>(std::move(values));
@@ -211,7 +211,7 @@ void append(RecordLog& self, Object stream) {
   self.append(text_of(array));
 }
 
-// Until the merge has read `bytes` bytes more; false at its end.
+// Copies records until the merge has read `bytes` more bytes. Returns false at its end.
 bool take(RecordLog& self, PyMerge& merge, size_t bytes) {
   const py::gil_scoped_release unlocked;
   Record record;

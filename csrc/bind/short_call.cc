@@ -16,13 +16,13 @@
 namespace pycoll::bind {
 namespace {
 
-// What a parameter of the method means here. A call that gives `other` ones anything but their defaults is not short.
+// The meaning of a method's parameter. A call that passes a kOther parameter anything but its default is not short.
 enum Role : uint8_t { kX, kOut, kOp, kRoot, kSource, kTag, kTimeout, kOther };
-using Given = std::array<PyObject*, kOther>;  // by role; null: left at its default
+using Given = std::array<PyObject*, kOther>;  // indexed by role; null for a default
 
 struct Parameter {
-  PyObject* name;      // interned, as the keywords of a call are
-  PyObject* standard;  // its default, or null
+  PyObject* name;           // interned, as the keywords of a call are
+  PyObject* default_value;  // its default, or null
   Role role;
 };
 
@@ -32,11 +32,11 @@ struct ShortCall {
   PyObject* full;        // the method in Python, which holds the parameters' names and defaults
   PyObject* attributes;  // __wrapped__, __doc__ and so on
   Kind kind;
-  size_t positional, required, count;  // of the parameters after self
+  size_t positional, required, count;  // counts of the parameters after self
   Parameter parameters[16];
 };
 
-// False if the method in Python has to look at the arguments.
+// Sorts the arguments by role. Returns false if the Python method has to handle them.
 bool sort_arguments(const ShortCall& method, PyObject* const* arguments, size_t count, PyObject* keywords,
                     Given& given) {
   if (count > method.positional) return false;
@@ -48,7 +48,7 @@ bool sort_arguments(const ShortCall& method, PyObject* const* arguments, size_t 
     if (place == method.count) return false;
     seen |= 1u << place;
     const Parameter& parameter = method.parameters[place];
-    if (arguments[i] == parameter.standard) continue;
+    if (arguments[i] == parameter.default_value) continue;
     if (parameter.role == kOther) return false;
     given[parameter.role] = arguments[i];
   }
@@ -72,7 +72,8 @@ bool take_options(const Given& given, Call& call) {
   return call.op != ReduceOp::premul_sum;
 }
 
-// What a rank reads, writes and returns. Null: it has no such array; None: the method in Python makes or misses it.
+// The objects that a rank reads, writes and returns. Null means that it has no such array. None means that the Python
+// method has to create it, or report it missing.
 struct Operands {
   PyObject *in, *out, *result;
 };
@@ -95,7 +96,8 @@ bool is_single(PyObject* array) {
   return !array || (array != Py_None && !PyList_CheckExact(array) && !PyTuple_CheckExact(array));
 }
 
-// What the call returns, borrowed; null if it is not short, and nothing has happened.
+// Runs a short call, and returns a borrowed reference to its result. If the call is not short, it does nothing and
+// returns null.
 PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
   Call call;
   call.kind = kind;
@@ -119,7 +121,8 @@ PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
   return result;
 }
 
-// Python's own TypeError would not say where a codec goes, and the other ranks would not hear of it.
+// Raises if an operation that takes no codec is given one. Python's own TypeError would not say where a codec goes, and
+// would not reach the other ranks.
 void check_no_codec(const ShortCall& method, const Communicator& communicator, PyObject* keywords) {
   if (method.kind == Kind::allreduce || method.kind == Kind::reduce_scatter || method.kind == Kind::allgather) return;
   for (Py_ssize_t i = 0; keywords && i < PyTuple_GET_SIZE(keywords); ++i)
@@ -128,7 +131,7 @@ void check_no_codec(const ShortCall& method, const Communicator& communicator, P
                                    " got a codec, which only allreduce, reduce_scatter and allgather take"));
 }
 
-// arguments: the communicator first.
+// The vectorcall entry point, whose first argument is the communicator.
 PyObject* call_short_or_full(PyObject* self, PyObject* const* arguments, size_t flagged, PyObject* keywords) {
   const ShortCall& method = *reinterpret_cast<ShortCall*>(self);
   const size_t count = size_t(PyVectorcall_NARGS(flagged));
@@ -160,7 +163,8 @@ void release(PyObject* self) {
   Py_DECREF(type);
 }
 
-// Python calls what has these flags as it calls its own methods: without an object that binds it to the communicator.
+// Creates the ShortCall type. With these flags, Python calls it like a built-in method, without creating a bound method
+// object.
 PyTypeObject* make_type() {
   static PyMemberDef members[] = {{"__vectorcalloffset__", T_PYSSIZET, offsetof(ShortCall, call), READONLY, nullptr},
                                   {"__dictoffset__", T_PYSSIZET, offsetof(ShortCall, attributes), READONLY, nullptr},
@@ -194,14 +198,14 @@ void read_parameters(ShortCall& method, const py::function& full) {
   PYCOLL_CHECK(method.count <= std::size(method.parameters), "short_call: got ", method.count, " parameters");
   for (size_t i = 0; i < method.count; ++i) {
     const py::object name = names[i + 1];
-    PyObject* const standard = i < method.required     ? nullptr
-                               : i < method.positional ? PyTuple_GET_ITEM(last.ptr(), i - method.required)
-                                                       : py::object(by_name[name]).ptr();
-    method.parameters[i] = {name.ptr(), standard, role_of(std::string(py::str(name)), method.kind)};
+    PyObject* const default_value = i < method.required     ? nullptr
+                                    : i < method.positional ? PyTuple_GET_ITEM(last.ptr(), i - method.required)
+                                                            : py::object(by_name[name]).ptr();
+    method.parameters[i] = {name.ptr(), default_value, role_of(std::string(py::str(name)), method.kind)};
   }
 }
 
-py::object shortened(const py::function& full) {
+py::object wrap_method(const py::function& full) {
   static PyTypeObject* const type = make_type();
   ShortCall* const made = PyObject_New(ShortCall, type);
   if (!made) throw py::error_already_set();
@@ -220,7 +224,7 @@ py::object shortened(const py::function& full) {
 }  // namespace
 
 void bind_short_call(py::module_& m) {
-  m.def("short_call", &shortened, py::arg("method"));
+  m.def("short_call", &wrap_method, py::arg("method"));
 }
 
 }  // namespace pycoll::bind

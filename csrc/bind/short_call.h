@@ -1,11 +1,11 @@
-// The calls that programs make most, blocking ones on single arrays of the host, without the cost of a Python frame.
+// A fast path without a Python frame for the most common calls: blocking ones on single host arrays.
 #pragma once
 #include <pybind11/pybind11.h>
 
 namespace pycoll::bind {
 
-// short_call(method): a method that makes such calls itself, and leaves all others to the one it is made of, whose name
-// is that of the operation. What is wrong with a collective's arguments is raised on all ranks, in either way.
+// Binds short_call(method), which wraps the Python method of an operation. The wrapper makes short calls itself, and
+// passes all others on. Either way, a collective's invalid arguments raise on all ranks.
 void bind_short_call(pybind11::module_& m);
 
 }  // namespace pycoll::bind

@@ -7,19 +7,19 @@
 namespace pycoll {
 namespace {
 
-bool ask(int command) {
+bool call_membarrier(int command) {
   return syscall(SYS_membarrier, command, 0, 0) == 0;
 }
 
 }  // namespace
 
 bool reached_by_heavy_fences() {
-  return ask(MEMBARRIER_CMD_REGISTER_GLOBAL_EXPEDITED) && ask(MEMBARRIER_CMD_GLOBAL_EXPEDITED);
+  return call_membarrier(MEMBARRIER_CMD_REGISTER_GLOBAL_EXPEDITED) && call_membarrier(MEMBARRIER_CMD_GLOBAL_EXPEDITED);
 }
 
 void heavy_fence() {
   std::atomic_thread_fence(std::memory_order_seq_cst);
-  ask(MEMBARRIER_CMD_GLOBAL_EXPEDITED);
+  call_membarrier(MEMBARRIER_CMD_GLOBAL_EXPEDITED);
 }
 
 }  // namespace pycoll

@@ -1,13 +1,13 @@
-// For two sides that each store one thing and then load the other's, and of which one does so often, the other seldom
-// (setting work down, and going to sleep for want of it). Without a fence between store and load on both sides, both
-// can miss the other. Here the seldom side pays for both: heavy_fence() has the kernel make every running thread of
-// every process that has asked for it pass one, membarrier(2).
+// Asymmetric fences for two sides that each store one value and then load the other's, where one side does so often and
+// the other rarely, such as posting work and going to sleep. Without a fence between store and load on both sides, each
+// can miss the other. Here the rare side pays for both: heavy_fence() uses membarrier(2) to make every running thread
+// of every registered process pass a fence.
 #pragma once
 #include <atomic>
 
 namespace pycoll {
 
-// Makes this process one that heavy_fence() reaches; false where the system does not have that.
+// Registers this process for heavy_fence(). Returns false if the system does not support that.
 bool reached_by_heavy_fences();
 
 inline void light_fence(bool all_are_reached) {

@@ -22,22 +22,21 @@ bool program_computes() {
   return background && !(program_blocked && program_blocked->load(std::memory_order_relaxed));
 }
 
-// Since Linux 6.12 a thread with a short slice interrupts others when it is woken; older kernels do not know the wish,
-// and nothing is lost.
+// Since Linux 6.12, a thread with a short slice preempts others when it is woken. Older kernels ignore the request.
 void enter_background(const std::atomic<Ticks>* blocked) {
   program_blocked = blocked;
   background = true;
-  struct {  // as the kernel has it (sched_setattr(2)); not every C library declares it
+  struct {  // The layout of sched_setattr(2), which not every C library declares.
     uint32_t bytes, policy;
     uint64_t flags;
     int32_t nice;
     uint32_t priority;
     uint64_t slice_ns, deadline_ns, period_ns;
-  } wish{};
-  static_assert(sizeof wish == 48);
-  if (syscall(SYS_sched_getattr, 0, &wish, sizeof wish, 0) != 0 || wish.policy != SCHED_OTHER) return;
-  wish.slice_ns = 100'000;
-  syscall(SYS_sched_setattr, 0, &wish, 0);
+  } attributes{};
+  static_assert(sizeof attributes == 48);
+  if (syscall(SYS_sched_getattr, 0, &attributes, sizeof attributes, 0) != 0 || attributes.policy != SCHED_OTHER) return;
+  attributes.slice_ns = 100'000;
+  syscall(SYS_sched_setattr, 0, &attributes, 0);
 }
 
 }  // namespace pycoll

@@ -6,12 +6,15 @@
 
 namespace pycoll {
 
-// Makes this thread one of them. blocked: not 0 while the program waits for this thread, and so leaves it the core.
+// Marks this thread as a background thread. `blocked` is nonzero while the program waits for it, and so leaves it the
+// core.
 void enter_background(const std::atomic<Ticks>* blocked = nullptr);
-// True on such a thread. It sleeps where another would yield: a thread that gives way gets its core back only at the
-// scheduler's next tick, milliseconds later, and a message that passes through bounce buffers waits many times.
+// Whether this is a background thread. Such a thread sleeps where another would yield, because after a yield it gets
+// its core back only at the scheduler's next tick, milliseconds later. A message that passes through bounce buffers
+// waits many times.
 bool in_background();
-// True on such a thread unless the program waits for it. Whatever it then spends on polling, the program may lack.
+// Whether this is a background thread that the program is not waiting for. Its polling then takes time from the
+// program.
 bool program_computes();
 
 }  // namespace pycoll

@@ -20,7 +20,7 @@ namespace {
 
 constexpr size_t kMostCodecThreads = 64;
 
-// Threads claim its tasks one by one, so a helper that gets no core delays nothing.
+// A set of tasks that threads claim one by one, so that a helper that gets no core delays nothing.
 class ParallelJob {
  public:
   ParallelJob(size_t tasks, const std::function<void(size_t, size_t)>& body) : tasks_(tasks), body_(body) {
@@ -54,7 +54,8 @@ class ParallelJob {
 
 class ThreadPool {
  public:
-  // It is never destroyed, since its threads sleep until the process ends. A fork has none of them, and gets a new one.
+  // Returns the process's pool. It is never destroyed, since its threads sleep until the process ends. A fork has none
+  // of them, and gets a new pool.
   static ThreadPool& of_process() {
     static std::atomic<ThreadPool*> pool{nullptr};
     ThreadPool* known = pool.load();
@@ -82,7 +83,7 @@ class ThreadPool {
   }
 
  private:
-  // Signals are left to the program's threads.
+  // Starts a helper with all signals blocked, which leaves them to the program's threads.
   void start_helper() {
     sigset_t all, former;
     sigfillset(&all);
@@ -123,7 +124,7 @@ size_t codec_threads() {
     const char* const text = std::getenv("PYCOLL_CODEC_THREADS");  // init() refuses what is not a count.
     set_codec_threads(text ? size_t(std::max(std::atoi(text), 1)) : 1);
   }
-  return DryRun::is_running() ? 1 : chosen_codec_threads.load(std::memory_order_relaxed);  // It sees only its thread.
+  return DryRun::is_running() ? 1 : chosen_codec_threads.load(std::memory_order_relaxed);  // A dry run sees one thread.
 }
 
 void set_codec_threads(size_t threads) {

@@ -1,4 +1,4 @@
-// A few threads that help with long encodings and decodings. Tasks are independent, so results do not depend on them.
+// A small thread pool for long encodings and decodings. Tasks are independent, so results do not depend on its size.
 #pragma once
 #include <functional>
 
@@ -6,7 +6,8 @@
 
 namespace pycoll {
 
-// With the caller's. Until it is set, it is PYCOLL_CODEC_THREADS or 1. Helpers start with the first work for them.
+// Returns the number of threads, including the caller's. Until it is set, it is PYCOLL_CODEC_THREADS or 1. Helper
+// threads start when they first get work.
 size_t codec_threads();
 void set_codec_threads(size_t threads);
 
@@ -14,7 +15,7 @@ void set_codec_threads(size_t threads);
 // works alone while the helpers serve another call, as inside a task. Raises what the lowest failing task has raised.
 void run_in_parallel(size_t tasks, size_t threads, const std::function<void(size_t, size_t)>& body);
 
-// So many elements take longer than waking a thread. It is a multiple of every codec's block.
+// The number of elements that takes longer than waking a thread. It is a multiple of every codec's block.
 inline constexpr size_t kParallelSlice = 256 << 10;
 
 // Calls body(range) for ranges that cover `count` elements, and begin at multiples of kParallelSlice.

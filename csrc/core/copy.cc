@@ -18,11 +18,11 @@ constexpr size_t kLine = 64;
 // From about here on the C library copies by `rep movsb`, which on some processors is several times slower for some
 // distances between the two arrays.
 constexpr size_t kLongBytes = 2 << 10;
-// Up to here the lines are too few to pay for the fence and the way to memory.
+// Up to this size, streaming does not repay the fence and the trip to memory.
 constexpr size_t kUnstreamedBytes = 4 << 10;
 constexpr size_t kWriteAhead = 1 << 10;
 
-// `bytes` is a multiple of two lines, dst is aligned to one.
+// Copies whole cache lines with AVX2. `bytes` is a multiple of two lines, and `dst` is aligned to one.
 template <Stores stores>
 [[gnu::target("avx2")]] void copy_lines(std::byte* dst, const std::byte* src, size_t bytes) {
   const size_t ahead = prefetch_distance(bytes);
@@ -39,14 +39,14 @@ template <Stores stores>
     for (int i = 0; i < 4; ++i) lines[i] = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src + at) + i);
     for (int i = 0; i < 4; ++i) {
       __m256i* const to = reinterpret_cast<__m256i*>(dst + at) + i;
-      asm("" : "+x"(lines[i]));  // or the compiler would see a memcpy in this loop
+      asm("" : "+x"(lines[i]));  // Otherwise the compiler would turn this loop into memcpy.
       stores == Stores::streaming ? _mm256_stream_si256(to, lines[i]) : _mm256_store_si256(to, lines[i]);
     }
   }
   if (stores == Stores::streaming) _mm_sfence();
 }
 
-// The same for processors without AVX2, as virtual machines often show them.
+// Streams whole cache lines on processors without AVX2, which virtual machines often present.
 void stream_lines_by_sse2(std::byte* dst, const std::byte* src, size_t bytes) {
   for (size_t at = 0; at < bytes; at += sizeof(__m128i))
     _mm_stream_si128(reinterpret_cast<__m128i*>(dst + at), _mm_loadu_si128(reinterpret_cast<const __m128i*>(src + at)));

@@ -1,5 +1,5 @@
-// Copies between memory of different cores, or of devices. Between cores it is a question of the machine which stores
-// to use.
+// Copies between the memory of different cores or devices. Between cores, the best kind of store depends on the
+// machine.
 #pragma once
 #include <cassert>
 #include <cstddef>
@@ -10,18 +10,18 @@
 
 namespace pycoll {
 
-// ordinary: through this core's caches, where the next reader fetches the lines from. streaming: past them
-// (non-temporal), so that the reader finds them in memory: on processors whose cores do not share a cache that is many
-// times faster.
+// The kind of store that a copy uses. Ordinary stores go through this core's caches, from which the next reader fetches
+// the lines. Streaming (non-temporal) stores bypass them, so that the reader finds the lines in memory. That is many
+// times faster on processors whose cores share no cache.
 enum class Stores : uint8_t { ordinary, streaming };
 
-// dst = src; they do not overlap. Its speed does not depend on where they lie. Streaming stores are ordered before any
-// store that follows.
+// Copies bytes that do not overlap, at a speed that does not depend on their addresses. Streaming stores are ordered
+// before any store that follows.
 void copy_into(std::byte* dst, const std::byte* src, size_t bytes, Stores stores);
 
 void enqueue_copy(std::byte* dst, const std::byte* src, size_t bytes);
 
-// dst = src; nothing where both are the same memory. Where one of them is a device's, the copy is enqueued on the
+// Copies `src` to `dst`, unless both are the same memory. If either is on a device, the copy is enqueued on the
 // thread's stream.
 inline void copy_into(Buffer dst, ConstBuffer src, Stores stores = Stores::ordinary) {
   assert(dst.bytes() == src.bytes());
@@ -32,7 +32,7 @@ inline void copy_into(Buffer dst, ConstBuffer src, Stores stores = Stores::ordin
   std::memmove(dst.data, src.data, bytes);
 }
 
-// All bytes 0; of a device's memory likewise.
+// Sets all bytes to 0. For a device's memory, that is enqueued on the thread's stream.
 void fill_with_zeros(Buffer x);
 
 }  // namespace pycoll

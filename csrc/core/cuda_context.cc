@@ -10,7 +10,8 @@
 namespace pycoll {
 namespace {
 
-// The driver's file has several names. The runtime's matches too, but lacks the functions.
+// Returns the loaded libraries that may be the driver, whose file has several names. The runtime library matches too,
+// but lacks the functions.
 std::vector<std::string> cuda_libraries() {
   std::vector<std::string> paths;
   const auto note = [](dl_phdr_info* library, size_t, void* found) {

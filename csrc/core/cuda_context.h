@@ -3,12 +3,13 @@
 
 namespace pycoll {
 
-// It asks the driver that the program has loaded, so it needs no kernels of pycoll's, and starts no CUDA by itself.
+// A captured CUDA context. It uses the driver that the program has loaded, so it needs none of pycoll's kernels, and
+// never initializes CUDA.
 class CudaContext {
  public:
-  // That of the calling thread, or none.
+  // Captures the calling thread's context, if it has one.
   CudaContext();
-  // Makes it the calling thread's, and so selects its GPU there.
+  // Makes the context current on the calling thread, and so selects its GPU there.
   void enter() const;
 
  private:

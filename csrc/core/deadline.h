@@ -12,25 +12,25 @@ class Deadline {
   using Clock = std::chrono::steady_clock;
   using Seconds = std::chrono::duration<double>;
 
-  // Seconds since some moment before the process began.
+  // Returns the seconds of a monotonic clock that started before the process.
   static double now() { return Seconds(Clock::now().time_since_epoch()).count(); }
 
-  // The same at the kernel's last tick, which costs a tenth of asking for the time, and is up to a tick (10 ms) old.
+  // Returns now() as of the kernel's last tick. That costs a tenth as much, and is up to a tick (10 ms) old.
   static double last_tick() {
     timespec now;
     clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
     return double(now.tv_sec) + 1e-9 * double(now.tv_nsec);
   }
 
-  // It is up to a tick late.
+  // Returns a deadline `seconds` from now, which may be up to a tick late.
   static Deadline after(double seconds) {
     constexpr double kCentury = 3e9, kTick = 0.01;
     seconds = std::min(seconds, kCentury);
     return {last_tick() + (seconds + kTick), seconds};
   }
-  // The same timeout, counted from now.
+  // Returns the same timeout, counted from now.
   Deadline renewed() const { return after(seconds_); }
-  // The same timeout, counted from the time of some progress if that ends later.
+  // Returns the same timeout counted from `progressed`, if that ends later.
   Deadline extended(double progressed) const { return {std::max(at_, progressed + seconds_), seconds_}; }
 
   double at() const { return at_; }

@@ -6,7 +6,7 @@
 namespace pycoll {
 
 struct Device {
-  int16_t cuda = -1;  // the device's number, -1: host memory
+  int16_t cuda = -1;  // the device's number, or -1 for host memory
 
   constexpr bool is_host() const { return cuda < 0; }
   constexpr bool operator==(const Device&) const = default;

@@ -22,14 +22,15 @@ std::byte* DeviceCache::allocate(size_t bytes, DeviceRuntime::Stream stream) {
   return taken_.emplace(block.memory, std::move(block)).first->first;
 }
 
-// A block that another stream still uses is passed over: that stream's kernel may be waiting for a peer.
+// Returns a free block of a suitable size, or null. A block that another stream still uses is skipped, because that
+// stream's kernel may be waiting for a peer.
 std::byte* DeviceCache::reuse(size_t bytes, DeviceRuntime::Stream stream) {
   const Device device = device_runtime().owner(nullptr);
   const std::lock_guard lock(mutex_);
   for (auto each = free_.lower_bound(bytes); each != free_.end() && each->first <= 2 * bytes; ++each) {
     Block& block = each->second;
     if (block.released->device() != device || (block.stream != stream && !block.released->reached())) continue;
-    block.released->hold_up(stream);  // One handle can name several streams, as that of each thread's own does.
+    block.released->hold_up(stream);  // One handle can name several streams, as the per-thread default stream's does.
     std::byte* const memory = block.memory;
     taken_.emplace(memory, std::move(block));
     free_.erase(each);
@@ -41,7 +42,7 @@ std::byte* DeviceCache::reuse(size_t bytes, DeviceRuntime::Stream stream) {
 bool DeviceCache::release(std::byte* memory, DeviceRuntime::Stream stream) noexcept {
   std::unique_lock lock(mutex_);
   auto found = taken_.extract(memory);
-  lock.unlock();  // A record into a full stream blocks.
+  lock.unlock();  // Recording an event into a full stream blocks.
   if (!found) return false;
   Block& block = found.mapped();
   block.stream = stream;

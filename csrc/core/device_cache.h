@@ -9,11 +9,11 @@
 
 namespace pycoll {
 
-// Its methods are those of DeviceRuntime. Any thread may call them.
+// A caching allocator with the methods of DeviceRuntime. Any thread may call them.
 class DeviceCache {
  public:
   std::byte* allocate(size_t bytes, DeviceRuntime::Stream stream);
-  // False if the memory is not from here.
+  // Returns a block to the cache. The result is false if the memory did not come from it.
   bool release(std::byte* memory, DeviceRuntime::Stream stream) noexcept;
   void trim();
 
@@ -21,7 +21,7 @@ class DeviceCache {
   struct Block {
     std::byte* memory;
     size_t bytes;
-    DeviceRuntime::Stream stream;  // that used it last
+    DeviceRuntime::Stream stream;  // the stream that used it last
     std::unique_ptr<DeviceEvent> released;
   };
 

@@ -1,5 +1,5 @@
-// What the kernels of a node's ranks do together. Every rank launches one for an operation; they meet in memory that
-// all of them reach, and no host waits.
+// The shared state of the kernels that a node's ranks run together. Every rank launches one kernel for an operation.
+// The kernels meet, as at a barrier, in memory that all of them can access, and no host waits.
 #pragma once
 #include <algorithm>
 #include <cstddef>
@@ -10,37 +10,38 @@
 
 namespace pycoll {
 
-// Where they meet. A rank has a row of cells in its own memory, which is where it waits, and one cell there for each
-// other rank, which that one alone writes.
+// A barrier between the ranks' kernels. Each rank polls a row of cells in its own memory, in which every other rank
+// writes one cell.
 struct DeviceMeeting {
   static constexpr uint32_t kMostRanks = 64;
-  // Of a kernel that waits for others. So few leave the device to the program's own kernels.
+  // The most blocks of a kernel that waits for others. This few leave room for the program's own kernels.
   static constexpr uint32_t kMostBlocks = 32;
-  // [r][s]: how often rank s has come to a meeting with rank r; [r][r]: how often r has been at one. 0 at the start.
+  // cells[r][s] counts rank s's arrivals at barriers with rank r, and cells[r][r] counts r's own. All start at 0.
   uint64_t* cells[kMostRanks] = {};
-  uint32_t* tickets = nullptr;  // two, of this rank's device: 0 between kernels
-  // Of this rank, in memory of the host: not 0, and it waits for nobody any more. A kernel that waits for longer than
-  // `patience` nanoseconds writes it itself.
+  uint32_t* tickets = nullptr;  // two counters on this rank's device, which are 0 between kernels
+  // This rank's abort flag, in host memory. Once it is nonzero, kernels wait for nobody. A kernel sets it itself after
+  // waiting for `patience` nanoseconds.
   uint64_t* gave_up = nullptr;
   uint64_t patience = 0;
-  uint32_t rank = 0, ranks = 0;  // 0 ranks: the kernel is alone
-  // So many blocks of each rank find room on its device at the same time: none waits for one that cannot begin.
+  uint32_t rank = 0, ranks = 0;  // With 0 ranks, the kernel runs alone.
+  // The number of blocks per rank that fit on its device at once, so that no block waits for one that cannot start.
   uint32_t blocks = kMostBlocks;
 
   uint64_t grid_for(uint64_t wanted) const { return std::clamp<uint64_t>(wanted, 1, blocks); }
 };
 
-// One operation of all ranks, a kernel each. They meet once this rank's input can be read, and where `closes` is set
-// again when all are done: nobody then reads or writes memory of another any more.
+// One operation of all ranks, with one kernel each. They meet once this rank's input can be read. With `closes` they
+// meet again at the end, after which no rank accesses another's memory.
 struct DeviceExchange {
   DeviceMeeting meeting;
   bool closes = false;
-  // An input that the others do not reach where it is: the kernel copies it to `stage` before they meet.
+  // An input that the others cannot access in place. The kernel copies it to `stage` before the barrier.
   const std::byte* shown = nullptr;
   std::byte* stage = nullptr;
   size_t shown_bytes = 0;
-  // Stages have two halves of so many bytes, used in turn. The kernel counts the turns, so that a captured graph can be
-  // replayed: what it is given as `stage` and as sources are the first halves. 0: sources are where they are.
+  // The bytes of each half of a stage, or 0 if sources are read in place. The halves are used in turn. The kernel
+  // counts the turns itself, so that a captured graph can be replayed, and `stage` and the sources point to the first
+  // halves.
   size_t half = 0;
 };
 
@@ -50,7 +51,7 @@ struct DeviceCopy {
   size_t bytes;
 };
 
-// One rank's share in a collective on arrays that peers do not reach: what it sends to each rank, itself included, and
+// One rank's share in a collective on arrays that peers cannot access: what it sends to each rank, itself included, and
 // where it puts what it receives from each.
 struct DeviceRouting {
   struct Piece {
@@ -58,10 +59,10 @@ struct DeviceRouting {
     size_t bytes = 0;
   };
   Piece sent[DeviceMeeting::kMostRanks] = {}, received[DeviceMeeting::kMostRanks] = {};
-  size_t longest = 0;  // bytes, of the pieces of all ranks
+  size_t longest = 0;  // the bytes of the longest piece of any rank
 
-  // With sources, a rank reduces what so many ranks send to it, from rank `first` on and around, and sends the result
-  // on to the ranks whose bits are set in `receivers`. Those results are what is received.
+  // If `sources` is nonzero, this rank reduces the pieces of that many ranks, from rank `first` on and wrapping around.
+  // It sends the result to the ranks whose bits are set in `receivers`, and `received` then refers to those results.
   uint32_t sources = 0, first = 0;
   uint64_t receivers = 0;
   size_t reduced = 0;  // bytes of each source
@@ -79,14 +80,15 @@ struct DevicePipeline {
   DeviceMeeting meeting;
   DeviceRouting routing;
   std::byte* inboxes[DeviceMeeting::kMostRanks] = {};
-  // What a rank sends to itself goes here. That is its inbox, unless the inboxes are host memory: then this is the like
-  // of one on its device, and a result is written only to the next rank's inbox, where all other receivers read it.
+  // The destination of what a rank sends to itself. That is its inbox, unless the inboxes are host memory. Then it is a
+  // similar buffer on its device, and a result is written only to the next rank's inbox, where all other receivers read
+  // it.
   std::byte* own = nullptr;
   size_t slot = 0;
   uint32_t first_step = 0, end_step = 0;
-  bool meets = true;  // false: a kernel has one step, and the hosts meet before and after it
+  bool meets = true;  // If it is false, a kernel runs one step, and the hosts synchronize before and after it.
 
-  // Until the last segment is where it belongs.
+  // Returns the number of steps until the last segment has reached its destination.
   uint32_t steps() const { return uint32_t((routing.longest + slot - 1) / slot) + (routing.sources ? 2 : 1); }
 };
 

@@ -15,8 +15,9 @@ namespace {
 thread_local DeviceStream* used_stream = nullptr;
 thread_local const OnStream* running_operation = nullptr;
 
-constexpr double kLook = 0.02;   // seconds between two looks at signals
-constexpr double kYield = 1e-4;  // before the thread rests: where others want this core, a yield takes a slice of time
+constexpr double kSignalCheckInterval = 0.02;  // seconds between two checks for signals
+// Seconds of yielding before the thread sleeps. On a contended core, each yield costs a time slice.
+constexpr double kYield = 1e-4;
 
 double default_timeout() {
   const char* const setting = std::getenv("PYCOLL_TIMEOUT");
@@ -33,7 +34,7 @@ OnDevice::OnDevice(Device device, std::nothrow_t) noexcept {
   }
 }
 
-// Once a context is lost any call may fail. The next one that can raise says so.
+// Once a context is lost, any call may fail. The next call that can raise reports that.
 OnDevice::~OnDevice() {
   try {
     if (!before_.is_host()) device_runtime().use(before_);
@@ -48,7 +49,7 @@ RelaxedCapture::~RelaxedCapture() {
   }
 }
 
-// Any call of CUDA would make a context on the thread's device.
+// Any CUDA call would otherwise create a context on the thread's current device.
 DeviceEvent::~DeviceEvent() {
   const OnDevice on(device_, std::nothrow);
   device_runtime().destroy_event(event_);
@@ -57,15 +58,15 @@ DeviceEvent::~DeviceEvent() {
 void DeviceEvent::wait(Deadline deadline, std::string_view operation) const {
   deadline = deadline.renewed();  // The operation may have spent longer on a slow network.
   const auto began = Deadline::Clock::now();
-  auto looked = began;
+  auto last_check = began;
   while (!reached()) {
     const auto now = Deadline::Clock::now();
     if (now - began < std::chrono::duration<double>(kYield))
       sched_yield();
     else
       std::this_thread::sleep_for(std::chrono::microseconds(50));
-    if (now - looked < std::chrono::duration<double>(kLook)) continue;
-    looked = now;
+    if (now - last_check < std::chrono::duration<double>(kSignalCheckInterval)) continue;
+    last_check = now;
     poll_interrupt();
     PYCOLL_CHECK_AS(Timeout, !deadline.passed() || reached(), operation,
                     ": the CUDA device had not done what was enqueued for it when the time was over");

@@ -1,5 +1,4 @@
-// The streams that an operation on a device's memory is made of. All is made and used while its device is the calling
-// thread's.
+// Streams and events for operations on device memory. Create and use them while their device is the calling thread's.
 #pragma once
 #include <new>
 #include <optional>
@@ -10,11 +9,11 @@
 
 namespace pycoll {
 
-// Makes a device the calling thread's while this lives. None is changed for memory of the host.
+// Makes a device the calling thread's for this object's lifetime. For host memory it does nothing.
 class OnDevice {
  public:
   explicit OnDevice(Device device) : before_(device.is_host() ? Device{} : device_runtime().use(device)) {}
-  // For destructors: a device that has failed is left alone.
+  // Ignores a device that has failed, for use in destructors.
   OnDevice(Device device, std::nothrow_t) noexcept;
   ~OnDevice();
   OnDevice(const OnDevice&) = delete;
@@ -24,8 +23,8 @@ class OnDevice {
   Device before_;
 };
 
-// While this lives, calls of the thread do no harm to CUDA graphs that are being captured, by it or by others: CUDA
-// ends a capture when it sees a call that could be meant for it, such as the question whether an event was reached.
+// Keeps this thread's CUDA calls from invalidating any thread's graph capture, for this object's lifetime. CUDA
+// otherwise ends a capture at a call that might concern it, such as an event query.
 class RelaxedCapture {
  public:
   RelaxedCapture() : before_(device_runtime().use_capture_mode(kRelaxed)) {}
@@ -38,7 +37,7 @@ class RelaxedCapture {
   const int before_;
 };
 
-// A point in a stream: behind all that was enqueued there when it was recorded.
+// A CUDA event, which is reached once the work enqueued before its recording is done.
 class DeviceEvent {
  public:
   DeviceEvent() : device_(device_runtime().owner(nullptr)), event_(device_runtime().create_event()) {}
@@ -48,10 +47,10 @@ class DeviceEvent {
 
   Device device() const { return device_; }
   void record(DeviceRuntime::Stream stream) { device_runtime().record(event_, stream); }
-  // What is enqueued on `stream` from now on runs behind the event.
+  // Makes the later work of `stream` wait for the event.
   void hold_up(DeviceRuntime::Stream stream) const { device_runtime().wait(stream, event_); }
   bool reached() const { return device_runtime().reached(event_); }
-  // Raises Timeout, which names `operation`.
+  // Waits until the event is reached. At the deadline it raises a Timeout that names `operation`.
   void wait(Deadline deadline, std::string_view operation) const;
 
  private:
@@ -72,13 +71,13 @@ class DeviceStream {
 
   Device device() const { return device_; }
   DeviceRuntime::Stream handle() const { return stream_; }
-  // What is enqueued here from now on runs behind what `other` has been given so far.
+  // Makes this stream's later work wait for the work that `other` has so far.
   void follow(DeviceRuntime::Stream other) {
     event_.record(other);
     event_.hold_up(stream_);
   }
   void follow(const DeviceStream& other) { follow(other.stream_); }
-  // The other way round.
+  // Makes the later work of `other` wait for the work that this stream has so far.
   void lead(DeviceRuntime::Stream other) {
     event_.record(stream_);
     event_.hold_up(other);
@@ -96,12 +95,12 @@ class DeviceStream {
   DeviceEvent event_;
 };
 
-// While this lives, the stream's device is the calling thread's, and what the thread does to memory of a device
-// (copies, sums) is enqueued on the stream. Nothing changes where there is no stream.
+// Selects a stream and its device for this object's lifetime. The thread's copies and sums of device memory are then
+// enqueued on that stream. With a null stream it does nothing.
 class OnStream {
  public:
   explicit OnStream(DeviceStream* stream);
-  // The same for an operation, whose deadline holds for await_stream().
+  // Also sets the operation whose deadline await_stream() uses.
   OnStream(DeviceStream* stream, Deadline deadline, std::string_view operation);
   ~OnStream();
   OnStream(const OnStream&) = delete;
@@ -123,7 +122,7 @@ class OnStream {
 // Call it before a copy to or from pageable memory, which would wait for the stream without a deadline.
 void await_stream(DeviceRuntime::Stream stream);
 
-// Where the thread enqueues what it does to memory of a device.
+// Returns the stream on which this thread enqueues its work on device memory.
 inline DeviceRuntime::Stream current_stream() {
   return OnStream::current().handle();
 }

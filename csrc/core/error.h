@@ -1,4 +1,4 @@
-// One error idiom: exceptions whose message names operation, rank, what was wanted and what came.
+// The library's exceptions. Each message names the operation, the rank, what was expected and what was found.
 #pragma once
 #include <sstream>
 #include <stdexcept>
@@ -39,12 +39,13 @@ struct PeerFailed : Error {
   std::string operation;  // the last one that it took part in
 };
 
-// This rank is among too few that hear each other, and may not go on without the others.
+// This rank is in a partition of too few ranks, and must not continue without the others.
 struct PartitionLost : Error {
   using Error::Error;
 };
 
-// Anything that a stream prints, without its type: so each of the many sentences is a table, and not code of its own.
+// A type-erased value that a stream can print. Each of the many error messages is then a table, and not code of its
+// own.
 struct Printable {
   Printable(const char* text) : value(text), print(print_text) {}
   template <class T>
@@ -67,7 +68,7 @@ std::string concat(const Parts&... parts) {
   return print_all({Printable(parts)...});
 }
 
-// Out of line, so that a check leaves no string and no exception to be cleaned up where it stands.
+// Throws a message. It is out of line, so that a check adds no cleanup code for strings or exceptions to its caller.
 template <class Kind>
 [[noreturn, gnu::cold, gnu::noinline]] void throw_all(std::initializer_list<Printable> parts) {
   throw Kind(print_all(parts));

@@ -23,7 +23,7 @@ struct Failure {
     if (kind == Kind::timeout) throw Timeout(text);
     throw TransportError(text);
   }
-  // The failure that an exception thrown inside a collective stands for; kind none if ranks can go on after it.
+  // Returns the failure that an exception inside a collective stands for. Its kind is `none` if the ranks can continue.
   static Failure from(const std::exception_ptr& thrown) {
     try {
       std::rethrow_exception(thrown);
@@ -36,14 +36,14 @@ struct Failure {
     } catch (const MismatchError&) {
       return {};
     } catch (const Interrupted& e) {
-      return {Kind::peer_failed, -1, "", "", e.what()};  // this rank's own
+      return {Kind::peer_failed, -1, "", "", e.what()};  // This rank itself is the culprit.
     } catch (const std::exception& e) {
       return {Kind::transport, -1, "", "", e.what()};
     }
   }
 };
 
-// The same as bytes that travel, or lie in memory that ranks share; longer texts are cut. See docs/wire.md.
+// A Failure in fixed-size form, for messages and shared memory. Longer texts are truncated. See docs/wire.md.
 struct FailureRecord {
   uint32_t kind;
   int32_t rank;

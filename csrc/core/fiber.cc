@@ -33,7 +33,7 @@ namespace {
 constexpr size_t kFiberStack = 2 << 20, kFiberGuard = 64 << 10;
 
 thread_local Fiber* running_fiber = nullptr;
-// What that fiber has yielded for. Its resume() calls it, and goes on with the fiber.
+// A function that the running fiber wants called on the thread's stack. resume() calls it, and continues the fiber.
 thread_local std::function<void()> fiber_request;
 
 }  // namespace
@@ -72,7 +72,7 @@ Fiber::~Fiber() {
   munmap(stack_ - kFiberGuard, kFiberGuard + kFiberStack);
 }
 
-// It never returns, and so the fiber is set up only once for all of its functions.
+// The fiber's entry point. It never returns, so the fiber is set up only once for all of its functions.
 void Fiber::enter(unsigned high, unsigned low) {
   Fiber& self = *reinterpret_cast<Fiber*>(uintptr_t(uint64_t(high) << 32 | low));
   PYCOLL_IF_ASAN(__sanitizer_finish_switch_fiber(nullptr, &self.caller_stack_, &self.caller_bytes_));

@@ -8,8 +8,8 @@
 
 namespace pycoll {
 
-// One thread runs all of its functions, with the signal mask that it had at the construction. They must not throw, nor
-// yield while it handles an exception.
+// A stack on which one thread runs one function after another, with the signal mask that it had at construction. The
+// functions must not throw, nor yield while the thread handles an exception.
 class Fiber {
  public:
   Fiber();
@@ -17,11 +17,11 @@ class Fiber {
   Fiber(const Fiber&) = delete;
   Fiber& operator=(const Fiber&) = delete;
 
-  // The next resume() begins this function. The last one must have ended.
+  // Sets the function that the next resume() starts. The previous one must have ended.
   void assign(std::function<void()> body) { body_ = std::move(body); }
   // Runs the function until it yields or ends.
   void resume();
-  // For the function itself. It returns in the next resume().
+  // Suspends the fiber until the next resume(). Only its own function may call this.
   void yield();
   bool has_ended() const { return !body_; }
 

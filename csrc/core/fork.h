@@ -1,13 +1,13 @@
-// A fork of a process has its memory, but neither its threads nor its place among others.
+// Detects forks. A fork has its parent's memory, but neither its threads nor its rank.
 #pragma once
 #include <atomic>
 #include <cstdint>
 
 namespace pycoll {
 
-extern std::atomic<uint32_t> forks;  // between this process and the one that loaded the library
+extern std::atomic<uint32_t> forks;  // the number of forks since the library was loaded
 
-// Remembers which process made it.
+// Remembers the process that created it, and so tells whether the current process is a fork of that.
 class Birth {
  public:
   bool in_fork() const { return forks.load(std::memory_order_relaxed) != forks_; }

@@ -1,7 +1,6 @@
 // HMAC-SHA256 (RFC 2104, FIPS 180-4), for short messages.
-//
-// It serves only jobs in clear, which run on machines without OpenSSL too. Python's hashlib would need the GIL.
-// tests/cpp/test_data_port.cc holds it to the vectors of RFC 4231.
+// It serves only jobs without encryption, which run on machines without OpenSSL too. Python's hashlib would need the
+// GIL. tests/cpp/test_data_port.cc checks it against the vectors of RFC 4231.
 #pragma once
 #include <array>
 #include <cstdint>
@@ -17,7 +16,7 @@ class Sha256 {
   static constexpr size_t kBlock = 64;  // bytes
 
   Sha256& add(ConstBytes bytes);
-  // Of all that was added. Nothing may be added afterwards.
+  // Returns the digest of all that was added. Nothing may be added afterwards.
   Digest finish();
 
  private:
@@ -34,11 +33,11 @@ class Hmac {
   explicit Hmac(ConstBytes key);
 
   Digest of(ConstBytes message) const;
-  // The time that it takes does not tell where a wrong digest differs.
+  // Whether the digest is the message's. The comparison takes constant time.
   bool verify(ConstBytes message, const Digest& digest) const;
 
  private:
-  Sha256 inner_, outer_;  // each has taken its padded key
+  Sha256 inner_, outer_;  // Each has absorbed its padded key.
 };
 
 }  // namespace pycoll

@@ -7,7 +7,7 @@
 namespace pycoll {
 namespace {
 
-// Not an inline variable: each shared object would have one of its own.
+// These are not inline variables, because each shared object would then have its own.
 std::atomic<InterruptHook> interrupt_hook{nullptr};
 std::atomic<void (*)()> mpi_progress_hook{nullptr};
 

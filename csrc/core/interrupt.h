@@ -1,28 +1,30 @@
-// What every long wait does now and then, whatever it waits for: let the calling program's signal handlers run.
+// Lets the calling program's signal handlers run now and then during every long wait.
 #pragma once
 #include <functional>
 
 namespace pycoll {
 
-// `ctrl_c` is SIGINT with its default handler, which runs none of the program's code.
+// The signals that a poll handles. `ctrl_c` is SIGINT with its default handler, which runs none of the program's code.
 enum class Signals { ctrl_c, all };
-// Handles those that are pending, and throws Interrupted if the wait is to end. False on a thread that handles none.
+// A function that handles pending signals, and throws Interrupted if the wait is to end. It returns false on a thread
+// that handles no signals.
 using InterruptHook = bool (*)(Signals);
 
-// Set once, by the bindings, for all modules of the process.
+// Sets the hook for all modules of the process. The bindings call it once.
 void set_interrupt_hook(InterruptHook hook);
-// The MPI module sets this one, so that the program's own requests make progress during the wait.
+// Sets a hook by which the MPI module lets the program's own requests progress during a wait.
 void set_mpi_progress_hook(void (*hook)());
 
-// No error: it unwinds a blocking call whose peers are late, so that the engine's thread can resume it.
+// An exception that unwinds a blocking call whose peers are late, so that the engine's thread can resume it. It is no
+// error.
 struct Suspension {};
 enum class Resumable { no, yes };
-// Throws Suspension only from a resumable wait in a resumable InlineCall.
+// Runs the hooks during a wait. It throws Suspension only from a resumable wait in a resumable InlineCall.
 void poll_interrupt(Resumable wait = Resumable::no);
 
-// While this lives, the calling thread runs an operation itself, and so holds its communicator, which a signal handler
-// may want to use. So handlers run only once the call has ended or is suspended, unless it is stalled and can do
-// neither. These must not be nested.
+// Marks the calling thread as running an operation itself, for this object's lifetime. The thread then holds its
+// communicator, which a signal handler may want to use. So handlers run only once the call has ended or is suspended,
+// unless it is stalled and can do neither. These objects must not be nested.
 class InlineCall {
  public:
   using IsStalled = std::function<bool()>;
@@ -35,7 +37,7 @@ class InlineCall {
   InlineCall& operator=(const InlineCall&) = delete;
 
   static bool is_inside() { return current_; }
-  // The same for a call that was given this function.
+  // Whether the thread is inside the InlineCall that was given this function.
   static bool is_inside(const IsStalled& is_stalled) { return current_ && &current_->is_stalled_ == &is_stalled; }
   static bool runs_handlers() { return current_ && current_->runs_handlers_; }
 

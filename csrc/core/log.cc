@@ -7,7 +7,7 @@
 namespace pycoll {
 namespace {
 
-// Not an inline variable: each shared object would have one of its own.
+// This is not an inline variable, because each shared object would then have its own.
 std::atomic<LogHook> log_hook{nullptr};
 
 void call_log_hook(const char* level, const std::string& sentence) {

@@ -1,4 +1,4 @@
-// What the library tells the calling program's log, by which an engineer sees what it has found and chosen. Rare.
+// Passes the library's rare messages about what it has found and chosen to the calling program's log.
 #pragma once
 #include <string>
 
@@ -6,7 +6,7 @@ namespace pycoll {
 
 using LogHook = void (*)(const char* level, const std::string& sentence);
 
-// Set once, by the bindings, for all modules of the process.
+// Sets the hook for all modules of the process. The bindings call it once.
 void set_log_hook(LogHook hook);
 void log_info(const std::string& sentence);
 void log_warning(const std::string& sentence);

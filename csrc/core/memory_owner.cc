@@ -20,7 +20,8 @@ struct Allocations {
   std::map<const std::byte*, Allocation> by_address;
 };
 
-// Never destroyed, because threads free their scratch memory while the process exits.
+// Returns the registry of allocations. It is never destroyed, because threads free their scratch memory while the
+// process exits.
 Allocations& allocations() {
   static Allocations* const all = [] {
     const auto unlock = [] { allocations().mutex.unlock(); };

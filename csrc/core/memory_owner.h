@@ -9,14 +9,14 @@ namespace pycoll {
 // A shorter range is copied about as fast as its owner is found, so it has none.
 inline constexpr size_t kLeastOwnedBytes = 8 << 10;
 
-// Memory for Scratch, aligned to a page. `bytes` is a multiple of 4096.
+// Allocates page-aligned memory for Scratch. `bytes` is a multiple of 4096.
 std::shared_ptr<std::byte> allocate_scratch(size_t bytes);
-// Lets transports use `memory` as they use scratch memory, while the result lives. That keeps `owner` alive.
+// Lets transports use `memory` as they use scratch memory, while the result lives. The result keeps `owner` alive.
 std::shared_ptr<std::byte> register_scratch(Bytes memory, std::shared_ptr<void> owner);
-// Null unless the range lies in such memory.
+// Returns the owner of the scratch memory that contains the range, or null if there is none.
 std::shared_ptr<void> scratch_owner(ConstBytes range);
 
-// The arrays of the call that this thread is running, for as long as this object lives.
+// Registers the arrays of the call that this thread is running, for this object's lifetime.
 class CallerArrays {
  public:
   CallerArrays(ConstBytes in, ConstBytes out, const std::weak_ptr<void>& owner);
@@ -24,9 +24,10 @@ class CallerArrays {
   CallerArrays(const CallerArrays&) = delete;
   CallerArrays& operator=(const CallerArrays&) = delete;
 
-  // Null unless the range lies in one of them, and the call has named their owner.
+  // Returns the arrays' owner if the range lies in one of them and the call has named an owner. Otherwise it returns
+  // null.
   static std::shared_ptr<void> owner_of(ConstBytes range);
-  // For fibers: makes these the thread's innermost arrays, and returns the former. Either may be null.
+  // Makes these the thread's innermost arrays at a switch of fibers, and returns the previous ones. Either may be null.
   static const CallerArrays* switch_to(const CallerArrays* arrays);
 
  private:

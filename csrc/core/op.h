@@ -15,7 +15,8 @@ constexpr std::string_view name_of(ReduceOp op) {
   return names[size_t(op)];
 }
 
-// sum and prod of bool are "any" and "all"; avg of integers truncates toward zero.
+// Whether the operator is defined for the type. The sum and prod of bool are "any" and "all", and the avg of integers
+// truncates toward zero.
 constexpr bool is_defined(ReduceOp op, DType t) {
   switch (op) {
     case ReduceOp::sum:

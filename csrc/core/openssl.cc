@@ -17,7 +17,8 @@
 namespace pycoll::openssl {
 namespace {
 
-constexpr double kLastCalls = 10;  // seconds that calls under way get at exit; on a busy host their threads wait long
+// Seconds that running calls get at exit. On a busy host, their threads may wait long for a core.
+constexpr double kExitTimeout = 10;
 
 std::mutex preference_mutex;
 std::string preferred_file;
@@ -26,11 +27,12 @@ std::atomic<bool> exiting{false};
 
 void end_uses() {
   exiting = true;
-  for (const Deadline deadline = Deadline::after(kLastCalls); uses > 0 && !deadline.passed();)
+  for (const Deadline deadline = Deadline::after(kExitTimeout); uses > 0 && !deadline.passed();)
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
 }
 
-// A handle finds the symbols of its dependencies too, so all come from one release.
+// Loads a library's functions, or nothing if one is missing. A handle finds the symbols of its dependencies too, so all
+// come from one release.
 std::optional<Library> functions_of(const std::string& file) {
   void* const handle = file.empty() ? nullptr : dlopen(file.c_str(), RTLD_NOW);
   if (!handle) return {};

@@ -117,15 +117,15 @@ struct Library {
 #undef PYCOLL_DECLARE
 };
 
-// A shared object that is linked to OpenSSL, such as Python's _ssl, and is asked before the system's folders are.
+// Names a shared object that is linked to OpenSSL, such as Python's _ssl, to be tried before the system's libraries.
 void prefer(std::string file);
-// Raises TransportError if the machine has none.
+// Loads OpenSSL on first use, and returns its functions. Raises TransportError if the machine has none.
 const Library& library();
-// The reason for this thread's oldest error, after which it has none.
+// Returns the reason for this thread's oldest error, and clears its errors.
 std::string take_error();
 
-// OpenSSL frees its tables when the process exits, while threads of pycoll's may still run. They hold one of these
-// around their calls, and make none if it is false.
+// A guard that pycoll's threads hold around their OpenSSL calls. They must make none if it is false, because OpenSSL
+// frees its tables at exit, while those threads may still run.
 class Use {
  public:
   Use();

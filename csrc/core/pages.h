@@ -3,9 +3,9 @@
 
 namespace pycoll {
 
-// False also where the kernel cannot tell, which is before Linux 6.7.
+// Whether the address lies in a huge page. It is false before Linux 6.7, which cannot tell.
 bool is_in_huge_page(const void* address);
-// False if Linux says that this process has neither pinned nor locked any memory, as the drivers of RDMA do.
+// Whether this process may have pinned or locked memory, as RDMA drivers do. It is false only if Linux reports neither.
 bool may_have_pinned_pages();
 
 }  // namespace pycoll

@@ -1,4 +1,4 @@
-// Division of a count into parts: fair, in order, nothing refused.
+// Ranges of elements, and their even division into ordered parts for any count.
 #pragma once
 #include <algorithm>
 #include <cstddef>
@@ -30,7 +30,7 @@ constexpr Range part_of(Range range, size_t index, size_t parts) {
   return {range.begin + part.begin, part.count};
 }
 
-// Segment `index` of at most `segment` elements of a range; empty past its end.
+// Returns segment `index` of a range that is cut into segments of `segment` elements. It is empty past the range's end.
 constexpr Range segment_of(Range range, size_t index, size_t segment) {
   const size_t begin = std::min(index * segment, range.count);
   return {range.begin + begin, std::min(segment, range.count - begin)};
@@ -65,12 +65,12 @@ inline size_t total_of(const Layout& layout) {
   return layout.empty() ? 0 : layout.back().end();
 }
 
-// The range that one or more consecutive chunks cover.
+// Returns the range that one or more consecutive chunks cover.
 inline Range joined(const Layout& layout, Range chunks) {
   return {layout[chunks.begin].begin, layout[chunks.end() - 1].end() - layout[chunks.begin].begin};
 }
 
-// The index of the range that contains `index`.
+// Returns the index of the range that contains `index`.
 inline size_t range_at(const Layout& layout, size_t index) {
   return size_t(std::ranges::upper_bound(layout, index, {}, &Range::end) - layout.begin());
 }

@@ -13,16 +13,16 @@ namespace pycoll {
 class Scratch {
  public:
   Scratch() = default;
-  // Of the stream's device, for what is enqueued there; null: of the host.
+  // Uses memory of the stream's device, for work that is enqueued there. A null stream means host memory.
   explicit Scratch(DeviceStream* stream) : stream_(stream) {}
   ~Scratch() { trim(0); }
   Scratch(const Scratch&) = delete;
   Scratch& operator=(const Scratch&) = delete;
 
-  // Another one for memory of the same kind.
+  // Returns a new, empty Scratch for memory of the same kind.
   Scratch another() const { return Scratch(stream_); }
   Device device() const { return stream_ ? stream_->device() : Device{}; }
-  // At least `bytes` bytes, 64-byte aligned; contents undefined; valid until the next call.
+  // Returns `bytes` bytes of uninitialized memory, aligned to 64 bytes and valid until the next call.
   Bytes get(size_t bytes) {
     // Memory that a transport still holds belongs to an abandoned transfer, which may go on using it.
     if (bytes > capacity_ || on_host_.use_count() > 1) {
@@ -36,7 +36,8 @@ class Scratch {
     return {memory_, bytes};
   }
   size_t capacity() const { return capacity_; }
-  // Gives back what one large operation took, so that it is not held for the life of a communicator.
+  // Frees the memory if it exceeds `keep` bytes, so that one large operation does not hold it for a communicator's
+  // lifetime.
   void trim(size_t keep) {
     if (capacity_ <= keep) return;
     if (stream_) device_runtime().release(memory_, stream_->handle());

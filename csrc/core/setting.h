@@ -1,4 +1,4 @@
-// Names of choices as users type them.
+// Helpers that parse settings as users type them.
 #pragma once
 #include <cstdlib>
 #include <string>
@@ -6,7 +6,7 @@
 
 namespace pycoll {
 
-// In lower case, and without the white space around it.
+// Returns the text in lower case, without the white space around it.
 inline std::string normalized(std::string_view text) {
   constexpr std::string_view kSpace = " \t\r\n";
   const size_t begin = text.find_first_not_of(kSpace);
@@ -17,7 +17,7 @@ inline std::string normalized(std::string_view text) {
   return name;
 }
 
-// Of a flag in the environment. init() has refused words that are neither on nor off.
+// Whether a flag in the environment is switched off. init() has refused words that are neither on nor off.
 inline bool is_off(const char* variable) {
   const char* const text = std::getenv(variable);
   const std::string word = normalized(text ? text : "");

@@ -37,7 +37,7 @@ constexpr std::string_view name_of(Kind kind) {
 // The source of a receive that takes a message from any rank.
 inline constexpr int kAnySource = -1;
 
-// Which kinds reduce, and so have an operator; which have a root.
+// Whether a kind of call reduces, and so has an operator, and whether it has a root.
 constexpr bool reduces(Kind k) {
   return k == Kind::allreduce || k == Kind::reduce_scatter || k == Kind::reduce;
 }
@@ -57,12 +57,12 @@ enum class Algo : uint8_t {
   direct,
   hierarchical,
   dissemination,
-  nccl,  // a library's, on CUDA devices
+  nccl,  // NCCL's own, on CUDA devices
   mpi,   // the MPI library's own
   multilevel
 };
 
-// Defined by the registry.
+// Returns an algorithm's name. The registry defines this function.
 std::string_view name_of(Algo algo);
 
 struct Signature {
@@ -73,13 +73,13 @@ struct Signature {
   int32_t root = 0;            // or the peer of a send or receive
   uint64_t count : 63 = 0;     // elements
   uint64_t on_device : 1 = 0;  // the arrays of a collective are in a CUDA device's memory
-  uint64_t detail = 0;         // hash of a codec and of counts, odd of counts alone; tag of a message; 0: none
+  uint64_t detail = 0;  // a hash of codec and counts (odd for counts alone), or a message's tag; 0 if there is none
 
   bool operator==(const Signature&) const = default;
 };
 static_assert(sizeof(Signature) == 24);
 
-// "allreduce f32[1024] sum", "broadcast i64[3] root 2", "barrier".
+// Describes a call, as in "allreduce f32[1024] sum", "broadcast i64[3] root 2" or "barrier".
 [[gnu::cold]] inline std::string describe(const Signature& s) {
   std::string text(name_of(s.kind));
   if (s.kind == Kind::none || s.kind == Kind::barrier) return text;

@@ -13,7 +13,8 @@ int64_t raw_nanoseconds() {
 }
 
 #if defined(__x86_64__)
-// The kernel keeps time by it only if it runs at one rate, and is the same on all cores.
+// Whether the kernel keeps time by the counter, which it does only if that has a constant rate and is the same on all
+// cores.
 const bool counter_is_even = [] {
   std::FILE* const file = std::fopen("/sys/devices/system/clocksource/clocksource0/current_clocksource", "re");
   if (!file) return false;
@@ -31,7 +32,7 @@ struct BothClocks {
   int64_t nanoseconds;
 };
 
-// The closest of a few readings: the thread may lose its core within one.
+// Returns the tightest of a few paired readings, since the thread may lose its core during one.
 BothClocks read_both_clocks() {
   BothClocks best{};
   Ticks least = INT64_MAX;

@@ -1,4 +1,5 @@
-// The clock of events: the processor's counter where that runs evenly, which takes less than half the time to read.
+// The clock of trace events. It is the processor's counter if that runs evenly, which takes less than half the time to
+// read.
 #pragma once
 #include <cstdint>
 
@@ -6,7 +7,7 @@ namespace pycoll {
 
 using Ticks = int64_t;
 
-// Of CLOCK_MONOTONIC_RAW, which nobody adjusts: so it is a linear function of the counter.
+// Returns CLOCK_MONOTONIC_RAW, which is never adjusted, and so is a linear function of the counter.
 int64_t raw_nanoseconds();
 
 #if defined(__x86_64__)
@@ -20,12 +21,12 @@ inline Ticks ticks() {
 }
 #endif
 
-// From ticks to raw_nanoseconds(), by the line through now and the moment when the library was loaded.
+// Converts ticks to raw_nanoseconds(), by the line through the present and the moment when the library was loaded.
 class TickScale {
  public:
   TickScale();
   int64_t duration(Ticks span) const { return int64_t(double(span) * rate_); }
-  // 0, which stands for never, stays 0.
+  // Converts a point in time. 0, which stands for never, stays 0.
   int64_t moment(Ticks at) const { return at ? nanoseconds_ + duration(at - ticks_) : 0; }
 
  private:

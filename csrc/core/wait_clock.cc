@@ -11,7 +11,7 @@ namespace pycoll {
 namespace {
 
 // The subscribers are told at most once in so many seconds, and less often if they are very many.
-constexpr double kTellEvery = 0.015, kTellPerSubscriber = 5e-4;
+constexpr double kNotifyInterval = 0.015, kNotifyIntervalPerSubscriber = 5e-4;
 
 struct Subscribers {
   std::mutex mutex;
@@ -19,7 +19,8 @@ struct Subscribers {
   double ticked = 0;
 };
 
-// Never destroyed, because threads still wait while the process exits. A fork has no communicators.
+// Returns the list of subscribers. It is never destroyed, because threads still wait while the process exits. A fork
+// has no communicators.
 Subscribers& subscribers() {
   static Subscribers* own = [] {
     pthread_atfork(nullptr, nullptr, [] { own = new Subscribers; });
@@ -44,7 +45,7 @@ void WaitClock::tick(double seconds) {
   const double now = Deadline::now();
   waited_ = waited_ + std::min(seconds, now - own.ticked);
   if (seconds > 0) own.ticked = now;
-  if (now - last_wait_ < std::max(kTellEvery, kTellPerSubscriber * double(own.all.size()))) return;
+  if (now - last_wait_ < std::max(kNotifyInterval, kNotifyIntervalPerSubscriber * double(own.all.size()))) return;
   last_wait_ = now;
   const auto all = own.all;
   lock.unlock();  // A subscriber may log, which takes Python's lock.

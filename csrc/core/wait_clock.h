@@ -1,5 +1,5 @@
-// Counts the time that this process waits for other ranks, in any communicator. Such a rank may first have to get rid
-// of a message in another communicator, so all of them are told.
+// Counts the time that this process waits for other ranks, in any communicator. Those ranks may first have to complete
+// a send in another communicator, so all communicators are notified.
 #pragma once
 #include <atomic>
 #include <cstdint>
@@ -12,19 +12,19 @@ class WaitClock {
   class Subscriber {
    public:
     virtual ~Subscriber() = default;
-    // It is called on the thread that waits.
+    // Notifies the subscriber of a wait, on the thread that waits.
     virtual void on_wait() = 0;
     virtual uint64_t operations() const = 0;
   };
   static constexpr double kTick = 0.03;  // A blocked thread ticks at least once in so many seconds.
 
   static void subscribe(std::weak_ptr<Subscriber> subscriber);
-  // The process is waiting. Of the time since the last tick, at most `seconds` count.
+  // Records that the process is waiting. Of the time since the last tick, at most `seconds` count.
   static void tick(double seconds = kTick);
   static double waited() { return waited_.load(std::memory_order_relaxed); }
-  // When the subscribers were last told, as Deadline::now().
+  // Returns the Deadline::now() at which the subscribers were last notified.
   static double last_wait() { return last_wait_.load(std::memory_order_relaxed); }
-  // How many operations all subscribers have finished.
+  // Returns how many operations all subscribers have finished.
   static uint64_t operations();
 
  private:

@@ -1,5 +1,5 @@
-// An operation under way: what an asynchronous call returns. One on a device's arrays has ended for the host when all
-// of it is enqueued there; end() is the point on the device at which it is done.
+// The handle of an operation under way, which an asynchronous call returns. An operation on device arrays has ended for
+// the host once all of it is enqueued. end() is the event at which it is done on the device.
 #pragma once
 #include <atomic>
 #include <chrono>
@@ -18,31 +18,31 @@ namespace pycoll {
 
 class Work {
  public:
-  // What runs the operation. It may put off a short one, in the hope that it is waited for at once.
+  // The object that runs the operation. It may defer a short one, in case that is waited for at once.
   class Driver {
    public:
     virtual ~Driver() = default;
-    // Runs what was put off on this thread until `work` has ended, or else has it run in the background.
+    // Runs deferred operations on this thread until `work` has ended, or else leaves them to the background.
     virtual void drive(const Work& work) = 0;
-    // Has it run in the background.
+    // Starts deferred operations in the background.
     virtual void hurry() = 0;
     // Raises if this thread is inside a call that holds the driver, as a signal handler or a callback may be.
     virtual void check_not_nested(std::string_view operation) const = 0;
   };
   static constexpr double kForever = 3e8;  // seconds
 
-  // To be set before the operation starts.
+  // These two must be called before the operation starts.
   void set_driver(std::weak_ptr<Driver> driver) { driver_ = std::move(driver); }
   void set_short() { is_short_ = true; }
-  // For who looks for the end without wait().
+  // Records a poll, and starts a deferred operation. It is for callers that test for the end without wait().
   void hurry() const {
     if (ended()) return;
     polled_.store(Deadline::now(), std::memory_order_relaxed);
     if (const auto driver = is_short_ ? driver_.lock() : nullptr) driver->hurry();
   }
-  // When that was last called, or 0.
+  // Returns the time of the last hurry(), or 0.
   double polled() const { return polled_.load(std::memory_order_relaxed); }
-  // For the host. Takes no lock.
+  // Whether the operation has ended for the host. Takes no lock.
   bool ended() const { return done_.load(); }
   bool done() const {
     std::lock_guard lock(mutex_);
@@ -50,7 +50,7 @@ class Work {
     const OnDevice on(end_->device());
     return end_->reached();
   }
-  // False if `seconds` passed first. Does not raise the operation's error.
+  // Waits for the operation, and returns false if `seconds` pass first. Does not raise the operation's error.
   bool wait(double seconds) const {
     if (ended()) return true;
     has_limit_.store(seconds < kForever, std::memory_order_relaxed);
@@ -65,8 +65,8 @@ class Work {
     std::unique_lock lock(mutex_);
     if (!done_ && !blocked()) set_blocked(ticks());
     while (!done_) {
-      const auto look = std::chrono::steady_clock::now() + std::chrono::milliseconds(50);
-      if (changed_.wait_until(lock, look, [&] { return ended(); })) break;
+      const auto next_check = std::chrono::steady_clock::now() + std::chrono::milliseconds(50);
+      if (changed_.wait_until(lock, next_check, [&] { return ended(); })) break;
       if (std::chrono::steady_clock::now() >= until) {
         set_blocked(0);
         return false;
@@ -78,7 +78,7 @@ class Work {
     }
     return true;
   }
-  // Since when somebody is in wait(); 0: nobody is.
+  // Returns the time since which a thread has been in wait(), or 0 if none is.
   Ticks blocked() const { return blocked_.load(std::memory_order_relaxed); }
   // Whether the last wait() had a timeout of its own.
   bool has_limit() const { return has_limit_.load(std::memory_order_relaxed); }
@@ -87,25 +87,26 @@ class Work {
     std::lock_guard lock(mutex_);
     return blocked() || calls_.size() > passive_calls_;
   }
-  // The next callback only delivers the result, and does not count as waiting for it.
+  // Declares that the next callback only delivers the result, and does not count as waiting for it.
   void expect_passive_call() {
     std::lock_guard lock(mutex_);
     ++passive_calls_;
   }
-  // What blocked() says is kept there for as long as it waits. To be set before anybody does.
+  // Mirrors blocked() in `shown` while a thread waits. It must be called before any wait.
   void show_blocked_at(std::shared_ptr<std::atomic<Ticks>> shown) { shown_ = std::move(shown); }
-  // Without looking for interrupts: for operations that are sure to end soon.
+  // Waits without checking for interrupts, for operations that are sure to end soon.
   void wait_to_end() const {
     hurry();
     std::unique_lock lock(mutex_);
     changed_.wait(lock, [&] { return ended(); });
   }
-  // Null if there was none, or the operation is not done.
+  // Returns the operation's error, or null if it had none or has not ended.
   std::exception_ptr exception() const {
     std::lock_guard lock(mutex_);
     return error_;
   }
-  // Once the operation has ended: on the thread that ends it, which waits for the call, or here if it has by now.
+  // Runs `call` once the operation has ended: on the thread that ends it, which waits for the call, or here if it has
+  // already ended.
   void when_done(std::function<void()> call) {
     {
       std::lock_guard lock(mutex_);
@@ -114,7 +115,7 @@ class Work {
     call();
   }
   void finish(std::exception_ptr error) {
-    std::shared_ptr<void> kept;  // given back without the lock: that may take another lock, such as Python's
+    std::shared_ptr<void> kept;  // It is released outside the lock, since that may take another lock, such as Python's.
     std::vector<std::function<void()>> calls;
     {
       std::lock_guard lock(mutex_);
@@ -128,18 +129,19 @@ class Work {
     changed_.notify_all();
     for (const auto& call : calls) call();
   }
-  // Who sent what a receive got; -1 until that is known, and for other operations.
+  // Returns the sender of a received message. It is -1 until that is known, and for other operations.
   int source() const { return source_.load(); }
   void set_source(int rank) { source_.store(rank); }
-  // Null where the arrays are the host's, or the operation went into a CUDA graph. Set before the operation starts.
+  // Returns the event of the operation's end on its device. It is set before the operation starts, and is null for host
+  // arrays and for a call that was captured into a CUDA graph.
   const std::shared_ptr<DeviceEvent>& end() const { return end_; }
-  // check: raises what has failed on the device; to be called once the event has been reached.
+  // Sets the end event, and a `check` that raises the device's errors once the event has been reached.
   void set_end(std::shared_ptr<DeviceEvent> end, std::function<void()> check) {
     end_ = std::move(end);
     check_ = std::move(check);
   }
   void check_end() const { check_(); }
-  // What must live until the operation is done: the arrays.
+  // Keeps the arrays alive until the operation is done.
   void keep(std::shared_ptr<void> kept) { kept_ = std::move(kept); }
 
  private:
