@@ -1,4 +1,4 @@
-"""A federation's privacy account: which mechanism a round runs, and what a checkpoint adds to the ledger."""
+"""A federation's privacy accounting: restores the ledger from a checkpoint, computes epsilon, checks the method."""
 
 from ..base.arguments import check_whole
 from ..base.logger import log
@@ -21,18 +21,23 @@ def restore(ledger: Ledger, saved: Entries, present: Mechanism) -> None:
     else:
         rounds, entries = saved.whole("round"), saved.part("asked")
         asked = {client: entries.whole(client) for client in entries.state} or {0: rounds}
-        # Each time that a deployed server ended, it may have cut off a round whose updates were out.
-        cut = 1 + saved.part("server").whole("restarts") if "server" in saved.state else 0
+        # Each exit of a deployed server may have interrupted a round whose updates had already been sent.
+        interrupted = 1 + saved.part("server").whole("restarts") if "server" in saved.state else 0
         for client in asked:
             check_whole("Federation", "a client in the state's 'asked'", client, 0, COUNT_LIMIT - 1)
-        most = check_whole("Federation", "the state's round", max(rounds, *asked.values()) + cut, 0, COUNT_LIMIT - 1)
-        ledger.assume(present, most, {client: n + cut for client, n in asked.items()})
+        most = check_whole(
+            "Federation", "the state's round", max(rounds, *asked.values()) + interrupted, 0, COUNT_LIMIT - 1
+        )
+        ledger.assume(present, most, {client: n + interrupted for client, n in asked.items()})
     if present != NO_PRIVACY:
         ledger.warn_of_assumption()
 
 
 def spent_epsilon(ledger: Ledger, privacy: Privacy | None, delta: float) -> float:
-    """Raises InvalidArgument for a wrong delta, and if neither the method nor any past round has privacy."""
+    """Returns the epsilon that the ledger's rounds have spent.
+
+    Raises InvalidArgument for a wrong delta, and if neither the method nor any past round has privacy.
+    """
     delta = check_delta(delta)
     if privacy is None and ledger.rounds().keys() <= {NO_PRIVACY}:
         raise InvalidArgument("epsilon: the method has no privacy")
@@ -45,7 +50,10 @@ def spent_epsilon(ledger: Ledger, privacy: Privacy | None, delta: float) -> floa
 
 
 def check_local(method: Method, agreed: Privacy | None, *, has_central_test: bool) -> None:
-    """Raises InvalidArgument if a server's method asks for more than updates. agreed: the clients' privacy."""
+    """Raises InvalidArgument if, under Local privacy, the server's method asks clients for more than their updates.
+
+    agreed: the privacy that the clients apply.
+    """
     if not isinstance(agreed, Local):
         return
     if method.evaluate_every and not has_central_test:
@@ -58,7 +66,10 @@ def check_local(method: Method, agreed: Privacy | None, *, has_central_test: boo
 
 
 def check_deployed(method: Method, agreed: Privacy | None) -> None:
-    """Raises InvalidArgument for seeded noise, or less than `agreed`, by which the parties keep their ledgers."""
+    """Raises InvalidArgument if a deployed method has seeded noise, or less noise than `agreed`.
+
+    agreed: the privacy with which the parties keep their ledgers.
+    """
     privacy = method.privacy
     used, promised = Mechanism.of(agreed, privacy, 1), Mechanism.of(agreed, agreed, 1)
     if used.noise < promised.noise:

@@ -1,4 +1,4 @@
-"""From many updates to one: the weighted mean, and what a few wrong updates cannot move far."""
+"""Aggregation rules, which combine the clients' updates: the weighted mean, and rules that are robust to outliers."""
 
 import math
 from collections.abc import Iterator
@@ -22,28 +22,31 @@ class Accumulator(Protocol):
     """Takes the updates of one round, in the order of the clients' numbers."""
 
     def add(self, update: np.ndarray, weight: int) -> None:
-        """The update is finite."""
+        """Adds one client's update, which is finite."""
 
     def result(self) -> np.ndarray:
-        """float64[count], after at least one update. May raise TooFewUpdates."""
+        """Returns the aggregate as float64[count]. Needs at least one update, and may raise TooFewUpdates."""
 
 
 class Aggregate:
     """Base class of the aggregation rules. Use one of the subclasses."""
 
     def __call__(self, updates: np.ndarray, weights: np.ndarray) -> np.ndarray:
-        """float64[count] of updates[clients, count], in order of the clients' numbers, and their weights[clients].
+        """Combines updates[clients, count], in order of the clients' numbers, and weights[clients] into float64[count].
 
-        All are finite. May raise TooFewUpdates.
+        All inputs are finite. May raise TooFewUpdates.
         """
         raise NotImplementedError
 
     def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
-        """For a round whose clients train from `parameters`. By default it keeps all updates, and calls the rule."""
+        """Returns the Accumulator for a round whose clients train from `parameters`.
+
+        By default it keeps all updates, and calls the rule once.
+        """
         return _Stack(self)
 
     def fewest_updates(self) -> int:
-        """A deployed server begins no round with fewer parties."""
+        """Returns the minimum number of updates. A deployed server begins no round with fewer parties."""
         return 1
 
 
@@ -79,7 +82,7 @@ class RunningMean:
 
 
 def blocks(count: int) -> Iterator[slice]:
-    """Parts of an array, whose temporaries stay in a core's cache."""
+    """Returns slices that split an array into blocks whose temporaries stay in a core's cache."""
     return (slice(begin, begin + _BLOCK) for begin in range(0, count, _BLOCK))
 
 
@@ -98,7 +101,7 @@ class Mean(Aggregate):
         return mean.result()
 
     def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
-        """Adds each update as it comes, unless a subclass has a rule of its own."""
+        """Returns a running mean, which adds each update on arrival, unless a subclass has a rule of its own."""
         return RunningMean(parameters.size) if type(self).__call__ is Mean.__call__ else _Stack(self)
 
 
@@ -134,7 +137,7 @@ class TrimmedMean(Aggregate):
         return kept.mean(axis=0, dtype=np.float64)
 
     def fewest_updates(self) -> int:
-        """So many that one value is dropped at each end."""
+        """Returns the smallest number of updates of which one is trimmed at each end."""
         return math.ceil(1 / self.trim) if self.trim else 1
 
 
@@ -170,5 +173,5 @@ class Krum(Aggregate):
         return updates[kept].mean(axis=0, dtype=np.float64)
 
     def fewest_updates(self) -> int:
-        """2 * faulty + 3, and at least `keep`."""
+        """Returns 2 * faulty + 3, or `keep` if that is larger."""
         return max(2 * self.faulty + 3, self.keep)

@@ -1,4 +1,4 @@
-"""What limits one client's effect on the model: bounds on its update and weight, and a step that stays finite."""
+"""Limits one client's effect on the model: bounds its update and its weight, and keeps the server's step finite."""
 
 import copy
 
@@ -24,8 +24,9 @@ def bounded_samples(method: Method, samples: int) -> int:
 def finite_step(
     optimizer: FedAvg, exact: np.ndarray, update: np.ndarray, schema: Schema, scratch: np.ndarray | None = None
 ) -> tuple[np.ndarray, np.ndarray] | None:
-    """The next parameters in float64 and as they travel. None, and no step, if they or the optimizer overflow.
+    """Takes the server optimizer's step, and returns the next parameters in float64 and in the clients' dtype.
 
+    Returns None, and takes no step, if the parameters or the optimizer's state would overflow.
     scratch: float64[count] that may be overwritten and returned, such as an update that nothing else refers to.
     """
     before, layout = optimizer.state, schema.model.layout

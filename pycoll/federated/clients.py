@@ -1,4 +1,4 @@
-"""What a client does with the parameters that it gets: any object with these methods, or torch's usual loop."""
+"""The clients of a federation: the Clients protocol, and TorchClients, which runs torch's usual training loop."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 Data = Sequence[Any] | Mapping[int, Any]
 
 _TEST_BATCH = 256  # samples
-_TAKING_ARRAYS = ("parameters", "assign", "train", "evaluate", "fisher")
+_FLAT_ARRAY_METHODS = ("parameters", "assign", "train", "evaluate", "fisher")
 
 
 class Clients(Protocol):
@@ -42,7 +42,7 @@ class Clients(Protocol):
         """Returns the initial parameters: float32[count] or float64[count]."""
 
     def samples(self, client: int) -> int:
-        """How many samples the client has: its weight in the mean."""
+        """Returns the client's number of samples, which is its weight in the mean."""
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
         """Returns the parameters after local training, in the same form as `parameters` (the client's own copy)."""
@@ -155,15 +155,18 @@ class TorchClients:
 
     @property
     def _layout(self) -> Layout:
-        """It is bound anew if the program has replaced the model."""
+        """The model's Layout, which is built again if the program has replaced the model."""
         layout = getattr(self, "_bound", None)
         return layout if layout and layout.model is self.model else bind_layout(self, "average")
 
     def __len__(self) -> int:
         return len(self.data) if self.count is None else self.count
 
-    def _of(self, client: int, data: Data) -> Samples:
-        """A party that has only its own data learns its number from the server."""
+    def _client_samples(self, client: int, data: Data) -> Samples:
+        """Returns a client's entry of `data` as Samples.
+
+        A single entry is a party's own data, whichever client number the server assigns to the party.
+        """
         is_own = len(data) == 1 and self.count is None and not isinstance(data, Mapping)
         return self._samples_of(data[0 if is_own else client])
 
@@ -176,7 +179,7 @@ class TorchClients:
 
     @property
     def _has_central_test(self) -> bool:
-        """Whether `test` is one data set, and not an entry for each client. Raises InvalidArgument if in doubt."""
+        """Whether `test` is one data set, not an entry for each client. Raises InvalidArgument if that is ambiguous."""
         from torch.utils.data import DataLoader, Dataset, IterableDataset
 
         test = self.test
@@ -196,15 +199,15 @@ class TorchClients:
         return True
 
     def samples(self, client: int) -> int:
-        """How many samples the client has."""
-        return len(self._of(client, self.data))
+        """Returns the client's number of samples."""
+        return len(self._client_samples(client, self.data))
 
     def layout(self) -> list[list[int]]:
-        """The shapes of the tensors in parameters(), in their order."""
+        """Returns the shapes of the tensors in parameters(), in their order."""
         return self._layout.shapes()
 
     def parameters(self) -> np.ndarray:
-        """The model's trainable parameters and averaged buffers as one flat array.
+        """Returns the model's trainable parameters and averaged buffers as one flat array.
 
         For a float32 or float64 model without floating-point buffers, it also has the frozen parameters of that type.
         """
@@ -224,15 +227,15 @@ class TorchClients:
             yield
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
-        """The flat parameters after the client's epochs of training."""
+        """Returns the flat parameters after the client's epochs of training."""
         from .model.steps import SGD, Weights
 
         with self._as_client(client, parameters, round, client):
             weights = Weights(self._layout)
             masters = weights.masters
             received = {name: w.clone() for name, w in masters.items()} if self.proximal else {}
-            make = self.optimizer or partial(SGD, momentum=self.momentum)
-            optimizer = make(list(masters.values()), lr=self.lr)
+            make_optimizer = self.optimizer or partial(SGD, momentum=self.momentum)
+            optimizer = make_optimizer(list(masters.values()), lr=self.lr)
             for loss in self._losses(client, np.random.default_rng([self.seed, round, client])):
                 gradients = weights.gradients(loss)
                 for name in received.keys() & gradients.keys():
@@ -243,11 +246,11 @@ class TorchClients:
             return self._layout.read() if is_short else self.parameters()
 
     def _losses(self, client: int, generator: np.random.Generator) -> Iterator[Any]:
-        """Of each batch of each epoch."""
+        """Runs the forward passes of a client's training, and yields the loss of each batch of each epoch."""
         from .model.forward import logits_of, own_loss
         from .model.samples import rows_of
 
-        samples, device, offsets = self._of(client, self.data), next(self.model.parameters()).device, None
+        samples, device, offsets = self._client_samples(client, self.data), next(self.model.parameters()).device, None
         calls = self._calls(samples)
         self._layout.buffers.start_training(self.model, None if samples.is_batched else len(samples))
         for _ in range(self.epochs):
@@ -284,8 +287,8 @@ class TorchClients:
             return iter(())
         if self.balance == "sampling":
             labels = samples.labels("balance")
-            chances = 1 / np.bincount(labels)[labels]
-            order = generator.choice(size, size, p=chances / chances.sum())
+            probabilities = 1 / np.bincount(labels)[labels]
+            order = generator.choice(size, size, p=probabilities / probabilities.sum())
         else:
             order = generator.permutation(size)
         batches = list(torch.from_numpy(order).split(self.batch))
@@ -303,8 +306,8 @@ class TorchClients:
         return outputs.new_tensor(np.log(counts / counts.sum()))
 
     def label_counts(self, client: int, classes: int) -> np.ndarray:
-        """How many of the client's samples each class has."""
-        counts = np.bincount(self._of(client, self.data).labels("counting labels"), minlength=classes)
+        """Returns the client's number of samples in each class."""
+        counts = np.bincount(self._client_samples(client, self.data).labels("counting labels"), minlength=classes)
         if counts.size > classes:
             raise InvalidArgument(
                 f"TorchClients: client {client} has the label {counts.size - 1}, wanted one below {classes}"
@@ -312,13 +315,13 @@ class TorchClients:
         return counts
 
     def evaluate(self, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
-        """The number of the client's test samples, and the mean of each metric over them."""
+        """Returns the number of the client's test samples, and the mean of each metric over them."""
         if not self._has_central_test:
-            return self._evaluate(self._of(client, self.test or {client: []}), client, parameters)
+            return self._evaluate(self._client_samples(client, self.test or {client: []}), client, parameters)
         return self._evaluate(self._samples_of(self.test if len(self) == 1 else []), client, parameters)
 
     def _evaluate_centrally(self, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
-        """No client has this number, so the model keeps its own local buffers."""
+        """Evaluates the central test set under an unused client number, so the model keeps its own local buffers."""
         return self._evaluate(self._samples_of(self.test), len(self), parameters)
 
     def _evaluate(self, samples: Samples, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
@@ -342,7 +345,7 @@ class TorchClients:
         return count, {name: total / max(count, 1) for name, total in sums.items()}
 
     def fisher(self, client: int, parameters: np.ndarray, round: int, samples: int) -> np.ndarray:
-        """The diagonal of the Fisher information: the mean squared gradient of the loss, over at most so many samples.
+        """Returns the diagonal Fisher information: the loss's mean squared gradient over up to `samples` samples.
 
         Class numbers for a loss function are drawn from the model's prediction; other targets are taken from the data.
         """
@@ -356,7 +359,7 @@ class TorchClients:
             self.model.eval()
             weights = Weights(self._layout)
             squares = {name: torch.zeros_like(w) for name, w in weights.masters.items()}
-            data = self._of(client, self.data)
+            data = self._client_samples(client, self.data)
             rows, calls = data.singly(np.random.default_rng([self.seed, round, client, 1]), samples), self._calls(data)
             for row in rows:
                 x, y = data.on_device(row, next(self.model.parameters()).device)
@@ -378,17 +381,20 @@ def _is_array(entry: Any) -> bool:
 
 
 def _have_one_type(entries: Sequence[Any]) -> bool:
-    """Whether they could be the inputs of several clients, which are their own targets."""
+    """Returns whether all entries have one dtype and row shape, as the inputs of clients without targets would."""
     return len({(getattr(each, "dtype", None), getattr(each, "shape", (0,))[1:]) for each in entries}) == 1
 
 
 def is_customized(clients: Any) -> bool:
-    """Whether the program's own code may get the flat arrays."""
-    return type(clients) is not TorchClients or any(name in vars(clients) for name in _TAKING_ARRAYS)
+    """Returns whether user code may see the flat parameter arrays, through a subclass or a replaced method."""
+    return type(clients) is not TorchClients or any(name in vars(clients) for name in _FLAT_ARRAY_METHODS)
 
 
 def bind_layout(clients: TorchClients, statistics: str) -> Layout:
-    """Fixes what the clients exchange, by what is frozen now. statistics: the default role of BatchNorm's buffers."""
+    """Gives the clients a new Layout, which fixes the exchanged tensors according to which are frozen now.
+
+    statistics: the default role of BatchNorm's buffers.
+    """
     from .model.buffers import Buffers
     from .model.layout import Layout
 
@@ -398,13 +404,13 @@ def bind_layout(clients: TorchClients, statistics: str) -> Layout:
 
 
 def use_layout(clients: TorchClients, layout: Layout) -> bool:
-    """Several federations may take turns with the same clients, and each has its own layout.
+    """Makes `layout` the clients' current one, since several federations with their own layouts may share the clients.
 
     Returns whether the clients had it already, with their present model.
     """
-    had_it = vars(clients).get("_bound") is layout and layout.model is clients.model
+    was_current = vars(clients).get("_bound") is layout and layout.model is clients.model
     vars(clients)["_bound"], layout.model = layout, clients.model
-    return had_it
+    return was_current
 
 
 def _accuracy(outputs: Any, targets: Any) -> Any:
@@ -415,9 +421,9 @@ def _accuracy(outputs: Any, targets: Any) -> Any:
     logits = logits_of(outputs)
     are_tensors = torch.is_tensor(logits) and torch.is_tensor(targets)
     if not are_tensors or targets.is_floating_point() or logits.ndim < 2 or logits[:, 0].shape != targets.shape:
-        came = f"{targets.dtype}{list(targets.shape)}" if torch.is_tensor(targets) else f"a {type(targets).__name__}"
+        got = f"{targets.dtype}{list(targets.shape)}" if torch.is_tensor(targets) else f"a {type(targets).__name__}"
         raise InvalidArgument(
-            f"TorchClients: targets are {came}, wanted class numbers for the accuracy, with logits in dimension 1, "
+            f"TorchClients: targets are {got}, wanted class numbers for the accuracy, with logits in dimension 1, "
             "or other metrics such as metrics={'loss': loss}"
         )
     if (targets < 0).any():

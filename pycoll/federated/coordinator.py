@@ -1,4 +1,4 @@
-"""How the server trains a round: whom it asks, when it tries again, what it accounts for, and its step."""
+"""The server's logic for one training round: client sampling, retries, privacy accounting and the optimizer's step."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -16,12 +16,15 @@ from .privacy import Central, Mechanism
 from .rounds import Cohort, Report, Round
 from .schema import Schema
 
-_ATTEMPTS = 3  # at a round of a deployed server that is void because parties were missing
+_ATTEMPTS = 3  # A deployed server tries a round this often if missing parties make it void.
 
 
 @dataclass
 class Coordinator:
-    """Its methods take the server's present Method, since a program may give the server another one between rounds."""
+    """Runs the server's training rounds.
+
+    Its methods take the server's current Method, since a program may replace that between rounds.
+    """
 
     schema: Schema
     model: GlobalModel
@@ -36,23 +39,23 @@ class Coordinator:
     def train(
         self, method: Method, number: int, link: Link, await_missing: Callable[[], list[int]], config: bytes
     ) -> Round:
-        """Returns the last attempt at the round.
+        """Trains one round, with retries if it is void, and returns the last attempt.
 
-        await_missing: is called after a void attempt, and gives the clients that are there for another, if any.
+        await_missing: is called after a void attempt, and returns the clients available for a retry, if any.
         """
         random, sample, clients = self._sampler(method, number), method.sample, self.cohort.count
         mechanism, schema = self.mechanism(method), replace(self.schema, method=method)
         record = partial(self.ledger.record_updates, mechanism)
         begin = partial(Round, link, schema, cohort=self.cohort, record=record, config=config)
         report = Report(number, sample.draw(random, clients))
-        for left in reversed(range(_ATTEMPTS)):
+        for retries_left in reversed(range(_ATTEMPTS)):
             self.ledger.record_round(mechanism)
             self.asked.update(report.asked)
             update = (round := begin(report)).update(self.model.rounded)
-            if update is not None or not (left and (present := await_missing())):
+            if update is not None or not (retries_left and (present := await_missing())):
                 break
             chosen = report.asked
-            # The same sample could miss them again. Central's account holds only for one that is drawn from all.
+            # The same sample could lack those clients again. Central's accounting needs one drawn from all clients.
             if isinstance(method.privacy, Central):
                 chosen = sample.draw(random, clients)
             elif len(chosen) < clients:
@@ -63,7 +66,10 @@ class Coordinator:
         return round
 
     def _sampler(self, method: Method, number: int) -> np.random.Generator:
-        """Amplification needs samples that are secret and independent, also in a round that is repeated."""
+        """Returns the random generator that samples a round's clients.
+
+        Privacy amplification needs samples that are secret and independent, also in a repeated round.
+        """
         if method.seed is None and method.privacy:
             return np.random.default_rng()
         is_central = isinstance(method.privacy, Central)

@@ -1,4 +1,4 @@
-"""Runs a program's own aggregation rule or server optimizer on arrays that have the shared frozen weights."""
+"""Runs a user's aggregation rule or server optimizer on arrays that include the shared frozen weights."""
 
 import numpy as np
 
@@ -8,7 +8,7 @@ from .fusion import Distill
 from .optimizer import FedAvg
 from .shared_model import HOW_TO_AVERAGE, SharedModel
 
-_HOW_TO_OMIT = "its arrays have the frozen weights, which Federation(frozen='local') leaves out"
+_OMIT_FROZEN_HINT = "its arrays have the frozen weights, which Federation(frozen='local') leaves out"
 
 
 def accumulator_of(rule: Aggregate, model: SharedModel, parameters: np.ndarray, round: int) -> Accumulator:
@@ -25,11 +25,11 @@ def step_of(optimizer: FedAvg, model: SharedModel, parameters: np.ndarray, updat
         return optimizer.step(parameters, update)
     optimizer.state = {name: layout.widened(each) for name, each in optimizer.state.items()}
     stepped = optimizer.step(base.added_to(parameters), layout.widened(update))
-    return _cut(optimizer, model, stepped, base.added_to(parameters))
+    return _exchanged_part(optimizer, model, stepped, base.added_to(parameters))
 
 
 class _WithFrozen:
-    """A rule's accumulator, which gets zeros as the updates of the frozen weights."""
+    """An accumulator that passes a rule each update with zeros in place of the frozen weights."""
 
     def __init__(self, rule: Aggregate, model: SharedModel, parameters: np.ndarray, round: int) -> None:
         assert model.layout and model.base
@@ -41,21 +41,24 @@ class _WithFrozen:
 
     def result(self) -> np.ndarray:
         result = self._inner.result()
-        return _cut(self._rule, self._model, result, np.broadcast_to(0.0, max(self._layout.lengths)))
+        return _exchanged_part(self._rule, self._model, result, np.broadcast_to(0.0, max(self._layout.lengths)))
 
 
 def _is_custom(rule: object, *methods: str) -> bool:
-    """Whether the program defines one of these methods."""
+    """Returns whether user code defines one of these methods of the rule."""
     return any(not getattr(type(rule), name).__module__.startswith(f"{__package__}.") for name in methods)
 
 
-def _cut(rule: object, model: SharedModel, result: np.ndarray, unchanged: np.ndarray) -> np.ndarray:
-    """The part of a rule's result that travels. unchanged: a result that leaves frozen weights alone."""
+def _exchanged_part(rule: object, model: SharedModel, result: np.ndarray, unchanged: np.ndarray) -> np.ndarray:
+    """Returns the part of a rule's result that is sent to clients.
+
+    unchanged: a result that would leave the frozen weights as they are.
+    """
     assert model.layout
     name = type(rule).__name__
     if np.shape(result) != unchanged.shape:
         raise InvalidArgument(
-            f"Federation: {name} returned {list(np.shape(result))}, wanted [{unchanged.size}]; {_HOW_TO_OMIT}"
+            f"Federation: {name} returned {list(np.shape(result))}, wanted [{unchanged.size}]; {_OMIT_FROZEN_HINT}"
         )
     if model.layout.changes(np.asarray(result), unchanged):
         model.warn_once(f"{name} changes frozen weights, which is undone; {HOW_TO_AVERAGE}")

@@ -1,4 +1,4 @@
-"""Federated training: the server's state between rounds, and how a run goes over ranks or between parties."""
+"""Federated training: the server's state between rounds, and the loop over rounds, simulated or deployed."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ class Federation:
         self._global.assign(parameters)
 
     def _check_method(self) -> None:
-        """A program may give the server another method between rounds."""
+        """Validates the method if it has changed, since a program may give the server another one between rounds."""
         if self.method is self._checked:
             return
         if self.is_server:
@@ -172,7 +172,7 @@ class Federation:
         self._checked = self.method
 
     def _prepare(self, clients: Clients, count: int, frozen: str | None) -> np.ndarray:
-        """Returns the initial parameters."""
+        """Sets up the shared model and the schema, and returns the initial parameters."""
         self._model = SharedModel(clients, self.method, frozen)
         if self._model.layout and isinstance(self._deployment, Party):
             self._model.layout.buffers.is_shared = False
@@ -267,7 +267,10 @@ class Federation:
         return spent_epsilon(self._ledger, self.method.privacy, delta)
 
     def stats(self) -> dict[str, int]:
-        """This rank's communicator statistics (see ``comm.stats``); none if deployed. A Report has more detail."""
+        """Returns this rank's communicator statistics (see ``comm.stats``); none if deployed.
+
+        A Report has more detail.
+        """
         return {} if self._deployment else self._comm.stats()
 
     def full_state_dict(self) -> dict[str, Any] | None:
@@ -275,16 +278,18 @@ class Federation:
         return self.state_dict() if self.is_server else None
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's state between rounds: the server's, and the residuals of the clients that the rank hosts."""
+        """Returns this rank's state between rounds: the server's, and the residuals of the clients that it hosts."""
         return self._state(stored)
 
-    def _state(self, kept: Callable[[np.ndarray], np.ndarray] = np.asarray, *, is_long: bool = True) -> dict[str, Any]:
+    def _state(
+        self, convert: Callable[[np.ndarray], np.ndarray] = np.asarray, *, is_long: bool = True
+    ) -> dict[str, Any]:
         state = {
             "version": VERSION,
             "round": self.round,
             "asked": {int(client): rounds for client, rounds in self._coordinator.asked.items()},
-            "host": self._place,
-            **self._global.state(self._host.residuals, kept, is_long=is_long),
+            "host": self._placement,
+            **self._global.state(self._host.residuals, convert, is_long=is_long),
         }
         if self.is_server:
             state |= {"ledger": self._ledger.state_dict(), "wide": self._coordinator.cohort.is_wide}
@@ -306,10 +311,12 @@ class Federation:
         round, asked, count = saved.whole("round"), saved.part("asked"), parameters.size
         rounds = Counter({client: asked.whole(client) for client in asked.state})
         residuals = {}
-        if own := saved.wholes("host", 1 << 31) == self._place:
-            kept = saved.part("residuals")
-            residuals = {client: kept.array(client, count).astype(np.float32) for client in kept.state}
-        if round and not own:
+        if is_same_placement := saved.wholes("host", 1 << 31) == self._placement:
+            saved_residuals = saved.part("residuals")
+            residuals = {
+                client: saved_residuals.array(client, count).astype(np.float32) for client in saved_residuals.state
+            }
+        if round and not is_same_placement:
             self._warn_of_residuals(round)
         if self.is_server:
             is_wide = saved.flag("wide")
@@ -338,23 +345,29 @@ class Federation:
         state = read_state(Path(path), keys := Keys("Federation.load", encrypt), self._rank)
         if "server" in state:
             state = FrozenFile(Path(path), keys, self._model, "Federation.load").complete(state)
-        place = Entries("Federation.load", state, self._rank).versioned().wholes("host", 1 << 31)
-        if self.is_server and place[:1] != place[2:]:  # A host has neither the optimizer's state nor the accounts.
+        placement = Entries("Federation.load", state, self._rank).versioned().wholes("host", 1 << 31)
+        # A host has neither the optimizer's state nor the ledger.
+        if self.is_server and placement[:1] != placement[2:]:
             raise InvalidArgument(
                 f"Federation.load: {path} is a host's state, wanted the server's on rank {self._server}"
             )
-        ahead = read_ledger(Path(path), "Federation.load") if self.is_server and "server" in state else Counter()
+        write_ahead_counts = (
+            read_ledger(Path(path), "Federation.load") if self.is_server and "server" in state else Counter()
+        )
         self.load_state_dict(state)
-        self._ledger.merge(ahead)
+        self._ledger.merge(write_ahead_counts)
         return self.round
 
     @property
-    def _place(self) -> list[int]:
-        """What decides which clients this rank hosts."""
+    def _placement(self) -> list[int]:
+        """This rank, the world size and the server's rank, which decide which clients this rank hosts."""
         return [self._rank, self._size, int(self._server)]
 
     def _agree_on_round(self) -> None:
-        """A host at another round than the server has not loaded its residuals. Collective."""
+        """Adopts the server's round, collectively, if the method has error feedback.
+
+        A host at another round has not loaded the right residuals, so it warns and drops its own.
+        """
         if self.method.codec and self.method.feedback:
             round = int(self._comm.broadcast(np.array([self.round]), self._server)[0])
             if round != self.round:
@@ -379,22 +392,25 @@ class Federation:
         if hosts:
             link = RemoteLink(self._comm, hosts, has_summaries=self._has_summaries)
         reports = []
-        for left in reversed(range(rounds)):
+        for rounds_left in reversed(range(rounds)):
             self._model.check_frozen()
-            reports.append(report := self._one_round(link, is_last=not left))
+            reports.append(report := self._run_round(link, is_last=not rounds_left))
             if report.void:
                 causes = [report.void, *(report.missing[client] for client in report.refused[:3])]
                 log.warning("federation: round %d is void: %s", report.round, "; ".join(causes))
             if on_round is not None:
-                self._call(on_round, report)
+                self._call_on_round(on_round, report)
             if self._is_stopping:
                 self._evaluate_exactly()
                 break
         link.stop(self.round, self._global.rounded)
         return reports
 
-    def _call(self, on_round: Callable[[Report], Any], report: Report) -> None:
-        """Calls on_round, and takes what it has changed. Raises InvalidArgument for what the clients cannot follow."""
+    def _call_on_round(self, on_round: Callable[[Report], Any], report: Report) -> None:
+        """Calls on_round, and applies its changes.
+
+        Raises InvalidArgument for a change that cannot reach the clients.
+        """
         model = self._model
         model.note_weights()
         agreed = model.facts(), model.updated()
@@ -422,7 +438,7 @@ class Federation:
         )
 
     def _serve_parties(self, journal: Journal, on_round: Callable[[Report], Any] | None) -> list[Report]:
-        goal, reports, on_round = self._goal, [], on_round and partial(self._call, on_round)
+        goal, reports, on_round = self._goal, [], on_round and partial(self._call_on_round, on_round)
         if self.round > goal:
             return []
         with journal.gateway() as gateway:
@@ -430,7 +446,7 @@ class Federation:
             while self.round < goal and not self._is_stopping:
                 self._model.check_frozen()
                 gateway.await_parties()
-                report = self._one_round(gateway, gateway.await_missing, is_last=self.round + 1 == goal)
+                report = self._run_round(gateway, gateway.await_missing, is_last=self.round + 1 == goal)
                 if self._frozen_file:
                     self._frozen_file.write(self._global.rounded)
                 journal.commit(self._state(is_long=False), report, gateway)
@@ -443,12 +459,12 @@ class Federation:
         return reports
 
     def _evaluate_exactly(self) -> None:
-        """After stop(), the last report is to be of the model that run() returns."""
+        """Evaluates the unquantized model after stop(), so that the last report is of the model that run() returns."""
         if round := self._rounded_evaluation:
             self._rounded_evaluation = None
             round.evaluate(self._global.rounded, is_last=True)
 
-    def _one_round(self, link: Link, await_missing: Callable[[], list[int]] = list, *, is_last: bool) -> Report:
+    def _run_round(self, link: Link, await_missing: Callable[[], list[int]] = list, *, is_last: bool) -> Report:
         begin, sent, received = time.monotonic(), link.sent, link.received
         self._check_method()
         config = self._steering.message(self._config, self.round)

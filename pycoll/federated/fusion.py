@@ -1,4 +1,4 @@
-"""Rules that fuse the clients' models by what they have learned, where a mean goes by sample counts alone."""
+"""Aggregation rules that weigh the clients' models by what they have learned, not by their sample counts alone."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Fisher(Aggregate):
         check_number("Fisher", "damping", self.damping, above=0, below=math.inf)
 
     def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
-        """Its add() takes the client's Fisher information after the weight."""
+        """Returns an accumulator whose add() takes the client's Fisher information after the weight."""
         return _FisherMean(parameters.size, self.damping)
 
 
@@ -79,7 +79,7 @@ class Distill(Aggregate):
         check_number("Distill", "temperature", self.temperature, above=0, below=math.inf)
 
     def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
-        """It keeps the sums of the updates and of the logits, and no client's model."""
+        """Returns an accumulator that keeps the sums of the updates and of the logits, and no client's model."""
         return _Distillation(self, parameters, round)
 
 
@@ -88,8 +88,8 @@ class _Distillation:
         import torch
 
         if not torch.is_tensor(rule.inputs) or not len(rule.inputs):
-            came = "empty" if torch.is_tensor(rule.inputs) else f"a {type(rule.inputs).__name__}"
-            raise InvalidArgument(f"Distill: the server's inputs are {came}, wanted a tensor of unlabelled samples")
+            got = "empty" if torch.is_tensor(rule.inputs) else f"a {type(rule.inputs).__name__}"
+            raise InvalidArgument(f"Distill: the server's inputs are {got}, wanted a tensor of unlabelled samples")
         self._rule, self._parameters, self._round = rule, parameters, round
         self._student = TorchClients(copy.deepcopy(rule.model), None, [])
         # The array's length tells whether the clients exchange statistics or frozen weights.

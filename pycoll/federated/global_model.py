@@ -1,4 +1,4 @@
-"""The federation's parameters and its optimizer's state: as they travel, as programs see them, and in a state."""
+"""The federation's parameters and optimizer state, in the forms that clients, programs and state dicts get."""
 
 import copy
 import zlib
@@ -16,31 +16,34 @@ from .shared_model import Sizes
 
 
 class GlobalModel:
-    """`exact` is float64 on the server. `rounded` is what clients get, and where a program's writes go."""
+    """The global parameters, and the server's optimizer.
+
+    `exact` is float64 on the server. `rounded` is what clients get, and what a program's writes change.
+    """
 
     def __init__(self, schema: Schema, parameters: np.ndarray, *, is_server: bool) -> None:
         self._schema, self._model, self._is_server = schema, schema.model, is_server
         self.rounded = parameters
         self.exact = parameters.astype(np.float64) if is_server else parameters
-        self.optimizer = copy.deepcopy(schema.method.optimizer)  # Its state is this federation's.
+        self.optimizer = copy.deepcopy(schema.method.optimizer)  # Federations must not share its state.
         self._shown: np.ndarray | None = None  # `rounded` with frozen weights, if the program has asked for it
-        self._shown_digest: int | None = None  # of its local frozen weights, unless the program has brought it
+        self._shown_digest: int | None = None  # of the local frozen weights in `_shown`, unless that was assigned
         self._is_lent = False  # The program may have written to `rounded`.
 
     def shown(self) -> np.ndarray:
-        """The parameters in the form of the clients' parameters()."""
+        """Returns the parameters as the program sees them, in the form of the clients' parameters()."""
         model, self._is_lent = self._model, True
         if not (model.base and model.shows_frozen) or self.rounded.size == max(model.lengths()):
             return self.rounded
         if not model.is_shared:  # The model's frozen weights may have changed since the last access.
-            self._take_shown()
+            self._merge_shown()
         if self._shown is None:
             self._shown = model.base.added_to(self.rounded)
             self._shown_digest = None if model.is_shared else self._digest_of_frozen(self._shown)
         return self._shown
 
     def assign(self, parameters: np.ndarray) -> None:
-        """The inverse of shown(). Raises InvalidArgument."""
+        """Sets the parameters from an array in the form of shown(). Raises InvalidArgument."""
         array = np.asarray(parameters)
         taken = self._model.completed(array) if array.ndim == 1 and array.dtype.kind in "fiu" else None
         if taken is None or taken.size != self._schema.count:
@@ -52,42 +55,45 @@ class GlobalModel:
         self._shown, self._shown_digest = array if array.size > taken.size else None, None
 
     def written(self) -> np.ndarray:
-        """`rounded`, with what the program has written to the long form."""
+        """Returns `rounded`, including the program's writes to the array with frozen weights that shown() returned."""
         return self.rounded if self._shown is None else self._model.exchanged(self._shown)
 
     def receive(self, parameters: np.ndarray) -> None:
-        """Takes the server's result."""
+        """Replaces the parameters with the server's result."""
         self.exact, self.rounded, self._shown = parameters, parameters, None
 
     def step(self, update: np.ndarray, scratch: np.ndarray | None) -> bool:
-        """As finite_step(). Returns whether there was a step."""
+        """Applies an update with finite_step(), and returns whether a step was taken."""
         if stepped := finite_step(self.optimizer, self.exact, update, self._schema, scratch):
             (self.exact, self.rounded), self._shown, self._is_lent = stepped, None, False
         return bool(stepped)
 
     def take_writes(self) -> np.ndarray | None:
-        """Takes what the server's program has written. Returns its array if that has other shared frozen weights."""
-        kept, shown = self._model.kept, self._take_shown()
+        """Applies the writes of the server's program to `exact`.
+
+        Returns the program's array if its shared frozen weights differ from the federation's.
+        """
+        kept, shown = self._model.kept, self._merge_shown()
         if self._is_lent and self._is_server:
             self.exact = self._with_writes(self.rounded)
         return shown if self._is_server and shown is not None and kept and kept.differ_from(shown) else None
 
     def follow_layout(self) -> None:
-        """Adds the frozen weights to the arrays, if another process has made them travel."""
+        """Adds the frozen weights to the arrays, if another process has made them part of the exchange."""
         if self.exact.size != self._schema.count:
             self._convert()
 
     def _with_writes(self, rounded: np.ndarray) -> np.ndarray:
-        """`exact`, where the elements that the program has left alone keep their precision."""
+        """Returns `exact` with the program's writes. Unwritten elements keep their float64 precision."""
         is_written = self.exact.astype(rounded.dtype, copy=False) != rounded
         return np.where(is_written, rounded, self.exact) if is_written.any() else self.exact
 
-    def _take_shown(self) -> np.ndarray | None:
+    def _merge_shown(self) -> np.ndarray | None:
         model, shown, self._shown = self._model, self._shown, None
         if shown is not None:
             self.rounded = model.exchanged(shown).astype(self._schema.dtype, copy=False)
             differs = self._is_server and model.base and not model.is_shared and model.base.differ_from(shown)
-            if differs and self._shown_digest != self._digest_of_frozen(shown):  # Or else the model's have changed.
+            if differs and self._shown_digest != self._digest_of_frozen(shown):  # Otherwise the model was changed.
                 raise InvalidArgument(
                     "Federation.parameters: it has got other frozen weights, but local ones belong to the model; "
                     "wanted clients.assign() of the same array in each process, or Federation(frozen='shared')"
@@ -109,8 +115,13 @@ class GlobalModel:
 
     # ---- States
 
-    def state(self, residuals: dict[int, np.ndarray], kept: Callable[[Any], Any], *, is_long: bool) -> dict[str, Any]:
-        """is_long: whether to include the frozen weights that the federation keeps. kept: is applied to each array."""
+    def state(
+        self, residuals: dict[int, np.ndarray], convert: Callable[[Any], Any], *, is_long: bool
+    ) -> dict[str, Any]:
+        """Returns the model's entries of a state dict.
+
+        is_long: whether to include the frozen weights that the federation keeps. convert: is applied to each array.
+        """
         model, exact = self._model, self.exact
         if self._is_lent and (written := self.written()).size == exact.size:
             exact = self._with_writes(written)
@@ -122,14 +133,14 @@ class GlobalModel:
         else:
             parameters, fitted, is_long = model.completed(np.asarray(exact, np.float64)), model.padded, False
         return {
-            "parameters": kept(parameters),
-            "optimizer": {name: kept(fitted(array)) for name, array in self.optimizer.state.items()},
-            "residuals": {int(client): kept(fitted(array)) for client, array in residuals.items()},
+            "parameters": convert(parameters),
+            "optimizer": {name: convert(fitted(array)) for name, array in self.optimizer.state.items()},
+            "residuals": {int(client): convert(fitted(array)) for client, array in residuals.items()},
             **entry_of(model, is_long=is_long),
         }
 
     def read(self, saved: Entries) -> tuple[ModelEntry, np.ndarray, dict[str, np.ndarray]]:
-        """The arguments of load(). Raises InvalidArgument for a state that is damaged or of another model."""
+        """Parses a state into the arguments of load(). Raises InvalidArgument if it is damaged or of another model."""
         parameters, count = saved.array("parameters").astype(np.float64, copy=False), self.exact.size
         if self._model.kept and parameters.size == count and ModelEntry.is_long(saved):
             parameters = self._model.kept.added_to(parameters)  # A program has put in only the trained weights.

@@ -27,30 +27,33 @@ if TYPE_CHECKING:
 
 
 class Host:
-    """clients: a Clients, with what else the method needs."""
+    """Answers the server's requests for the clients in this process.
+
+    clients: a Clients, with the optional methods that the Method needs.
+    """
 
     def __init__(self, clients: Any, schema: Schema) -> None:
         self._clients, self._schema, self._method, self._dtype = clients, schema, schema.method, schema.dtype
         self.residuals: dict[int, np.ndarray] = {}
         self._training = Training(clients, schema)
-        self._secure: SecureClients  # of the sum under way
+        self._secure: SecureClients  # the state of the secure sum in progress
 
     def serve(self, link: HostLink) -> tuple[int, np.ndarray]:
-        """Answers until the server stops; its next round, and the final parameters."""
+        """Answers requests until the server stops. Returns the server's next round, and the final parameters."""
         while True:
             request = link.receive()
             if request.kind == Kind.STOP:
                 link.send(Reply(Kind.STOP, request.round, DROPPED))
                 return request.round, request.common.view(self._dtype)
-            if link.overtaken():
+            if link.has_newer_request():
                 continue
             for reply in self.answer(request):
                 link.send(reply)
-                if link.overtaken():
+                if link.has_newer_request():
                     break
 
     def answer(self, request: Request) -> Iterator[Reply]:
-        """A reply for each client of the request."""
+        """Yields a reply for each client of the request."""
         if request.kind == Kind.KEYS:
             from .secure.round import SecureClients
 
@@ -101,16 +104,16 @@ class Host:
                 reply.samples = 1 + error.sender
         elif request.topic == Topic.UPDATE:
             reply.samples, reply.body = weight, self._encoded(schema, request.round, client, vector[: schema.count])
-            before = [self._training_metrics(schema, client, weight), vector[schema.count :]]
-            if any(each.size for each in before):
-                reply.body = np.concatenate([*(each.view(np.uint8) for each in before), reply.body])
+            prefix = [self._training_metrics(schema, client, weight), vector[schema.count :]]
+            if any(each.size for each in prefix):
+                reply.body = np.concatenate([*(each.view(np.uint8) for each in prefix), reply.body])
         else:
             reply.samples, reply.body = weight, vector.view(np.uint8)
 
     def _update(self, client: int, round: int, parameters: np.ndarray) -> np.ndarray | None:
-        """What the client's training changed, clipped and made noisy as the method says; None if it is not finite.
+        """Trains a client, and returns its update, clipped and with noise as the method says; None if not finite.
 
-        Its Fisher information follows, if the method wants that.
+        The client's Fisher information is appended, if the method needs it.
         """
         privacy, rule = self._method.privacy, self._method.aggregate
         trained = self._training.train(client, parameters, round)
@@ -119,7 +122,7 @@ class Host:
         if not is_finite(update):
             if not isinstance(privacy, Local):
                 return None
-            update = np.zeros_like(update)  # to refuse it would tell of the client's data what noise is to hide
+            update = np.zeros_like(update)  # A refusal would leak what the noise must hide about the client's data.
         if privacy is not None:
             update = privacy.clipped(update)
         if isinstance(privacy, Local):
@@ -131,15 +134,15 @@ class Host:
         return update
 
     def _training_metrics(self, schema: Schema, client: int, samples: int) -> np.ndarray:
-        """They are NaN if a subclass has trained in its own way."""
+        """Returns the metrics of the client's last training. They are NaN if a subclass has trained in its own way."""
         if not schema.trained.length:
             return np.empty(0)
-        whose, values = getattr(self._clients, "_trained", (None, {}))
+        trained_client, values = getattr(self._clients, "_trained", (None, {}))
         self._clients._trained = None, {}
-        return schema.trained.vector(values if whose == client else {}, samples)
+        return schema.trained.vector(values if trained_client == client else {}, samples)
 
     def _metrics(self, schema: Schema, parameters: np.ndarray, client: int) -> tuple[np.ndarray, int]:
-        """In the schema's order, and the number of samples."""
+        """Evaluates a client, and returns its metrics in the schema's order, and its number of test samples."""
         with self._training.lent(parameters, client) as own:
             samples, means = self._clients.evaluate(client, own)
         if set(means).difference(getattr(self._clients, "_optional_metrics", ())) != set(schema.metrics):
@@ -150,7 +153,7 @@ class Host:
         return split(vector, samples) if schema.secure(Topic.METRICS) else vector, samples
 
     def evaluate_centrally(self, parameters: np.ndarray) -> dict[str, float]:
-        """On the server, with the one test set that its clients object has."""
+        """Evaluates the parameters on the server, with the central test set of its clients object."""
         with self._training.lent(parameters, None) as own:
             samples, means = self._clients._evaluate_centrally(own)
         return dict(means) if samples else {}
@@ -163,7 +166,7 @@ class Host:
             whole = np.ascontiguousarray(update, np.float32)
             residual = self._residual(client, whole)[: schema.encoded] if self._method.feedback else None
             wire = codecs.encode(whole[: schema.encoded], codec.at(round), residual=residual, step=round, stream=client)
-            if residual is not None and not is_finite(residual):  # of an update beyond the codec's numbers
+            if residual is not None and not is_finite(residual):  # The update exceeded the codec's range.
                 del self.residuals[client]
         return schema.with_statistics(wire, update)
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 Data = Sequence[Any] | Mapping[int, Any]
 
-_WHO = "KerasClients"
+_CALLER = "KerasClients"
 _STATISTICS = ("moving_mean", "moving_variance")
 _FIELDS = ("x", "y", "sample_weight")
 _TEST_BATCH = 256  # samples
@@ -67,19 +67,19 @@ class KerasClients:
         model = self.model
         if not (getattr(model, "built", False) and getattr(model, "optimizer", None) and model.trainable_weights):
             raise InvalidArgument(
-                f"{_WHO}: model is {model!r:.80}, wanted a Keras 3 model with trainable weights that is built, as by "
-                "keras.Input, and compiled with an optimizer"
+                f"{_CALLER}: model is {model!r:.80}, wanted a Keras 3 model with trainable weights that is built, as "
+                "by keras.Input, and compiled with an optimizer"
             )
         for name, data in ("data", self.data), ("test", self.test):
             if data is not None and not isinstance(data, (list, tuple, Mapping)):
-                raise InvalidArgument(f"{_WHO}: {name} is a {type(data).__name__}, wanted an entry for each client")
+                raise InvalidArgument(f"{_CALLER}: {name} is a {type(data).__name__}, wanted an entry for each client")
         if self.test and not self._has_central_test and len(self.test) != len(self.data):
-            raise InvalidArgument(f"{_WHO}: test has {len(self.test)} entries, wanted {len(self.data)} as data has")
-        check_whole(_WHO, "epochs", self.epochs, 1)
-        check_whole(_WHO, "batch", self.batch, 1)
-        check_whole(_WHO, "seed", self.seed, 0)
+            raise InvalidArgument(f"{_CALLER}: test has {len(self.test)} entries, wanted {len(self.data)} as data has")
+        check_whole(_CALLER, "epochs", self.epochs, 1)
+        check_whole(_CALLER, "batch", self.batch, 1)
+        check_whole(_CALLER, "seed", self.seed, 0)
         if self.lr is not None:
-            check_number(_WHO, "lr", self.lr, above=0)
+            check_number(_CALLER, "lr", self.lr, above=0)
         if self.metrics is None:
             names, states = _metric_names(model), self._metric_states()
             self.metrics = list(dict.fromkeys([*names, *(states.compiled if states else ())]))
@@ -87,7 +87,7 @@ class KerasClients:
         self.metrics = list(self.metrics)
         statistics = _statistics_of(model)
         self._has_batch_norm = bool(statistics)
-        statistics += _chosen(model, self.buffers, statistics)
+        statistics += _averaged_buffers(model, self.buffers, statistics)
         self._trainable = list(model.trainable_weights)
         self._weights = [*self._trainable, *statistics]
         self._statistics = sum(math.prod(each.shape) for each in statistics)
@@ -100,11 +100,11 @@ class KerasClients:
         return len(self.data) if self.count is None else self.count
 
     def samples(self, client: int) -> int:
-        """How many samples the client has."""
-        return self._of(client, self.data)[1]
+        """Returns the client's number of samples."""
+        return self._client_arrays(client, self.data)[1]
 
     def parameters(self) -> np.ndarray:
-        """The model's trainable weights, and then its statistics, as one flat array."""
+        """Returns the model's trainable weights, and then its statistics, as one flat array."""
         return np.concatenate([_numpy(each).astype(self._dtype).reshape(-1) for each in self._weights])
 
     def assign(self, parameters: np.ndarray) -> None:
@@ -113,18 +113,18 @@ class KerasClients:
             variable.assign(values.reshape(variable.shape).copy())
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
-        """The flat parameters after the client's epochs of training."""
+        """Returns the flat parameters after the client's epochs of training."""
         import keras
 
         from .keras_passes import train_epoch
 
-        model, (arrays, count) = self.model, self._of(client, self.data)
+        model, (arrays, count) = self.model, self._client_arrays(client, self.data)
         self.assign(parameters)
         exchanged = set(map(id, self._weights))
-        if thawed := [each for each in model.trainable_weights if id(each) not in exchanged]:
+        if unfrozen := [each for each in model.trainable_weights if id(each) not in exchanged]:
             raise InvalidArgument(
-                f"{_WHO}: {thawed[0].path!r} has become trainable, and is not exchanged; wanted new clients and a new "
-                "Federation after clients.assign(federation.parameters)"
+                f"{_CALLER}: {unfrozen[0].path!r} has become trainable, and is not exchanged; wanted new clients and a "
+                "new Federation after clients.assign(federation.parameters)"
             )
         for variable, value in zip(model.optimizer.variables, self._optimizer_start, strict=True):
             variable.assign(value.copy())
@@ -133,7 +133,7 @@ class KerasClients:
                 model.optimizer.learning_rate = self.lr
             except TypeError:
                 raise InvalidArgument(
-                    f"{_WHO}: got lr {self.lr}, wanted none for an optimizer with a schedule"
+                    f"{_CALLER}: got lr {self.lr}, wanted none for an optimizer with a schedule"
                 ) from None
         weights = set(map(id, model.weights))
         for i, state in enumerate(each for each in model.variables if id(each) not in weights and "seed" in each.name):
@@ -149,15 +149,15 @@ class KerasClients:
         return self.parameters()
 
     def evaluate(self, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
-        """The number of the client's test samples, and each metric over them."""
+        """Returns the number of the client's test samples, and each metric over them."""
         if not self._has_central_test:
-            return self._evaluate(*self._of(client, self.test) if self.test else ((), 0), parameters)
+            return self._evaluate(*self._client_arrays(client, self.test) if self.test else ((), 0), parameters)
         # A party may give its own test set alone.
         return self._evaluate_centrally(parameters) if len(self) == 1 else self._evaluate((), 0, parameters)
 
     @property
     def _has_central_test(self) -> bool:
-        """An entry of a client is never an array."""
+        """Whether `test` is one data set. It then holds arrays, whereas a client's entry is never an array."""
         if isinstance(self.test, Mapping):
             return "x" in self.test
         return isinstance(self.test, (list, tuple)) and any(hasattr(each, "shape") for each in self.test[:2])
@@ -175,11 +175,11 @@ class KerasClients:
         found = {name: _numpy(value) for name, value in evaluate(self.model, arrays, _TEST_BATCH).items()}
         names = [name for name in self.metrics if name in found or name not in self._optional_metrics]
         if not all(name in found and found[name].ndim == 0 for name in names):
-            raise InvalidArgument(f"{_WHO}: metrics is {self.metrics}, wanted scalars among {list(found)}")
+            raise InvalidArgument(f"{_CALLER}: metrics is {self.metrics}, wanted scalars among {list(found)}")
         return count, {name: float(found[name]) for name in names}
 
     def _metric_states(self) -> MetricStates | None:
-        """None if the metrics cannot be built in this process."""
+        """Returns the variables of the model's metrics, or None if the metrics cannot be built in this process."""
         import keras
 
         from .keras_metrics import MetricStates
@@ -204,30 +204,36 @@ class KerasClients:
         return plain_means(self.model)
 
     def label_counts(self, client: int, classes: int) -> np.ndarray:
-        """How many of the client's samples each class has. Targets are class numbers, or one-hot."""
-        y = np.asarray(self._of(client, self.data)[0][1])
+        """Returns the client's number of samples in each class. Targets are class numbers, or one-hot."""
+        y = np.asarray(self._client_arrays(client, self.data)[0][1])
         return np.bincount(y.argmax(1) if y.shape[1:] == (classes,) else y.astype(int).reshape(-1), minlength=classes)
 
-    def _of(self, client: int, data: Data) -> tuple[tuple[Any, ...], int]:
-        """Its arrays, and their length. A party that has only its own learns its number from the server."""
+    def _client_arrays(self, client: int, data: Data) -> tuple[tuple[Any, ...], int]:
+        """Returns a client's arrays, and their length.
+
+        A single entry is a party's own data, whichever client number the server assigns to the party.
+        """
         is_own = len(data) == 1 and self.count is None and not isinstance(data, Mapping)
         return _arrays_of(data[0 if is_own else client], f"client {client}")
 
     def _split(self, parameters: np.ndarray) -> list[np.ndarray]:
         *ends, count = np.cumsum([math.prod(each.shape) for each in self._weights]).tolist()
         if np.shape(parameters) != (count,):
-            raise InvalidArgument(f"{_WHO}: got parameters {list(np.shape(parameters))}, wanted [{count}]")
+            raise InvalidArgument(f"{_CALLER}: got parameters {list(np.shape(parameters))}, wanted [{count}]")
         return np.split(np.asarray(parameters), ends)
 
     def _sample(self, parameters: np.ndarray | None = None) -> dict[str, bytes]:
-        """As Layout.sample()."""
+        """Returns the first elements of each trainable weight, as Layout.sample() does, to detect changes cheaply."""
         values = [_numpy(each).reshape(-1) for each in self._trainable]
         if parameters is not None:
             values = [part.astype(own.dtype) for own, part in zip(values, self._split(parameters), strict=False)]
         return {str(i): each[:8].tobytes() for i, each in enumerate(values)}
 
     def _facts(self) -> dict[str, str]:
-        """What all processes must share. Keras numbers its layers' names by their order of creation, so none counts."""
+        """Returns the digests on which all processes must agree.
+
+        They leave out names, since Keras numbers its layers in their order of creation.
+        """
         shapes = hashlib.sha256(repr([list(each.shape) for each in self._weights]).encode())
         return {
             "digest of the weights' shapes": shapes.hexdigest()[:32],
@@ -257,24 +263,24 @@ class KerasClients:
         if changed:
             first = changed[0][0]
             raise InvalidArgument(
-                f"{_WHO}: weight {first.path!r} changes at a client, and the federation's model would lack its values; "
-                f"wanted buffers={{'*/{first.name}': 'average'}} to exchange it"
+                f"{_CALLER}: weight {first.path!r} changes at a client, and the federation's model would lack its "
+                f"values; wanted buffers={{'*/{first.name}': 'average'}} to exchange it"
             )
 
 
-def _arrays_of(entry: Any, whose: str) -> tuple[tuple[Any, ...], int]:
-    """Its inputs, targets and sample weights, and their length."""
+def _arrays_of(entry: Any, owner: str) -> tuple[tuple[Any, ...], int]:
+    """Returns the inputs, targets and sample weights in a data entry, and their length."""
     import keras
 
-    came = f"a {type(entry).__name__}"
+    got = f"a {type(entry).__name__}"
     if isinstance(entry, Mapping):
-        came, fields = f"the keys {list(entry)}", _FIELDS[: len(entry)]
+        got, fields = f"the keys {list(entry)}", _FIELDS[: len(entry)]
         entry = [entry[name] for name in fields] if set(entry) == set(fields) else None
     arrays = keras.tree.map_structure(_numpy, tuple(entry)) if isinstance(entry, (list, tuple)) else ()
     lengths = {array.shape[:1] for array in keras.tree.flatten(arrays)}
     if len(arrays) not in (2, 3) or len(lengths) != 1 or () in lengths:
-        came = f"arrays of the lengths {sorted(lengths)}" if len(arrays) in (2, 3) else came
-        raise InvalidArgument(f"{_WHO}: {whose} has {came}, wanted (x, y) or dict(x=, y=) with equally long arrays")
+        got = f"arrays of the lengths {sorted(lengths)}" if len(arrays) in (2, 3) else got
+        raise InvalidArgument(f"{_CALLER}: {owner} has {got}, wanted (x, y) or dict(x=, y=) with equally long arrays")
     return arrays, lengths.pop()[0]
 
 
@@ -286,8 +292,10 @@ def _numpy(x: Any) -> np.ndarray:
 
 
 def _statistics_of(model: Any) -> list[Any]:
-    """Those of BatchNormalization. A frozen layer keeps its own. Names do not tell layers apart, since a loaded model
-    brings its own."""
+    """Returns the moving statistics of the BatchNormalization layers that are not frozen.
+
+    Layers are not identified by name, since a loaded model brings its own names.
+    """
     constant: set[int] = set()
     for layer in model._flatten_layers():
         own = {each.name: each for each in (*layer._trainable_variables, *layer._non_trainable_variables)}
@@ -296,22 +304,24 @@ def _statistics_of(model: Any) -> list[Any]:
     return [each for each in model.non_trainable_weights if each.name in _STATISTICS and id(each) not in constant]
 
 
-def _chosen(model: Any, buffers: Mapping[str, str] | None, statistics: list[Any]) -> list[Any]:
-    """The further weights that `buffers` names. Raises InvalidArgument."""
+def _averaged_buffers(model: Any, buffers: Mapping[str, str] | None, statistics: list[Any]) -> list[Any]:
+    """Returns the weights besides `statistics` that match a pattern of `buffers`. Raises InvalidArgument."""
     if not isinstance(buffers, Mapping | None):
-        raise InvalidArgument(f"{_WHO}: buffers is {buffers!r}, wanted a dict like {{'*/mean': 'average'}}")
+        raise InvalidArgument(f"{_CALLER}: buffers is {buffers!r}, wanted a dict like {{'*/mean': 'average'}}")
     floats, ids = [each for each in model.non_trainable_weights if "float" in each.dtype], set()
     for pattern, role in (buffers or {}).items():
-        check_name(_WHO, f"buffers[{pattern!r}]", role, ("average",))
+        check_name(_CALLER, f"buffers[{pattern!r}]", role, ("average",))
         if not (found := {id(each) for each in floats if fnmatchcase(each.path, pattern)}):
-            raise InvalidArgument(f"{_WHO}: buffers has {pattern!r}, which fits no non-trainable floating-point weight")
+            raise InvalidArgument(
+                f"{_CALLER}: buffers has {pattern!r}, which fits no non-trainable floating-point weight"
+            )
         ids |= found
     ids.difference_update(map(id, statistics))
     return [each for each in floats if id(each) in ids]
 
 
 def _metric_names(model: Any) -> list[str]:
-    """Those that the configuration of compile() lists."""
+    """Returns "loss", and the names of the metrics that the configuration of compile() lists."""
     given = (model.get_compile_config() or {}).get("metrics")
     listed = given if isinstance(given, list) else []
     names = [each.get("config") if isinstance(each, dict) else each for each in listed]

@@ -14,8 +14,9 @@ _COMPILED = "compile_metrics"  # Keras's container of the metrics that compile()
 
 
 class MetricStates:
-    """Keras builds a model's metrics on the first batch, which a server never has. So this builds a second container.
+    """Reads the variables of a Keras model's metrics at a client, and computes results from their sums at the server.
 
+    Keras builds a model's metrics on the first batch, which a server never has. So this builds a second container.
     predict: returns the outputs for a batch, or None; it is called only for a model that does not declare its outputs.
     is_custom: the program's own code stands between the model and the values that a client reports.
     Raises what Keras raises if that does not suffice to build the metrics.
@@ -34,14 +35,16 @@ class MetricStates:
         # A loss is a mean by samples already, and those of several outputs appear only with the first batch.
         self._others = [each for each in model.metrics if each is not own and not each.name.endswith("loss")]
         named |= {each.name: each for each in self._others}
-        odd = list(map(id, overwriting(list(named.values()))))
-        self._summed = {name for name, metric in named.items() if id(metric) not in odd and _adds_up(metric)}
+        overwriting_ids = list(map(id, overwriting(list(named.values()))))
+        self._summed = {
+            name for name, metric in named.items() if id(metric) not in overwriting_ids and _is_additive(metric)
+        }
         self.not_means = frozenset(name for name, each in named.items() if name in weighted or not _is_mean(each))
         self._variables = _variables_of([self._container, *self._others])
         self.count = sum(math.prod(each.shape) for each in self._variables)
 
     def read(self, values: Mapping[str, float]) -> tuple[np.ndarray, set[str]]:
-        """The model's states after a client's pass, and the names among its `values` that follow from them."""
+        """Returns the metrics' variables after a client's pass, and the names in `values` that follow from them."""
         own = [each for each in self._model.metrics if each.name == _COMPILED]
         parts = [keras.ops.convert_to_numpy(each).ravel() for each in _variables_of([*own, *self._others])]
         states = np.concatenate([np.empty(0), *parts])
@@ -56,7 +59,7 @@ class MetricStates:
         return states, explained
 
     def results(self, sums: np.ndarray) -> dict[str, float]:
-        """Of the sums of what read() gave."""
+        """Returns the metrics' values, given the sum over clients of the variables that read() returned."""
         ends = np.cumsum([math.prod(each.shape) for each in self._variables])
         for variable, values in zip(self._variables, np.split(sums, ends), strict=False):
             whole = values if "float" in variable.dtype else values.round()
@@ -75,9 +78,14 @@ def _outputs_of(model: Any, predict: Callable[[], Any]) -> Any:
     return keras.tree.map_structure(lambda each: keras.ops.zeros([n or 1 for n in each.shape], each.dtype), declared)
 
 
-def _built_like(own: Any, outputs: Any) -> Any:
-    """It shares the user's metric objects. The targets only decide which kind of mean a name such as "accuracy" is."""
-    container = type(own)(own._user_metrics, own._user_weighted_metrics, output_names=own.output_names)
+def _built_like(compiled: Any, outputs: Any) -> Any:
+    """Returns a built copy of compile()'s metrics container, which shares the user's metric objects.
+
+    The stand-in targets only decide which kind of mean a name such as "accuracy" is.
+    """
+    container = type(compiled)(
+        compiled._user_metrics, compiled._user_weighted_metrics, output_names=compiled.output_names
+    )
     stand_in = keras.ops.zeros((1, 1)) if outputs is None else outputs
     container.build(stand_in, stand_in)
     if outputs is not None:
@@ -92,7 +100,7 @@ def _built_like(own: Any, outputs: Any) -> Any:
 
 
 def plain_means(model: Any) -> set[str]:
-    """The names of the loss, and of those `metrics` of compile() that are known to be means without being built."""
+    """Returns the names of the loss, and of the metrics of compile() that are known to be means before being built."""
     given = keras.tree.flatten([each._user_metrics for each in model.metrics if each.name == _COMPILED])
     names = {"loss", "accuracy", "acc"}
     for each in given:
@@ -107,7 +115,7 @@ def _variables_of(metrics: list[Any]) -> list[Any]:
     return list({id(each): each for metric in metrics if metric is not None for each in metric.variables}.values())
 
 
-def _adds_up(metric: Any) -> bool:
+def _is_additive(metric: Any) -> bool:
     return bool(metric.variables) and all(each.aggregation == "sum" for each in metric.variables)
 
 
@@ -116,7 +124,7 @@ def _is_mean(metric: Any) -> bool:
 
 
 def _has_own_step(model: Any) -> bool:
-    """Whether the program's own code may report other values than those of the metrics."""
+    """Returns whether user code overrides a step, and so may report other values than those of the metrics."""
     names = ("fit", "evaluate", "train_step", "test_step", "compute_metrics")
     return any(name in vars(model) or getattr(type(model), name) is not getattr(keras.Model, name) for name in names)
 

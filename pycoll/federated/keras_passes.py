@@ -12,8 +12,8 @@ Arrays = tuple[Any, ...]  # inputs, targets, and perhaps sample weights
 
 
 def train_epoch(model: Any, arrays: Arrays, batch: int, *seeds: int) -> Mapping[str, Any]:
-    """As fit() without shuffling. Returns its logs."""
-    if _takes_steps(model, arrays, "fit"):
+    """Trains for one epoch as fit() does without shuffling, and returns the logs."""
+    if _can_run_steps_directly(model, arrays, "fit"):
         model.make_train_function()
         logs = _run_steps(model, model.train_function, arrays, batch)
         model.optimizer.finalize_variable_values(model.trainable_weights)
@@ -26,17 +26,18 @@ def train_epoch(model: Any, arrays: Arrays, batch: int, *seeds: int) -> Mapping[
 
 
 def evaluate(model: Any, arrays: Arrays, batch: int) -> Mapping[str, Any]:
-    if _takes_steps(model, arrays, "evaluate"):
+    if _can_run_steps_directly(model, arrays, "evaluate"):
         model.make_test_function()
         return _run_steps(model, model.test_function, arrays, batch)
     x, y, *rest = arrays
     return model.evaluate(x, y, batch, 0, next(iter(rest), None), return_dict=True)
 
 
-def _takes_steps(model: Any, arrays: Arrays, method: str) -> bool:
-    """On TensorFlow, each call of the method builds a tf.data pipeline, which takes as long as a hundred small steps.
+def _can_run_steps_directly(model: Any, arrays: Arrays, method: str) -> bool:
+    """Returns whether to call the model's step function directly, in place of fit() or evaluate().
 
-    It is left out where it would do nothing but cut the arrays.
+    On TensorFlow, each call of these methods builds a tf.data pipeline, which takes as long as a hundred small steps.
+    The pipeline is skipped where it would only slice the arrays.
     """
     is_plain = method not in vars(model) and getattr(type(model), method) is getattr(keras.Model, method)
     return (
@@ -64,7 +65,10 @@ def _run_steps(model: Any, function: Any, arrays: Arrays, batch: int) -> Mapping
 
 @contextmanager
 def _seeding_torch(model: Any, *numbers: int) -> Iterator[list[Any]]:
-    """Callbacks for fit(). On torch, Dropout draws from torch's own generator, and so does the first fit()'s set-up."""
+    """Yields callbacks for fit() that seed torch's generator when training begins.
+
+    On torch, Dropout draws from that generator, and so does the first fit()'s set-up.
+    """
     with ExitStack() as stack:
         seeding = keras.callbacks.LambdaCallback(on_train_begin=lambda _: stack.enter_context(seeded(model, *numbers)))
         yield [seeding] if keras.backend.backend() == "torch" else []

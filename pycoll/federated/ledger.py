@@ -25,7 +25,10 @@ Counts = Counter[tuple[str, Mechanism, int]]
 
 
 class Ledger:
-    """store: makes a state_dict() durable, before a method that has raised epsilon returns."""
+    """Counts the rounds and updates that have spent privacy, by mechanism.
+
+    store: makes a state_dict() durable, before a method that has raised epsilon returns.
+    """
 
     def __init__(self, counts: Counts | None = None, store: Callable[[dict[str, Any]], None] | None = None) -> None:
         self._counts: Counts = counts or Counter()
@@ -34,7 +37,7 @@ class Ledger:
         self.accountant = Accountant()
 
     def record_round(self, mechanism: Mechanism) -> None:
-        """Call it before an attempt at a round. It costs all clients, unless the noise is local."""
+        """Counts an attempt at a round, before it starts. It spends all clients' privacy, unless the noise is local."""
         if mechanism == NO_PRIVACY:
             # Epsilon cannot grow further, so these rounds need no run's name, and only the first waits for the disk.
             self._counts["", mechanism, _ROUNDS] += 1
@@ -47,7 +50,7 @@ class Ledger:
             self._write()
 
     def record_updates(self, mechanism: Mechanism, clients: Collection[int]) -> None:
-        """Call it within a round, before these clients can send an update. It costs them if the noise is local."""
+        """Counts an update for each of these clients, before they can send it. Only local noise is counted this way."""
         if mechanism.kind == "local" and clients:
             self._counts.update((self._run, mechanism, int(client)) for client in clients)
             self._write()
@@ -58,7 +61,7 @@ class Ledger:
             self._write()
 
     def rounds(self) -> Counter[Mechanism]:
-        """The attempts at rounds, including void and repeated ones."""
+        """Returns the number of attempts at rounds by mechanism, including void and repeated ones."""
         rounds = Counter[Mechanism]()
         for (_, mechanism, client), count in self._counts.items():
             if client == _ROUNDS:
@@ -66,7 +69,7 @@ class Ledger:
         return rounds
 
     def spent(self) -> Counter[Mechanism]:
-        """How often each mechanism has run on the client that has lost the most privacy."""
+        """Returns how often each mechanism has run on the client that has lost the most privacy."""
         shared = Counter[Mechanism]()
         local: dict[int, Counter[Mechanism]] = defaultdict(Counter)
         for (_, mechanism, client), count in list(self._counts.items()):
@@ -74,7 +77,7 @@ class Ledger:
                 shared[mechanism] += count
             elif client != _ROUNDS:
                 local[client][mechanism] += count
-        return shared + max(local.values(), key=_loss, default=Counter())
+        return shared + max(local.values(), key=_privacy_loss, default=Counter())
 
     def assume(self, mechanism: Mechanism, rounds: int, asked: Mapping[int, int]) -> None:
         """Accounts for a state without a ledger. The first assumption holds for all such states that follow."""
@@ -92,7 +95,7 @@ class Ledger:
                 )
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain values that JSON keeps as they are. counts_in() is the inverse."""
+        """Returns the counts as plain values that JSON preserves. counts_in() is the inverse."""
         entries: dict[tuple[str, Mechanism], dict[str, Any]] = {}
         for (run, mechanism, client), count in self._counts.items():
             blank = {"run": run, **mechanism._asdict(), "rounds": 0, "clients": [], "updates": []}
@@ -139,6 +142,9 @@ def _is_finite(got: Any) -> bool:
     return isinstance(got, (int, float)) and not isinstance(got, bool) and abs(got) <= sys.float_info.max
 
 
-def _loss(updates: Counter[Mechanism]) -> float:
-    """The Renyi divergence of Gaussian mechanisms is proportional to this at every order."""
+def _privacy_loss(updates: Counter[Mechanism]) -> float:
+    """Returns the sum of count / noise^2, to which these Gaussian mechanisms' Renyi divergence is proportional.
+
+    That holds at every order.
+    """
     return sum(count / each.noise / each.noise if each.noise else math.inf for each, count in updates.items())

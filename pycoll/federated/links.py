@@ -1,4 +1,4 @@
-"""How the server reaches the ranks that host clients: over a communicator, or by a call where one rank is all."""
+"""The links between the server and the ranks that host clients: a communicator, or direct calls on a single rank."""
 
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -12,39 +12,42 @@ from ..errors import Timeout
 from ..runtime.messages.requests import Requester, Responder
 from .protocol import Kind, Reply, Request
 
-LOOK = 0.02  # seconds between two looks at whether a host has taken its request
+POLL_INTERVAL = 0.02  # seconds between two checks of whether a host has received its request
 
 #: Is called with the clients that a request is about to reach. If it raises, they do not get the request.
 Record = Callable[[Collection[int]], None]
 
 
 class Link(Protocol):
-    """The server's end."""
+    """The server's end of its connection to the clients, over which it posts requests and receives replies."""
 
     @property
     def sent(self) -> int:
-        """Bytes."""
+        """The bytes sent so far."""
 
     @property
     def received(self) -> int:
-        """Bytes."""
+        """The bytes received so far."""
 
     @property
     def has_summaries(self) -> bool:
-        """False unless all processes have the same Schema.summaries."""
+        """Whether all processes have the same Schema.summaries."""
 
     def post(self, request: Request, record: Record) -> set[int]:
-        """Sends it to all ranks that host one of its clients; the clients it goes to. Does not wait."""
+        """Sends a request to all ranks that host one of its clients, without waiting.
+
+        Returns the clients it goes to.
+        """
 
     def next(self, until: float | None) -> Reply | None:
-        """The next reply of any round, None once time.monotonic() has passed `until`."""
+        """Returns the next reply of any round, or None once time.monotonic() has passed `until`."""
 
     def stop(self, round: int, parameters: np.ndarray) -> None:
-        """Ends all hosts' serving before that round. Waits until they have taken the parameters."""
+        """Stops all hosts, with `round` as their next one, and waits until they have received the parameters."""
 
 
 class LocalLink:
-    """To clients of this very rank. A reply is computed when it is asked for."""
+    """A Link to clients on the server's own rank. Each reply is computed when it is asked for."""
 
     sent = received = 0
     has_summaries = True
@@ -67,7 +70,7 @@ class LocalLink:
 
 
 class RemoteLink:
-    """To the ranks `hosts`; client c is at hosts[c % len(hosts)]."""
+    """A Link to the ranks `hosts`; client c is at hosts[c % len(hosts)]."""
 
     def __init__(self, comm: Communicator, hosts: list[int], *, has_summaries: bool) -> None:
         self._comm, self._hosts, self.has_summaries = comm, hosts, has_summaries
@@ -84,12 +87,12 @@ class RemoteLink:
     def post(self, request: Request, record: Record) -> set[int]:
         reached: set[int] = set()
         for index, host in enumerate(self._hosts):
-            mine = {c: blob for c, blob in request.clients.items() if c % len(self._hosts) == index}
+            hosted = {c: blob for c, blob in request.clients.items() if c % len(self._hosts) == index}
             # A rank that has not even taken the last request would only fall further behind.
-            if mine and self._messages.taken(host):
-                record(mine)
-                self._messages.send(replace(request, clients=mine).encode(), host)
-                reached |= mine.keys()
+            if hosted and self._messages.taken(host):
+                record(hosted)
+                self._messages.send(replace(request, clients=hosted).encode(), host)
+                reached |= hosted.keys()
         return reached
 
     def next(self, until: float | None) -> Reply | None:
@@ -109,7 +112,7 @@ class RemoteLink:
 
 
 class HostLink:
-    """A host's end."""
+    """A host's end of a RemoteLink, over which it receives requests and sends replies."""
 
     def __init__(self, comm: Communicator, server: int) -> None:
         self._comm, self._server = comm, server
@@ -117,7 +120,7 @@ class HostLink:
         self._asked = 0  # clients of the last request
 
     def receive(self) -> Request:
-        """The next request."""
+        """Waits for the server's next request, and returns it."""
         # The server may wait its timeout for each reply, and as long again before it asks for more.
         timeout = (1 + self._asked) * self._comm.timeout
         message = self._messages.next(timeout)
@@ -130,11 +133,11 @@ class HostLink:
         self._asked = len(request.clients)
         return request
 
-    def overtaken(self) -> bool:
-        """True if the next request is here already: the server waits for nothing of the last one any more."""
+    def has_newer_request(self) -> bool:
+        """Returns whether the next request has arrived, so that the server no longer waits for replies to the last."""
         return self._messages.has_next()
 
     def send(self, reply: Reply) -> None:
-        """Returns when the server has taken it."""
+        """Sends a reply, and waits until the server has received it."""
         self._messages.send(reply.encode())
         self._messages.flush()

@@ -1,4 +1,4 @@
-"""What a federation does in a round, alike on all ranks."""
+"""The settings of a federation's algorithm, which are the same on all ranks."""
 
 from dataclasses import KW_ONLY, dataclass, field, fields
 from typing import Any
@@ -107,7 +107,7 @@ class Method:
             if not isinstance(self.sample, (Everyone, Poisson)):
                 raise InvalidArgument(f"Method: privacy accounting needs Poisson or Everyone, got {self.sample}")
         if self.privacy and self.codec:
-            # What feedback carries over is not clipped, and neither is what a decoder makes of it.
+            # Neither the residual of error feedback nor the decoded update is clipped.
             raise InvalidArgument(
                 "Method: a codec after clipping could exceed the clipping norm; use one of codec and privacy"
             )
@@ -125,7 +125,7 @@ class Method:
         vars(self).update(lift_added_fields(state, Method()))
 
     def facts(self) -> dict[str, str]:
-        """The settings that ranks must agree on, excluding functions and server-only settings that may be secret."""
+        """Returns the settings that ranks must agree on, without functions and server-only ones that may be secret."""
         facts = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("dropout", "seed")}
         if isinstance(self.aggregate, Distill):  # Only the server has its data.
             facts["aggregate"] = type(self.aggregate)

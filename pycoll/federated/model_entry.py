@@ -13,7 +13,10 @@ VERSION = 2
 
 
 def entry_of(model: SharedModel, *, is_long: bool) -> dict[str, Any]:
-    """is_long: whether the arrays have the frozen weights that the federation keeps."""
+    """Returns the entry "model" for a state, in a dict that is empty if the model has no layout.
+
+    is_long: whether the arrays have the frozen weights that the federation keeps.
+    """
     if not (layout := model.layout):
         return {}
     sizes = layout.sizes(layout.with_frozen if is_long else layout.names)
@@ -24,7 +27,10 @@ def entry_of(model: SharedModel, *, is_long: bool) -> dict[str, Any]:
 
 @dataclass
 class ModelEntry:
-    """constant: the tensors that did not travel. is_averaged: whether the server took updates of frozen weights."""
+    """The parsed entry "model" of a state.
+
+    constant: the tensors that were not exchanged. is_averaged: whether the server took updates of frozen weights.
+    """
 
     sizes: Sizes = None
     constant: list[str] = field(default_factory=list)
@@ -36,7 +42,10 @@ class ModelEntry:
 
     @staticmethod
     def read(saved: Entries, model: SharedModel, count: int) -> ModelEntry:
-        """Of a state with so many parameters. Raises InvalidArgument for the state of another model."""
+        """Parses the entry of a state with `count` parameters.
+
+        Raises InvalidArgument for the state of another model.
+        """
         if not model.layout or "model" not in saved.state:
             return ModelEntry()
         entry = saved.part("model").versioned(VERSION)
@@ -55,7 +64,7 @@ class ModelEntry:
         return ModelEntry(sizes, constant, entry.flag("averaged"))
 
     def make_room(self, model: SharedModel, parameters: np.ndarray) -> None:
-        """Gives the model's layout a place for all of the state's parameters."""
+        """Adapts the model's layout and frozen weights, so that it can hold all of the state's parameters."""
         if not ((layout := model.layout) and model.base) or model.has_frozen:
             return
         stored = layout.sizes(layout.frozen).keys() & (self.sizes or {})

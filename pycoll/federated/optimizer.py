@@ -1,4 +1,4 @@
-"""What the server does with the aggregated update: Reddi et al. 2021, "Adaptive federated optimization", algorithm 2.
+"""Server optimizers, as in Reddi et al. 2021, "Adaptive federated optimization", algorithm 2.
 
 The update of a round is a step *towards* the clients, the negative of a gradient, and is added.
 """
@@ -13,7 +13,7 @@ from ..errors import InvalidArgument
 
 @dataclass
 class FedAvg:
-    """parameters += lr * update. lr=1: the clients' mean (McMahan et al. 2017)."""
+    """The plain server step: parameters += lr * update. lr=1 gives the clients' mean (McMahan et al. 2017)."""
 
     lr: float = 1.0
     state: dict[str, np.ndarray] = field(default_factory=dict, init=False, repr=False)  # float64[count] each
@@ -29,14 +29,14 @@ class FedAvg:
         """Returns the step direction for the round's aggregated update, before the learning rate is applied."""
         return update
 
-    def _check(self, what: str, got: object, right: bool, wanted: str) -> None:
-        if not right:
+    def _check(self, what: str, got: object, is_valid: bool, wanted: str) -> None:
+        if not is_valid:
             raise InvalidArgument(f"{type(self).__name__}: {what} is {got!r}, wanted {wanted}")
 
 
 @dataclass
 class FedAvgM(FedAvg):
-    """With momentum: v = momentum * v + update; parameters += lr * v (Hsu et al. 2019)."""
+    """A server step with momentum: v = momentum * v + update; parameters += lr * v (Hsu et al. 2019)."""
 
     momentum: float = 0.9
 
@@ -57,7 +57,7 @@ class FedAvgM(FedAvg):
 
 @dataclass
 class FedAdam(FedAvg):
-    """m and v as in Adam, without bias correction; parameters += lr * m / (sqrt(v) + tau)."""
+    """A server step with Adam's m and v, without bias correction: parameters += lr * m / (sqrt(v) + tau)."""
 
     lr: float = 0.01
     betas: tuple[float, float] = (0.9, 0.99)
@@ -66,8 +66,8 @@ class FedAdam(FedAvg):
     def __post_init__(self) -> None:
         super().__post_init__()
         pair = isinstance(self.betas, (tuple, list)) and len(self.betas) == 2
-        right = pair and all(0 <= beta < 1 for beta in self.betas)
-        self._check("betas", self.betas, right, "two numbers of at least 0 and below 1")
+        is_valid = pair and all(0 <= beta < 1 for beta in self.betas)
+        self._check("betas", self.betas, is_valid, "two numbers of at least 0 and below 1")
         self._check("tau", self.tau, 0 < self.tau < math.inf, "a finite number above 0")
 
     def direction(self, update: np.ndarray) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Differential privacy of clients: clipped updates, Gaussian noise, and what they are worth.
+"""Differential privacy of clients: clipped updates, Gaussian noise, and the accounting of epsilon.
 
 Central: the server adds the noise once, to the sum; it must be trusted, or see sums only (secure aggregation). Local:
 each client adds noise of its own before anything leaves it, and trusts nobody. The account is kept by the package
@@ -21,7 +21,7 @@ _LEAST_NOISE, _MOST_NOISE = 1e-150, 1e150  # The accountant squares the noise.
 
 @dataclass(frozen=True)
 class Privacy:
-    """Use one of the subclasses. clip: largest L2 norm of a client's update. noise: standard deviation / clip.
+    """Base class of Central and Local. clip: largest L2 norm of a client's update. noise: standard deviation / clip.
 
     seed: only for simulations: anyone who knows it can remove the noise. None draws it from the system's entropy.
     """
@@ -31,7 +31,7 @@ class Privacy:
     seed: int | None = None
 
     def __post_init__(self) -> None:
-        _checked(self)
+        _checked_clip_and_noise(self)
         try:
             np.random.SeedSequence(None if self.seed is None else [self.seed])
         except TypeError, ValueError:
@@ -41,12 +41,12 @@ class Privacy:
 
     def clipped(self, update: np.ndarray) -> np.ndarray:
         """Returns the update, scaled down if its norm exceeds `clip`."""
-        return clipped(update, _checked(self)[0])
+        return clipped(update, _checked_clip_and_noise(self)[0])
 
     def noisy(self, update: np.ndarray, *numbers: int) -> np.ndarray:
         """Returns the update plus noise. numbers: further inputs to the random generator if a seed is given."""
         random = np.random.default_rng(None if self.seed is None else [self.seed, *numbers])
-        clip, noise = _checked(self)
+        clip, noise = _checked_clip_and_noise(self)
         return update + random.normal(0.0, noise * clip, update.shape).astype(update.dtype)
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:
@@ -64,7 +64,9 @@ class Central(Privacy):
     """
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:
-        return _planned(Mechanism("central", _checked(self)[1], _rate(rate)), rounds, delta)
+        return _epsilon_after(
+            Mechanism("central", _checked_clip_and_noise(self)[1], _checked_rate(rate)), rounds, delta
+        )
 
 
 class Local(Privacy):
@@ -76,12 +78,15 @@ class Local(Privacy):
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:
         if rate is not None:
-            _rate(rate)
-        return _planned(Mechanism("local", _checked(self)[1]), rounds, delta)
+            _checked_rate(rate)
+        return _epsilon_after(Mechanism("local", _checked_clip_and_noise(self)[1]), rounds, delta)
 
 
 class Mechanism(NamedTuple):
-    """What decides a round's cost. kind: "none", "central" or "local". rate: of Poisson sampling."""
+    """The parameters that decide a round's privacy cost.
+
+    kind: "none", "central" or "local". rate: of Poisson sampling.
+    """
 
     kind: str
     noise: float = 0.0
@@ -89,15 +94,16 @@ class Mechanism(NamedTuple):
 
     @staticmethod
     def of(at_clients: Privacy | None, at_server: Privacy | None, rate: float) -> Mechanism:
-        """The two differ if a program replaces the server's method: clients go on clipping as they did.
+        """Returns the mechanism that results from the clients' privacy settings and the server's.
 
+        The two differ if a program replaces the server's method: clients go on clipping as they did.
         Raises InvalidArgument for a number that is out of range.
         """
         if isinstance(at_clients, Local):
-            return Mechanism("local", _checked(at_clients)[1])
+            return Mechanism("local", _checked_clip_and_noise(at_clients)[1])
         if at_clients and isinstance(at_server, Central):
-            clip, noise = _checked(at_server)
-            noise *= clip / _checked(at_clients)[0]
+            clip, noise = _checked_clip_and_noise(at_server)
+            noise *= clip / _checked_clip_and_noise(at_clients)[0]
             noise = check_finite("Federation", "the server's noise over its clients' clip", noise, least=0)
             return Mechanism("central", noise, check_fraction("Federation", "the sampling rate", rate))
         return NO_PRIVACY
@@ -111,7 +117,7 @@ NO_PRIVACY = Mechanism("none")
 
 
 def clipped(update: np.ndarray, most: float) -> np.ndarray:
-    """The finite update, scaled down if its L2 norm exceeds `most`."""
+    """Returns the finite update, scaled down if its L2 norm exceeds `most`."""
     with np.errstate(over="ignore"):
         norm = float(np.linalg.norm(update.astype(np.float64, copy=False)))
     if norm <= most:
@@ -123,15 +129,15 @@ def clipped(update: np.ndarray, most: float) -> np.ndarray:
 
 
 class Accountant:
-    """It keeps what one round of each mechanism costs, since under Poisson sampling that is a numerical series."""
+    """Computes epsilon. It caches each mechanism's cost per round, which under Poisson sampling is a long series."""
 
     def __init__(self) -> None:
         self._divergences: dict[Mechanism, np.ndarray] = {}  # at each of the accountant's orders
 
     def epsilon(self, rounds: Mapping[Mechanism, float], delta: float) -> float:
-        """Composes so many rounds of each mechanism. Raises InvalidArgument."""
+        """Returns the epsilon of the given number of rounds of each mechanism, composed. Raises InvalidArgument."""
         delta = check_delta(delta)
-        ran = sorted(each for each in rounds.items() if each[1])  # A fixed order rounds alike after a restart.
+        ran = sorted(each for each in rounds.items() if each[1])  # Sorting keeps rounding reproducible.
         if any(mechanism.noise < _LEAST_NOISE for mechanism, _ in ran):
             return math.inf
         rdp = _accounting().rdp
@@ -157,8 +163,8 @@ class Accountant:
         return self._divergences[mechanism]
 
 
-def _checked(privacy: Privacy) -> tuple[float, float]:
-    """Its clip and noise. Each use checks them, because a pickle or a subclass may not have run the constructor."""
+def _checked_clip_and_noise(privacy: Privacy) -> tuple[float, float]:
+    """Returns the clip and noise, validated on each use, since a pickle or a subclass may skip the constructor."""
     name = type(privacy).__name__
     clip, noise = check_finite(name, "clip", privacy.clip, above=0), check_finite(name, "noise", privacy.noise, least=0)
     if noise:
@@ -166,11 +172,11 @@ def _checked(privacy: Privacy) -> tuple[float, float]:
     return clip, noise
 
 
-def _rate(rate: float) -> float:
+def _checked_rate(rate: float) -> float:
     return check_finite("epsilon", "rate", rate, least=0, most=1)
 
 
-def _planned(mechanism: Mechanism, rounds: float, delta: float) -> float:
+def _epsilon_after(mechanism: Mechanism, rounds: float, delta: float) -> float:
     return Accountant().epsilon({mechanism: check_finite("epsilon", "rounds", rounds, least=0)}, delta)
 
 

@@ -1,4 +1,4 @@
-"""What travels between the server and its clients: numbers and bytes, and nothing that is unpickled."""
+"""The messages between the server and its clients, which hold numbers and bytes, and nothing that is unpickled."""
 
 import struct
 from collections.abc import Iterator, Mapping
@@ -10,25 +10,29 @@ import numpy as np
 
 from ..errors import TransportError
 
-CONFIG, HEADER, COMMON = -3, -2, -1  # keys of a message's parts; what is for one client has its number
+CONFIG, HEADER, COMMON = -3, -2, -1  # keys of a message's parts; a client's own part has its number as key
 NOTHING = np.empty(0, np.uint8)
-# In a reply's samples: the client has left the round; its update had elements that are not finite.
+# Status codes that a reply has in place of its samples. DROPPED: the client has left the round. REFUSED: its update
+# had elements that are not finite.
 DROPPED, REFUSED = -1, -2
-# Its privacy limits forbid the round; its vector is beyond the range of a secure sum; only vector * weight is.
+# DECLINED: its privacy limits forbid the round. OUT_OF_RANGE: its vector exceeds the range of a secure sum.
+# TOO_HEAVY: only vector * weight exceeds that range.
 DECLINED, OUT_OF_RANGE, TOO_HEAVY = -3, -4, -5
 
 
 class Kind(IntEnum):
-    STOP = 0  # the final parameters; answered once a rank
+    """The protocol step of a message. Each comment names the content of the request, and then that of the reply."""
+
+    STOP = 0  # the final parameters; one acknowledgement from each rank
     PLAIN = 1  # the parameters; a vector
     KEYS = 2  # nothing; public keys
     SHARES = 3  # everybody's public keys; sealed shares by receiver
     MASKED = 4  # the parameters, and sealed shares by sender; a masked vector
-    UNMASK = 5  # who sent one; shares by owner
+    UNMASK = 5  # the clients that sent a masked vector; shares by owner
 
 
 class Topic(IntEnum):
-    """What the vector is that a client sends, plain or in a secure sum."""
+    """The content of the vector that a client sends, plain or in a secure sum."""
 
     UPDATE = 0
     METRICS = 1
@@ -47,20 +51,20 @@ class Request:
     kind: Kind
     round: int
     clients: dict[int, np.ndarray]
-    common: np.ndarray  # what is for all its clients
+    common: np.ndarray  # the part that all its clients get
     topic: Topic = Topic.UPDATE
     form: Form = Form(0)  # noqa: RUF009
     config: bytes = b""  # JSON
 
     def encode(self) -> np.ndarray:
-        """The request as uint8[bytes]."""
+        """Returns the request as uint8[bytes]."""
         header = np.array([self.kind, self.round, self.topic | self.form << 8], np.int64)
         config = {CONFIG: self.config} if self.config else {}
         return pack({HEADER: header, COMMON: self.common, **self.clients, **config})
 
     @classmethod
     def decode(cls, message: np.ndarray) -> Request:
-        """The inverse of encode(), without a copy. Raises TransportError."""
+        """Parses the result of encode(), without a copy. Raises TransportError."""
         parts = unpack(message)
         kind, round, topic = parts.pop(HEADER).view(np.int64).tolist()
         common, config = parts.pop(COMMON), parts.pop(CONFIG, NOTHING).tobytes()
@@ -75,9 +79,10 @@ class Request:
 
 @dataclass
 class Reply:
-    """body: uint8[bytes], or what numpy.asarray() makes that of.
+    """One client's answer to a Request.
 
-    why: does not travel. The server's end has made the reply in a client's place, and ends a sentence about it so.
+    body: uint8[bytes], or an object that numpy.asarray() turns into that. why: is never sent. If the server has made
+    the reply in a client's place, it is the reason, as the end of a sentence about that client.
     """
 
     kind: Kind
@@ -89,27 +94,27 @@ class Reply:
     why: str = ""
 
     def encode(self) -> np.ndarray:
-        """The reply as uint8[bytes]."""
+        """Returns the reply as uint8[bytes]."""
         header = np.array([self.kind, self.round, self.client, self.samples, self.topic], np.int64)
         return pack({HEADER: header, COMMON: self.body})
 
     @classmethod
     def decode(cls, message: np.ndarray) -> Reply:
-        """The inverse of encode(), without a copy. Raises TransportError."""
+        """Parses the result of encode(), without a copy. Raises TransportError."""
         parts = unpack(message)
         kind, round, client, samples, topic = parts[HEADER].view(np.int64).tolist()
         return cls(Kind(kind), round, client, samples, parts[COMMON], Topic(topic))
 
 
 def pack(blobs: Mapping[int, bytes | np.ndarray]) -> np.ndarray:
-    """Bytes by number as uint8: how many, number and length of each (int64), then the bytes."""
+    """Packs numbered byte strings into a uint8 array: their count, each one's number and length (int64), the bytes."""
     views = {key: _view(blob) for key, blob in blobs.items()}
     table = [n for key, view in views.items() for n in (key, view.size)]
     return np.concatenate([np.array([len(views), *table], np.int64).view(np.uint8), *views.values()])
 
 
 def unpack(packed: np.ndarray) -> dict[int, np.ndarray]:
-    """The inverse of pack(), without a copy. Raises TransportError."""
+    """Splits the result of pack() into its parts, without a copy. Raises TransportError."""
     return dict(_blobs(np.asarray(packed, np.uint8)))
 
 

@@ -12,7 +12,10 @@ from ..errors import InvalidArgument
 
 
 def check_finite(operation: str, what: str, got: Any, **limits: Any) -> float:
-    """As check_number(), but never infinite. An array or a tensor of one element counts as its number."""
+    """Checks a number as check_number() does, and refuses infinity.
+
+    An array or a tensor of one element counts as its number.
+    """
     if hasattr(got, "item") and math.prod(got.shape) == 1:
         got = got.item()
     if isinstance(got, Decimal) or (isinstance(got, int) and abs(got) > sys.float_info.max):
@@ -21,17 +24,20 @@ def check_finite(operation: str, what: str, got: Any, **limits: Any) -> float:
 
 
 def check_fraction(operation: str, what: str, got: Any) -> float:
-    """Above 0 and at most 1."""
+    """Checks that a number is above 0 and at most 1, and returns it."""
     return check_finite(operation, what, got, above=0, most=1)
 
 
 def check_bits(operation: str, bits: Any) -> int:
-    """Of the integers of a secure sum."""
+    """Checks that the integers of a secure sum have 32 or 64 bits, and returns that width."""
     if np.ndim(bits) or bits not in (32, 64):
         raise InvalidArgument(f"{operation}: bits is {bits!r}, wanted 32 or 64")
     return int(bits)
 
 
 def check_delta(delta: Any) -> float:
-    """At 0, epsilon is infinite. From 1 on, and for NaN, the accountant would answer 0 whatever has run."""
+    """Checks that delta is at least 0 and below 1, and returns it.
+
+    At 0, epsilon is infinite. From 1 on, and for NaN, the accountant would answer 0 whatever has run.
+    """
     return check_finite("epsilon", "delta", delta, least=0, below=1)

@@ -1,4 +1,4 @@
-"""The server's side of one round: what it asks the clients, and what it makes of their replies."""
+"""The server's side of one round: sends requests to the clients, and validates and aggregates their replies."""
 
 import math
 import time
@@ -17,7 +17,7 @@ from .aggregate import Accumulator, TooFewUpdates, is_finite
 from .bounds import bounded_samples, bounded_update
 from .custom_rules import accumulator_of
 from .fusion import Fisher
-from .links import LOOK, Link, Record
+from .links import POLL_INTERVAL, Link, Record
 from .privacy import Central
 from .protocol import DECLINED, NOTHING, OUT_OF_RANGE, REFUSED, TOO_HEAVY, Form, Kind, Reply, Request, Topic
 from .schema import Schema
@@ -58,7 +58,10 @@ class Report:
 
 @dataclass
 class Cohort:
-    """What rounds know of all clients. parties: their names, if any. is_wide: one has needed a wide secure sum."""
+    """The set of all clients, as rounds see it.
+
+    parties: their names, if any. is_wide: whether a client has needed a widened secure sum.
+    """
 
     count: int
     parties: Sequence[str]
@@ -66,7 +69,10 @@ class Cohort:
 
 
 class Round:
-    """It fills in `report`. record: is told of clients before they are asked for an update. config: as it travels."""
+    """One attempt at a round on the server, which fills in `report`.
+
+    record: is called with clients before they are asked for an update. config: the round's config as JSON.
+    """
 
     def __init__(
         self, link: Link, schema: Schema, report: Report, cohort: Cohort, record: Record, config: bytes
@@ -79,7 +85,7 @@ class Round:
         self._cohort, self._clients, self._parties, self._record = cohort, cohort.count, cohort.parties, record
 
     def update(self, parameters: np.ndarray) -> np.ndarray | None:
-        """The aggregated update, float64[count]; None if the round is void."""
+        """Collects the updates, and returns their aggregate as float64[count], or None if the round is void."""
         report, common = self.report, self._schema.for_clients(parameters, self.report.round)
         mean, weight = self._secure_mean(common) if self._method.secure else self._aggregate(common)
         report.refused = sorted(set(report.refused) - set(report.reported))
@@ -106,7 +112,10 @@ class Round:
         return None
 
     def evaluate(self, parameters: np.ndarray, *, is_last: bool) -> None:
-        """is_last: the run ends with these parameters, so its report is to be of them, and not of their rounding."""
+        """Lets all clients evaluate the parameters, and puts the metrics into the report.
+
+        is_last: the run ends with these parameters, so they bypass the downlink codec.
+        """
         report = self.report
         if is_last and self._method.downlink:
             self._schema = self._schema.with_form(self._schema.form | Form.UNROUNDED)
@@ -124,7 +133,7 @@ class Round:
         report.metrics = self._metrics_of(totals)
 
     def _metrics_of(self, totals: Totals) -> dict[str, float]:
-        """Those of the federation's model over all samples that were evaluated. The log says why others are absent."""
+        """Returns the global model's metrics over all evaluated samples, and logs why any are absent."""
         model, (metrics, absent) = self._schema.model, totals.results()
         if not totals.samples:
             model.warn_once(
@@ -153,17 +162,17 @@ class Round:
     # ---- Updates
 
     def _aggregate(self, common: np.ndarray) -> tuple[np.ndarray | None, int]:
-        """What the rule makes of the updates, or None; and their samples."""
+        """Collects plain updates, and returns the aggregation rule's result, or None, and their total samples."""
         report, weight = self.report, 0
         parameters = self._schema.parameters_in(common)
         accumulator = accumulator_of(self._method.aggregate, self._schema.model, parameters, report.round)
         for reply in self._ask(Topic.UPDATE, Kind.PLAIN, dict.fromkeys(report.asked, NOTHING), common):
             if why := self._add(accumulator, reply):
-                self._miss(Topic.UPDATE, reply.client, why)
+                self._note_missing(Topic.UPDATE, reply.client, why)
             else:
                 report.reported.append(reply.client)
                 weight += reply.samples
-            reply.body = NOTHING  # The next one may take its memory.
+            reply.body = NOTHING  # This frees the memory for the next reply.
         try:
             # A rule that weighs by samples divides 0 by 0 if nobody has any; update() says so.
             with np.errstate(all=None if weight else "ignore"):
@@ -176,7 +185,10 @@ class Round:
         return None, 0
 
     def _add(self, accumulator: Accumulator, reply: Reply) -> str:
-        """Why the update is refused; "" if it was added."""
+        """Validates a reply's update and adds it to the accumulator.
+
+        Returns why it is refused, or "" if it was added.
+        """
         schema, body, fisher = self._schema, reply.body, []
         nbytes, first = schema.count * schema.dtype.itemsize, 8 * schema.trained.length
         if body.size < first:
@@ -197,7 +209,7 @@ class Round:
             update = body.view(schema.dtype)
         else:
             return f"sent an update of {body.size} bytes, wanted {nbytes} for {schema.dtype}[{schema.count}]"
-        if not is_finite(update):  # That is also what a codec makes of a large one.
+        if not is_finite(update):  # A large finite update may also decode to this.
             return _NOT_FINITE
         if self._method.privacy and reply.samples != 1:
             return f"sent the weight {reply.samples}, wanted 1 as all have with privacy"
@@ -219,9 +231,17 @@ class Round:
     ) -> tuple[np.ndarray, int, list[int]] | None:
         from .secure.round import TooFewShares, TooNarrow, secure_sum
 
-        settings, ask, refuse = self._schema.secure(topic), partial(self._ask, topic), partial(self._miss, topic)
+        settings, ask, refuse = (
+            self._schema.secure(topic),
+            partial(self._ask, topic),
+            partial(self._note_missing, topic),
+        )
         assert settings is not None
-        round, count, wide = self.report.round, self._schema.length(topic), self._cohort.is_wide and self._weighs(topic)
+        round, count, wide = (
+            self.report.round,
+            self._schema.length(topic),
+            self._cohort.is_wide and self._is_weighted(topic),
+        )
         try:
             return secure_sum(ask, round, clients, settings, common, count, refuse, wide=wide)
         except TooNarrow as error:
@@ -233,13 +253,16 @@ class Round:
                 self.report.void = str(error)
             return None
 
-    def _weighs(self, topic: Topic) -> bool:
-        """Whether vectors can outgrow a secure sum by their weights. Metrics and labels have 64 bits anyway."""
+    def _is_weighted(self, topic: Topic) -> bool:
+        """Returns whether weights can make a topic's vectors overflow a secure sum.
+
+        Metrics and labels have 64 bits anyway.
+        """
         return topic == Topic.UPDATE and not self._method.privacy
 
     # ---- Replies
 
-    def _miss(self, topic: Topic, client: int, why: str, is_refused: bool = True) -> None:
+    def _note_missing(self, topic: Topic, client: int, why: str, is_refused: bool = True) -> None:
         if topic == Topic.UPDATE:
             self.report.missing[client] = f"{self._name(client)} {why}"
             self.report.refused += [client] * is_refused
@@ -252,8 +275,10 @@ class Round:
         return f"party {self._parties[client]!r}" if self._parties else f"client {client}"
 
     def _ask(self, topic: Topic, kind: Kind, clients: dict[int, np.ndarray], common: np.ndarray) -> Iterator[Reply]:
-        """The replies of those who answer before the deadline. Plain ones come in the order of the clients' numbers,
-        since a sum of floats depends on it."""
+        """Sends a request, and yields the replies of the clients that answer before the deadline.
+
+        Plain ones come in the order of the clients' numbers, since a sum of floats depends on it.
+        """
         config = self._config if kind in (Kind.PLAIN, Kind.MASKED) else b""
         replies = self._replies(Request(kind, self.report.round, clients, common, topic, self._schema.form, config))
         for reply in _in_order(replies, clients) if kind == Kind.PLAIN else replies:
@@ -262,29 +287,29 @@ class Round:
                 if kind == Kind.PLAIN and topic == Topic.UPDATE:
                     reply.samples = bounded_samples(self._method, reply.samples)
                 yield reply
-            elif reply.samples == TOO_HEAVY and kind == Kind.MASKED and self._weighs(topic):
+            elif reply.samples == TOO_HEAVY and kind == Kind.MASKED and self._is_weighted(topic):
                 yield reply
             elif reply.samples in (OUT_OF_RANGE, TOO_HEAVY):
-                self._miss(topic, reply.client, "has an update beyond the range of Secure")
+                self._note_missing(topic, reply.client, "has an update beyond the range of Secure")
             elif reply.samples == DECLINED:
-                self._miss(
+                self._note_missing(
                     topic, reply.client, "refuses the round, which is beyond its privacy budget", is_refused=False
                 )
             elif reply.samples == REFUSED:
-                self._miss(topic, reply.client, reply.why or _NOT_FINITE)
+                self._note_missing(topic, reply.client, reply.why or _NOT_FINITE)
             else:
-                self._miss(topic, reply.client, reply.why or "left the round", is_refused=False)
+                self._note_missing(topic, reply.client, reply.why or "left the round", is_refused=False)
 
     def _replies(self, request: Request) -> Iterator[Reply]:
-        """One for each of its clients, as they come."""
+        """Posts a request, and yields one reply for each of its clients, in the order of arrival."""
         link, deadline = self._link, self._method.deadline
         until = None if deadline is None else time.monotonic() + deadline
         wants_updates = request.topic == Topic.UPDATE and request.kind in (Kind.PLAIN, Kind.MASKED)
         record: Record = self._record if wants_updates else lambda clients: None
         waiting = link.post(request, record)
-        # All hosts are behind: the first that takes what it was sent gets this.
+        # If all hosts are behind, this request goes to the first one that receives its previous request.
         while request.clients and not waiting and (until is None or time.monotonic() <= until):
-            self.report.late += link.next(time.monotonic() + LOOK) is not None
+            self.report.late += link.next(time.monotonic() + POLL_INTERVAL) is not None
             waiting = link.post(request, record)
         for client in request.clients.keys() - waiting:
             yield request.reply(client, why="is still busy with an earlier request")
@@ -299,8 +324,8 @@ class Round:
 
 
 def _in_order(replies: Iterable[Reply], clients: Iterable[int]) -> Iterator[Reply]:
-    turns, early = deque(sorted(clients)), {}
+    expected, early = deque(sorted(clients)), {}
     for reply in replies:
         early[reply.client] = reply
-        while turns and turns[0] in early:
-            yield early.pop(turns.popleft())
+        while expected and expected[0] in early:
+            yield early.pop(expected.popleft())

@@ -1,4 +1,4 @@
-"""Which clients a round asks, and which of them do not answer."""
+"""Client sampling: which clients a round selects, and which of them drop out in a simulation."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,11 +17,11 @@ class Sample:
         raise NotImplementedError
 
     def rate(self, clients: int) -> float:
-        """The expected fraction of clients selected per round."""
+        """Returns the expected fraction of clients selected per round."""
         raise NotImplementedError
 
     def most(self, clients: int) -> int:
-        """The maximum number of clients selected per round."""
+        """Returns the maximum number of clients selected per round."""
         return clients
 
 

@@ -23,8 +23,9 @@ _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry
 
 @dataclass(frozen=True)
 class Schema:
-    """dtype, initial_count: of the flat parameters. model: where they lie in a torch model. form: of one request.
+    """The layout and sizes of the arrays that a federation's server and clients exchange.
 
+    dtype, initial_count: of the flat parameters. model: where they lie in a torch model. form: of one request.
     metrics: the names that all processes know. evaluation, training: what clients report with Form.SUMMARIES.
     """
 
@@ -39,14 +40,14 @@ class Schema:
 
     @property
     def evaluated(self) -> Summary:
-        """What a client reports of its test data in this form."""
+        """The Summary in which a client reports its test metrics, under this schema's form."""
         if self.evaluation and Form.SUMMARIES in self.form:
             return self.evaluation
         return Summary(self.metrics, None, self.evaluation.not_means if self.evaluation else frozenset())
 
     @property
     def trained(self) -> Summary:
-        """What a client reports of its training in this form."""
+        """The Summary in which a client reports its training metrics, under this schema's form."""
         return self.training if Form.SUMMARIES in self.form else Summary()
 
     @property
@@ -56,12 +57,12 @@ class Schema:
 
     @property
     def count(self) -> int:
-        """The elements that travel, which a loaded state may have extended by the frozen weights."""
+        """The number of exchanged elements, which grows if a loaded state adds the frozen weights."""
         return self.model.layout.count if self.model.layout else self.initial_count
 
     @property
     def encoded(self) -> int:
-        """So many of the first elements go through a codec. Statistics would make it round weights to zero."""
+        """The number of leading elements that go through a codec. Statistics would make it round weights to zero."""
         return self.count - self.model.statistics
 
     @property
@@ -73,10 +74,10 @@ class Schema:
 
     @staticmethod
     def of(clients: Any, method: Method, parameters: np.ndarray, model: SharedModel | None = None) -> Schema:
-        """Raises InvalidArgument if the clients lack what the method needs."""
+        """Returns the schema for these clients and this method. Raises InvalidArgument if they lack what it needs."""
         if parameters.ndim != 1 or parameters.dtype not in (np.float32, np.float64):
-            came = f"{parameters.dtype}{list(parameters.shape)}"
-            raise InvalidArgument(f"Federation: parameters are {came}, wanted a flat array of float32 or float64")
+            got = f"{parameters.dtype}{list(parameters.shape)}"
+            raise InvalidArgument(f"Federation: parameters are {got}, wanted a flat array of float32 or float64")
         for is_used, option, name in (
             (isinstance(method.aggregate, Fisher), "Fisher()", "fisher"),
             (method.evaluate_every, "evaluate_every", "evaluate"),
@@ -103,7 +104,7 @@ class Schema:
         return Schema(method, parameters.dtype, parameters.size, model, metrics, Form(0), evaluation, training)
 
     def facts(self) -> dict[str, str]:
-        """What a party must share with its server. The rest of a method is the server's own business."""
+        """Returns the settings on which a party and its server must agree. The others concern only the server."""
         method = self.method
         facts = {
             "parameters": f"{self.dtype}[{self.count}]",
@@ -123,35 +124,35 @@ class Schema:
         return {name: fact if isinstance(fact, str) else fingerprint(fact) for name, fact in facts.items()}
 
     def length(self, topic: Topic) -> int:
-        """The elements of a client's vector; 0 if the method has none of that topic."""
+        """Returns the number of elements of a client's vector, or 0 if the method has none of that topic."""
         metrics = self.evaluated.length * (PARTS if self.method.secure else 1)
         return (self.count, metrics, self.method.count_labels)[topic]
 
     def secure(self, topic: Topic) -> Secure | None:
-        """None if vectors of that topic are sent plain. Label counts never are."""
+        """Returns the settings of a topic's secure sum, or None if it is sent plain. Label counts never are."""
         secure = self.method.secure
         if topic == Topic.UPDATE or (topic == Topic.METRICS and not secure):
             return secure
         return replace(secure or Secure(), bits=64, range=SECURE_RANGE)
 
     def allows(self, kind: Kind, topic: Topic) -> bool:
-        """Whether a server of this method asks so. A party answers nothing else, whatever its server wants."""
+        """Returns whether this method has such requests. A party answers no others, whatever its server wants."""
         return kind == Kind.STOP or (self.length(topic) > 0 and (kind == Kind.PLAIN) != bool(self.secure(topic)))
 
     def for_clients(self, parameters: np.ndarray, round: int) -> np.ndarray:
-        """The parameters as they travel in a round: uint8."""
+        """Returns the parameters as they are sent in a round: uint8, encoded by the downlink codec if there is one."""
         if self._downlink is None:
             return parameters.view(np.uint8)
         weights = np.ascontiguousarray(parameters[: self.encoded], np.float32)
         return self.with_statistics(codecs.encode(weights, self._downlink, step=round), parameters)
 
     def with_statistics(self, payload: np.ndarray, array: np.ndarray) -> np.ndarray:
-        """The bytes of an array whose first elements are in the payload."""
+        """Returns the bytes of the array's statistics, followed by the payload that encodes its other elements."""
         rest = np.ascontiguousarray(array[self.encoded :], self.dtype)
         return np.concatenate([rest.view(np.uint8), payload]) if rest.size else payload
 
     def decoded(self, body: np.ndarray) -> np.ndarray:
-        """The inverse of with_statistics(), as float32. Raises TransportError."""
+        """Decodes the result of with_statistics() into float32. Raises TransportError."""
         array, nbytes = np.empty(self.count, np.float32), self._statistics_bytes
         if body.size < nbytes:
             raise TransportError(f"it has {body.size} bytes, wanted {nbytes} of statistics and a payload")
@@ -165,11 +166,11 @@ class Schema:
         return (self.count - self.encoded) * self.dtype.itemsize
 
     def parameters_in(self, common: np.ndarray) -> np.ndarray:
-        """The inverse of for_clients(). Raises TransportError."""
+        """Decodes the result of for_clients() into parameters. Raises TransportError."""
         return self.decoded(common).astype(self.dtype, copy=False) if self._downlink else common.view(self.dtype)
 
     def request_bytes(self, kind: Kind, topic: Topic, clients: int) -> tuple[range, range]:
-        """The lengths that a request's part for one client may have, and those of its common part."""
+        """Returns the allowed lengths of a request's part for one client, and those of its common part."""
         table, none = range(_SHARE_BYTES * (clients + 1)), range(1)
         if kind in (Kind.KEYS, Kind.SHARES, Kind.UNMASK):
             return none, none if kind == Kind.KEYS else table
@@ -179,7 +180,7 @@ class Schema:
         return table if kind == Kind.MASKED else none, range(nbytes, nbytes + 1)
 
     def reply_bytes(self, kind: Kind, topic: Topic, round: int, clients: int) -> int:
-        """The most that a reply's body has."""
+        """Returns the maximum length of a reply's body."""
         if kind == Kind.MASKED and self.secure(topic):
             return (self.length(topic) + 2) * 8  # A sum of 32 bits may have been widened.
         if kind != Kind.PLAIN:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def seeded(model: torch.nn.Module, *numbers: int) -> Iterator[None]:
-    """Inside, the global generators of torch, NumPy and `random` depend on `numbers` alone. They are restored after."""
+    """Seeds the global generators of torch, NumPy and `random` from `numbers` alone, and restores them on exit."""
     import torch
 
     device = next(model.parameters()).device

@@ -31,10 +31,11 @@ HOW_TO_AVERAGE = "Federation(frozen='average') treats frozen weights like the ot
 
 
 class SharedModel:
-    """`layout` is None for clients that define their own flat array, and then there is nothing to check or convert.
+    """The model's layout and frozen weights, on which all processes of a federation agree.
 
-    `base` is None unless the layout has a longer form with frozen weights. frozen: as for Federation. What travels is
-    settled by the constructors and by loaded states, and the processes agree on it before the first round of a run.
+    `layout` is None for clients that define their own flat array, and then there is nothing to check or convert.
+    `base` is None unless the layout has a longer form with frozen weights. frozen: as for Federation. What is exchanged
+    is set by the constructors and by loaded states, and the processes agree on it before the first round of a run.
     """
 
     def __init__(self, clients: Any, method: Method, frozen: str | None = None) -> None:
@@ -44,7 +45,7 @@ class SharedModel:
         self._warnings: set[str] = set()
         self.layout: Layout | None = None
         self.base: FrozenWeights | None = None
-        self.shows_frozen = False  # whether the clients' parameters() has them
+        self.shows_frozen = False  # whether the clients' parameters() includes the frozen weights
         self.is_shared = False
         self.is_unsent = False  # whether the program has brought frozen weights that other ranks may lack
         self._facts: dict[str, str] = {}
@@ -60,7 +61,7 @@ class SharedModel:
                 )
 
     def _bind(self, clients: TorchClients, method: Method, frozen: str | None) -> None:
-        from .model.buffers import how_to_choose
+        from .model.buffers import role_hint
         from .model.frozen import FrozenWeights
 
         role = frozen or _default_role(clients)
@@ -68,7 +69,7 @@ class SharedModel:
         if method.privacy and (names := layout.buffers.by_default):
             raise InvalidArgument(
                 f"Federation: the noise of privacy may ruin the statistics in {names[0]!r}, and without them the model "
-                f"is not whole; wanted a layer such as GroupNorm instead, or {how_to_choose(names[0])}"
+                f"is not whole; wanted a layer such as GroupNorm instead, or {role_hint(names[0])}"
             )
         initial = clients.parameters() if is_customized(clients) else None
         if (size := max(layout.lengths) if initial is None else initial.size) not in layout.lengths:
@@ -96,34 +97,38 @@ class SharedModel:
 
     @property
     def has_frozen(self) -> bool:
-        """Whether frozen weights travel in every round."""
+        """Whether frozen weights are exchanged in every round."""
         return bool(self.layout and self.layout.has_frozen)
 
     @property
     def kept(self) -> FrozenWeights | None:
-        """The federation's own frozen weights, unless they travel."""
+        """The federation's own copy of the frozen weights; None if they are local, or exchanged in every round."""
         return self.base if self.is_shared and not self.has_frozen else None
 
     @property
     def statistics(self) -> int:
-        """How many elements at the array's end are running statistics, and so far larger than weights may be."""
+        """The number of running statistics at the array's end, whose values can be far larger than weights."""
         if self.layout:
             return self.layout.statistics
         return self._clients._statistics if self._is_keras else 0
 
     @property
     def local_buffers(self) -> list[str]:
-        """Those in which each client's model differs from the federation's."""
+        """The names of the buffers of which each client has its own values."""
         return self.layout.buffers.named("local") if self.layout else []
 
     def note_weights(self) -> None:
-        """Remembers how a federation leaves the clients' model. The clients keep it, since several may share them."""
+        """Records a sample of the model's weights, from which check_loaded() detects a later change.
+
+        It is stored on the clients, since several federations may share them.
+        """
         if sample := self._sample():
             vars(self._clients)["_last_sample"] = sample
 
     def check_loaded(self, parameters: np.ndarray, *, is_first: bool = False) -> None:
-        """Programs also use the model to evaluate or to fine-tune, so its weights never replace the federation's.
+        """Warns if the program has given the model other weights than `parameters`, which the next round would ignore.
 
+        Programs also use the model to evaluate or to fine-tune, so its weights never replace the federation's.
         is_first: no round has run. There is nothing to evaluate yet, so other weights raise InvalidArgument.
         """
         before, now = getattr(self._clients, "_last_sample", {}), self._sample()
@@ -156,11 +161,14 @@ class SharedModel:
         return self.exchanged(self._clients.parameters())
 
     def exchanged(self, parameters: np.ndarray) -> np.ndarray:
-        """Takes what travels from an array in the form of the clients' parameters()."""
+        """Returns the exchanged part of an array in the form of the clients' parameters()."""
         return self.layout.exchanged(np.asarray(parameters)) if self.layout and self.shows_frozen else parameters
 
     def padded(self, array: np.ndarray, sizes: Sizes = None) -> np.ndarray:
-        """A residual or an optimizer's moment in the present layout. sizes: of its tensors, if a state names them."""
+        """Converts a residual or an optimizer's moment to the current layout.
+
+        sizes: of its tensors, if a state names them.
+        """
         if not self.layout:
             return array
         if sizes:
@@ -168,7 +176,7 @@ class SharedModel:
         return self.layout.widened(array) if self.has_frozen else self.layout.exchanged(array)
 
     def completed(self, parameters: np.ndarray, sizes: Sizes = None) -> np.ndarray:
-        """The parameters in the present layout, with this process's values for the tensors that they lack."""
+        """Converts parameters to the current layout, with this process's values for the tensors that they lack."""
         if not self.layout:
             return parameters
         if sizes:
@@ -177,19 +185,19 @@ class SharedModel:
         return self.base.added_to(parameters) if self.base and self.has_frozen else self.layout.exchanged(parameters)
 
     def lifted(self, state: dict[str, Any]) -> dict[str, Any]:
-        """The state after the migrations that need the model."""
+        """Returns the state after the migrations that need the model."""
         if not self._is_keras:
             return state
         return lift_keras_federation(state, self._clients.model, self._clients._weights, self._clients.parameters())
 
     def lengths(self) -> set[int]:
-        """Those that a stored array of this model may have."""
+        """Returns the lengths that a stored array of this model may have."""
         return self.layout.lengths if self.layout else set()
 
-    # ---- What becomes of frozen weights
+    # ---- Frozen weights
 
     def include_frozen(self, why: str) -> bool:
-        """Makes the frozen weights travel, before a run. Returns whether that is a change."""
+        """Adds the frozen weights to every round's exchange, before a run. Returns whether that is a change."""
         if not (self.layout and self.base) or self.has_frozen:
             return False
         log.warning("federation: frozen weights travel in every round, because %s", why)
@@ -198,30 +206,33 @@ class SharedModel:
         return True
 
     def average_frozen(self, why: str) -> None:
-        """Makes the frozen weights travel and take updates, before a run."""
+        """Adds the frozen weights to every round's exchange and lets them take updates, before a run."""
         self.include_frozen(why)
         if self.layout:
             self.layout.learn_all()
 
-    def take_frozen(self, values: np.ndarray, whose: str) -> None:
-        """values: as FrozenWeights.read() gives them."""
+    def take_frozen(self, values: np.ndarray, source: str) -> None:
+        """Adopts frozen weights in the form of FrozenWeights.read(), and warns if they differ from the current ones."""
         assert self.layout and self.base
         if np.array_equal(values, self.base.read(), equal_nan=True):
             self.base.restore(self.base.changed())
             return
-        log.warning("federation: the frozen weights of %s replace the model's, which differ", whose)
+        log.warning("federation: the frozen weights of %s replace the model's, which differ", source)
         self.base.write(values)
         self._facts = self.layout.facts()
 
-    def replace_frozen(self, parameters: np.ndarray, whose: str, sizes: Sizes = None) -> None:
-        """Takes the frozen weights in a long array, or in one of these tensors. Others get them with the next run."""
+    def replace_frozen(self, parameters: np.ndarray, source: str, sizes: Sizes = None) -> None:
+        """Adopts the frozen weights in a full-length array, or in an array of the tensors in `sizes`.
+
+        Other processes get them with the next run.
+        """
         assert self.layout and self.base
         sizes = sizes or self.layout.sizes(self.layout.with_frozen)
-        self.take_frozen(self.layout.converted(parameters, sizes, self.base.read(), self.layout.frozen), whose)
+        self.take_frozen(self.layout.converted(parameters, sizes, self.base.read(), self.layout.frozen), source)
         self.is_unsent = True
 
     def reconcile(self, *, may_copy: bool = True) -> None:
-        """Settles a difference between the federation's frozen weights and the model's."""
+        """Resets or adopts the model's frozen weights, if they differ from the federation's."""
         if not (self.layout and (base := self.kept) and (names := base.changed())):
             return
         tensors = self.layout.tensors(names).values()
@@ -253,35 +264,40 @@ class SharedModel:
         return self._facts | ({WITH_FROZEN: "yes"} if self.has_frozen else {})
 
     def updated(self) -> str:
-        """The tensors of which the server takes updates, as a hexadecimal bit mask; 0 if frozen ones stay behind."""
+        """Returns a hexadecimal bit mask of the tensors that take updates, or 0 if frozen ones are not exchanged."""
         if not self.layout or self.layout.count < max(self.layout.lengths):
             return "0"
         return f"{sum(1 << i for i, name in enumerate(self.layout.names) if name in self.layout.learning):x}"
 
     def follow(self, updated: str) -> None:
-        """Takes the server's updated() at a party."""
+        """Adopts, at a party, the mask that the server's updated() has returned."""
         if self.layout and self.has_frozen:
             mask = int(updated, 16)
             self.layout.learning = {name for i, name in enumerate(self.layout.names) if mask >> i & 1}
 
-    def has_outline_of(self, theirs: Mapping[str, Any]) -> bool:
-        """Whether the models differ at most in which weights are frozen, and in the values of these."""
-        return self.is_shared and self.agrees_with(theirs, "", self.outline)
+    def has_outline_of(self, peer_facts: Mapping[str, Any]) -> bool:
+        """Returns whether a peer's model differs at most in which weights are frozen, and in the values of these."""
+        return self.is_shared and self.agrees_with(peer_facts, "", self.outline)
 
-    def agrees_with(self, theirs: Mapping[str, Any], kind: str, facts: Mapping[str, str] | None = None) -> bool:
-        """kind: how the names of the facts begin."""
-        return all(theirs.get(name) == fact for name, fact in (facts or self._facts).items() if name.startswith(kind))
+    def agrees_with(self, peer_facts: Mapping[str, Any], kind: str, facts: Mapping[str, str] | None = None) -> bool:
+        """Returns whether a peer has the same value for each fact whose name begins with `kind`."""
+        return all(
+            peer_facts.get(name) == fact for name, fact in (facts or self._facts).items() if name.startswith(kind)
+        )
 
-    def can_supply(self, theirs: Mapping[str, Any]) -> bool:
-        """Whether a process with these facts has this model once it has got the frozen weights."""
-        return bool(self.kept) and self.has_outline_of(theirs) and self.agrees_with(theirs, "exchanged")
+    def can_supply(self, peer_facts: Mapping[str, Any]) -> bool:
+        """Returns whether a process with these facts would have this model after receiving the frozen weights."""
+        return bool(self.kept) and self.has_outline_of(peer_facts) and self.agrees_with(peer_facts, "exchanged")
 
     def compare(self, comm: Communicator, server: int) -> None:
-        """Collective. Raises MismatchError if the ranks' models differ in what the server cannot send them."""
-        if comm.size == 1 or not all(every := comm.allgather_object(self._facts | self.outline)):
+        """Compares the ranks' models, collectively, and sends the frozen weights where these differ.
+
+        Raises MismatchError if the models differ in what the server cannot send.
+        """
+        if comm.size == 1 or not all(all_facts := comm.allgather_object(self._facts | self.outline)):
             return
-        if not all(self.agrees_with(each, "") for each in every):
-            if all(map(self.can_supply, every)):
+        if not all(self.agrees_with(each, "") for each in all_facts):
+            if all(map(self.can_supply, all_facts)):
                 self._broadcast(comm, server)
             else:
                 self.include_frozen("the ranks' models differ; seed torch before building them")
@@ -296,18 +312,21 @@ class SharedModel:
         self.take_frozen(values, "the server")
 
     def begin_run(self, comm: Communicator, server: int) -> None:
-        """Gives all ranks what one has loaded. Collective in a simulation; a party gets the same in its handshake."""
+        """Gives all ranks the layout and frozen weights that one of them has loaded.
+
+        It is collective in a simulation; a party gets the same in its handshake.
+        """
         if not (layout := self.layout):
             return
-        is_ours = use_layout(self._clients, layout) or not self._has_run
+        is_own_layout = use_layout(self._clients, layout) or not self._has_run
         names = layout.unfrozen().union(layout.at_start)
-        own = self.has_frozen, layout.learns_all, self.is_unsent, not self.kept or bool(self.kept.changed()), names
-        every = comm.allgather_object(own) if self._is_collective else [own]
-        have_frozen, learn_all, are_unsent, have_changed, trained = map(list, zip(*every, strict=True))
-        if len(every) > 1:
+        flags = self.has_frozen, layout.learns_all, self.is_unsent, not self.kept or bool(self.kept.changed()), names
+        all_flags = comm.allgather_object(flags) if self._is_collective else [flags]
+        have_frozen, learn_all, are_unsent, have_changed, trained = map(list, zip(*all_flags, strict=True))
+        if len(all_flags) > 1:
             del have_changed[server]  # New frozen weights count only if all clients have them.
-        if own[3]:
-            self.reconcile(may_copy=is_ours and all(have_changed))
+        if flags[3]:
+            self.reconcile(may_copy=is_own_layout and all(have_changed))
         if any(have_frozen):
             (self.average_frozen if any(learn_all) else self.include_frozen)("they do on another rank")
             layout.learn(set(layout.frozen) & set().union(*trained))
@@ -317,6 +336,9 @@ class SharedModel:
 
 
 def _default_role(clients: TorchClients) -> str:
-    """Clients with an optimizer or the model's own loss tend to fine-tune a base that is too large to copy."""
+    """Returns the default of Federation(frozen=) for these clients.
+
+    Clients with an optimizer or the model's own loss tend to fine-tune a base that is too large to copy.
+    """
     needs_loss = type(clients).train is TorchClients.train
     return "local" if callable(clients.optimizer) or (clients.loss is None and needs_loss) else "shared"

@@ -24,19 +24,19 @@ _TABLES = ("optimizer", "residuals")  # of arrays, each of which is an entry TAB
 def write_state(
     path: Path, state: dict[str, Any], keys: Keys, rank: int | None, operation: str = "Federation.save"
 ) -> None:
-    """Replaces the file as a whole, or raises Error and leaves it."""
+    """Writes a state dict to a file atomically. Raises Error, and then leaves the file as it was."""
     arrays = {f"{table}.{name}": array for table in _TABLES for name, array in state[table].items()}
-    about = {name: value for name, value in state.items() if name not in ("parameters", *_TABLES)}
-    text = np.frombuffer(json.dumps({"format": FORMAT, **about}).encode(), np.uint8)
+    metadata = {name: value for name, value in state.items() if name not in ("parameters", *_TABLES)}
+    text = np.frombuffer(json.dumps({"format": FORMAT, **metadata}).encode(), np.uint8)
     try:
         with writing(operation, path, keys, _KIND) as stream:
             np.savez(stream, about=text, parameters=state["parameters"], **arrays)
     except OSError as error:
-        raise Error(f"{operation}: {_who(rank)}cannot write {path}: {error.strerror}") from error
+        raise Error(f"{operation}: {_rank_prefix(rank)}cannot write {path}: {error.strerror}") from error
 
 
 def read_state(path: Path, keys: Keys, rank: int | None, operation: str = "Federation.load") -> dict[str, Any]:
-    """The state dict, in today's layout. Raises InvalidArgument."""
+    """Reads a state dict from a file, and migrates it to the current layout. Raises InvalidArgument."""
     try:
         with reading(operation, path, keys, _KIND) as stream:
             check_zip(stream)
@@ -45,7 +45,9 @@ def read_state(path: Path, keys: Keys, rank: int | None, operation: str = "Feder
     except InvalidArgument:
         raise
     except OSError as error:
-        raise InvalidArgument(f"{operation}: {_who(rank)}cannot read {path}: {error.strerror or error}") from error
+        raise InvalidArgument(
+            f"{operation}: {_rank_prefix(rank)}cannot read {path}: {error.strerror or error}"
+        ) from error
     except (AttributeError, EOFError, KeyError, RuntimeError, TypeError, ValueError) as error:
         raise damaged(operation, path, f"it is not what Federation.save() writes: {error}", rank=rank) from None
 
@@ -62,7 +64,7 @@ def _state_in(entries: Any, operation: str, path: Path, rank: int | None) -> dic
 
 
 def lock_state(path: Path, operation: str) -> IO[bytes]:
-    """Keeps other processes from this state while the result is open, and removes the drafts of one that was killed.
+    """Locks a state file for as long as the result is open, and removes the drafts that a killed process has left.
 
     Raises InvalidArgument if another process has it, or its folder cannot be written.
     """
@@ -81,5 +83,5 @@ def lock_state(path: Path, operation: str) -> IO[bytes]:
     return lock
 
 
-def _who(rank: int | None) -> str:
+def _rank_prefix(rank: int | None) -> str:
     return "" if rank is None else f"rank {rank} "

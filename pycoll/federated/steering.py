@@ -18,21 +18,24 @@ _PLAIN = (bool, int, float, str, type(None))
 
 
 class Steering:
-    """The server's side. is_remote: its clients train in other processes, which do not see what on_round changes."""
+    """Builds the config that the server sends with each round.
+
+    is_remote: its clients train in other processes, which do not see what on_round changes.
+    """
 
     def __init__(self, clients: Any, *, is_remote: bool) -> None:
         self._clients, self._is_remote = clients, is_remote
         self._changed: set[str] = set()  # settings of the clients that on_round has changed
 
     def message(self, config: Config | Callable[[int], Config] | None, round: int) -> bytes:
-        """Empty if there is nothing to send. Raises InvalidArgument."""
+        """Returns a round's config as JSON, or b"" if there is nothing to send. Raises InvalidArgument."""
         given = config(round) if callable(config) else {} if config is None else config
         caller = f"Federation.run: in round {round}, config"
         if not isinstance(given, Mapping):
             raise InvalidArgument(f"{caller} is {given!r}, wanted a dict of plain values")
         values = {name: getattr(self._clients, name) for name in self._changed} | dict(given)
-        values = {name: _unboxed(value) for name, value in values.items()}
-        _check(caller, self._clients, values)
+        values = {name: _as_python_scalar(value) for name, value in values.items()}
+        _check_config(caller, self._clients, values)
         message = json.dumps(values).encode() if values else b""
         if len(message) > MOST_BYTES:
             raise InvalidArgument(f"{caller} has {len(message)} bytes as JSON, wanted at most {MOST_BYTES}")
@@ -40,12 +43,12 @@ class Steering:
 
     @contextmanager
     def around_callback(self) -> Iterator[None]:
-        """What is set on the clients inside reaches the other processes with the next round, or is refused."""
+        """Detects the clients' attributes that on_round sets, and sends them with the next round or refuses them."""
         before = dict(getattr(self._clients, "__dict__", {})) if self._is_remote else {}
         yield
         for name, old in before.items():
-            new = _unboxed(getattr(self._clients, name, old))
-            is_plain = isinstance(new, _PLAIN) and isinstance(old := _unboxed(old), _PLAIN)
+            new = _as_python_scalar(getattr(self._clients, name, old))
+            is_plain = isinstance(new, _PLAIN) and isinstance(old := _as_python_scalar(old), _PLAIN)
             if name.startswith("_") or new is old or (is_plain and repr(new) == repr(old)):
                 continue
             if is_plain and name in _settings_of(self._clients):
@@ -58,8 +61,9 @@ class Steering:
 
 
 def configure(clients: Any, message: bytes) -> None:
-    """The clients' side. Nothing but the clients gets the values, so none reaches a method or a party's privacy limits.
+    """Applies the server's config to the clients.
 
+    Only the clients get the values, so none reaches a Method or a party's privacy limits.
     Raises InvalidArgument.
     """
     caller = "Federation.run: the server's config"
@@ -69,11 +73,11 @@ def configure(clients: Any, message: bytes) -> None:
         values = None
     if not isinstance(values, dict):
         raise InvalidArgument(f"{caller} is not a JSON object, wanted a dict of plain values")
-    _check(caller, clients, values)
+    _check_config(caller, clients, values)
     if not hasattr(clients, "configure") and (names := sorted(values.keys() - _settings_of(clients))):
         raise InvalidArgument(
-            f"{caller} has {names[0]!r:.80}, wanted a method configure(config) in {type(clients).__name__}, which takes "
-            f"{', '.join(_settings_of(clients)) or 'nothing'} without one"
+            f"{caller} has {names[0]!r:.80}, wanted a method configure(config) in {type(clients).__name__}, which "
+            f"takes {', '.join(_settings_of(clients)) or 'nothing'} without one"
         )
     for name in values.keys() & _settings_of(clients):
         setattr(clients, name, values.pop(name))
@@ -82,15 +86,15 @@ def configure(clients: Any, message: bytes) -> None:
 
 
 def _settings_of(clients: Any) -> tuple[str, ...]:
-    """The attributes of pycoll's own clients that a server may set."""
+    """Returns the attributes of pycoll's own clients that a server may set."""
     return getattr(type(clients), "_round_settings", ())
 
 
-def _unboxed(value: Any) -> Any:
+def _as_python_scalar(value: Any) -> Any:
     return value.item() if isinstance(value, np.generic) else value
 
 
-def _check(caller: str, clients: Any, values: Config) -> None:
+def _check_config(caller: str, clients: Any, values: Config) -> None:
     for name, value in values.items():
         is_finite = not isinstance(value, float) or math.isfinite(value)
         if not (isinstance(name, str) and isinstance(value, _PLAIN) and is_finite):

@@ -19,9 +19,10 @@ _BASE = SECURE_RANGE / 2
 
 @dataclass(frozen=True)
 class Summary:
-    """A vector has the value of each name. With `states`, it goes on with a flag for each name, which is 1 if the
-    states do not give that value, and then with the states. Those are divided by the samples, so all is a mean.
+    """The layout of the vector in which a client reports its metrics.
 
+    The vector has the value of each name. With `states`, a flag for each name follows, which is 1 if the states do not
+    give that value, and then the states. These are divided by the samples, so that every element is a mean.
     not_means: the names for which the mean over clients is not the value over all samples.
     """
 
@@ -34,7 +35,7 @@ class Summary:
         return len(self.names) + (len(self.names) + self.states.count if self.states else 0)
 
     def vector(self, values: Mapping[str, float], samples: int) -> np.ndarray:
-        """Call it right after the client has computed these values."""
+        """Returns a client's vector. Call it right after the client has computed these values."""
         if not samples:
             return np.zeros(self.length)
         means = np.array([values.get(name, np.nan) for name in self.names], np.float64)
@@ -46,7 +47,7 @@ class Summary:
 
 
 def split(vector: np.ndarray, samples: int) -> np.ndarray:
-    """The vector as a secure sum can take it, which has a small range and no NaN.
+    """Encodes a vector for a secure sum, which has a small range and no NaN.
 
     Each number times the samples is high * _BASE + low. This gives all low parts, all high ones, and flags for the
     numbers that are not finite or too large even so. Ordinary numbers have only a low part, so its sum tells no more.
@@ -71,13 +72,13 @@ class Totals:
             self.samples += samples
 
     def add_split(self, sums: np.ndarray, samples: int) -> None:
-        """sums: of what split() gave, times its samples."""
+        """Adds the result of a secure sum: the total over clients of split()'s vector times the samples."""
         low, high, flags = sums.reshape(PARTS, -1)
         self.sums += np.where(np.rint(flags), np.nan, np.rint(high) * _BASE + low)
         self.samples += samples
 
     def results(self) -> tuple[dict[str, float], list[str]]:
-        """The metrics over all samples, and the names of those that do not follow from the sums."""
+        """Returns the metrics over all samples, and the names of those that do not follow from the sums."""
         names, states = self.summary.names, self.summary.states
         if not self.samples:
             return {}, []

@@ -1,4 +1,4 @@
-"""A party's own privacy account and limits. Nothing that the server says enters them."""
+"""A party's own privacy accounting and limits, which depend on nothing that the server sends."""
 
 import copy
 from collections import Counter
@@ -13,10 +13,13 @@ from .deployment import Party
 
 
 class Budget:
-    """Raises InvalidArgument for a method that cannot meet the party's limits."""
+    """Enforces a party's privacy limits, and records its updates in its ledger.
+
+    Raises InvalidArgument for a method that cannot meet the party's limits.
+    """
 
     def __init__(self, settings: Party, method: Method, ledger: Ledger) -> None:
-        # The limits are those that were checked, whatever becomes of the program's object.
+        # The copy keeps the limits that were checked, even if the program later changes its object.
         self._settings, self._ledger, self._privacy = copy.copy(settings), ledger, method.privacy
         self._has_limits = settings.budget is not None or settings.least_noise is not None
         self._is_exhausted = False
@@ -29,7 +32,7 @@ class Budget:
         self.allows(Topic.UPDATE)  # A missing accountant fails now, and not within a round.
 
     def allows(self, topic: Topic) -> bool:
-        """Whether one more vector may leave."""
+        """Returns whether the limits allow the party to send one more vector of this topic."""
         if topic != Topic.UPDATE:
             return not self._has_limits
         budget, delta = self._settings.budget, self._settings.delta
@@ -47,12 +50,16 @@ class Budget:
         return not self._is_exhausted
 
     def spend(self) -> None:
-        """Call it before an update leaves. Raises Error if the ledger cannot be written."""
+        """Records an update in the ledger, before it is sent. Raises Error if the ledger cannot be written."""
         self._ledger.record_round(mechanism := self._mechanism())
         self._ledger.record_updates(mechanism, [0])  # The server could give the party another number each time.
 
     def _mechanism(self) -> Mechanism:
-        """Of the next update; a subclass may change its noise. Raises InvalidArgument if the limits forbid it."""
+        """Returns the privacy mechanism of the next update.
+
+        Raises InvalidArgument if the limits forbid it. It is not cached, since a subclass of Privacy may change its
+        noise.
+        """
         # A party cannot check how the server samples, so it claims no amplification.
         mechanism, least = Mechanism.of(self._privacy, self._privacy, rate=1.0), self._settings.least_noise
         if self._has_limits and (not mechanism.noise or mechanism.noise < (least or 0)):

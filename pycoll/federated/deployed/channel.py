@@ -1,4 +1,4 @@
-"""Arrays over a control connection in TLS, between a server and one party. docs/wire.md has the layout."""
+"""Sends arrays between a server and one party over a TLS control connection. docs/wire.md has the layout."""
 
 import math
 import socket
@@ -17,25 +17,27 @@ from ...runtime.environment.settings import lossless_mode
 SERVICE, VERSION = "federation", 3
 #: In place of a Kind: the server tells a party why its update has not counted.
 NOTICE = 255
-#: In place of a Kind: the server's frozen weights, for a party that has others.
+#: In place of a Kind: the server's frozen weights, for a party whose own differ.
 FROZEN_WEIGHTS = 254
 #: In place of a Kind: the config of the request that follows.
 CONFIG = 253
 #: The key in a hello for Schema.summaries.
 SUMMARIES = "summaries"
 SAME_RELEASE = "wanted the same release of pycoll on both"
-MOST_TEXT = 1000  # bytes of a notice
+MAX_NOTICE_BYTES = 1000
 PIECE = 1 << 20  # bytes of an array in one message
 
 _HEADER = struct.Struct("<BB6xqqqQQ")
 _FLAGS = 2  # the offset in a header of a request's Form
-_BEATS = 5  # heartbeats in the time of a silence
-_SPARE_BEATS, _FASTEST = 20, 4  # that may come beyond, and times as many as are due
+_HEARTBEATS_PER_TIMEOUT = 5  # heartbeats that are sent within the `silence` timeout
+# A peer is refused if it sends more heartbeats than the burst plus the factor times the number that were due.
+_HEARTBEAT_BURST, _HEARTBEAT_RATE_FACTOR = 20, 4
 
 
 class Header(NamedTuple):
-    """number: in a request, the last round in which the party's update has counted, or -1; in a reply, its samples.
+    """The fixed-size header of a request or a reply.
 
+    number: in a request, the last round in which the party's update has counted, or -1; in a reply, its samples.
     own, common: the bytes of the two arrays that follow. A reply has only the first.
     """
 
@@ -49,22 +51,23 @@ class Header(NamedTuple):
 
 
 class Channel:
-    """Methods raise OSError, and ValueError for what breaks the layout. silence: seconds that each wait may take.
+    """A connection between a server and one party that carries headers, arrays and heartbeats.
 
+    Methods raise OSError, and ValueError for a malformed message. silence: the timeout of each wait, in seconds.
     One thread reads. Any may send, or close.
     """
 
     def __init__(self, connection: SecureConnection, silence: float) -> None:
-        self.connection, self.silence, self.interval = connection, silence, silence / _BEATS
+        self.connection, self.silence, self.interval = connection, silence, silence / _HEARTBEATS_PER_TIMEOUT
         self.sent = self.received = 0  # bytes
-        self.heard = time.monotonic()  # when the last header or heartbeat was read
+        self.last_received_at = time.monotonic()  # when the last header or heartbeat was read
         self.flags = 0  # of the last header
-        self._beats, self._sending = 0, threading.Lock()
+        self._heartbeats, self._send_lock = 0, threading.Lock()
         self._compressor = Compressor() if lossless_mode() in ("on", "auto") else None
 
     def send(self, header: Header, *arrays: np.ndarray, flags: int = 0) -> None:
-        """arrays: uint8, whose sizes it puts into the header."""
-        with self._sending:
+        """Sends a header, into which it writes the sizes of the uint8 arrays, and then the arrays."""
+        with self._send_lock:
             packed = bytearray(_HEADER.pack(*Header(*header[:5], *(array.size for array in arrays))))
             packed[_FLAGS] = flags
             self.connection.send(bytes(packed), self.silence)
@@ -77,33 +80,34 @@ class Channel:
                     self.sent += len(message)
 
     def send_heartbeat(self) -> None:
-        with self._sending:
+        with self._send_lock:
             self.connection.send(b"", self.silence)
 
     def next_header(self, seconds: float = math.inf) -> Header:
-        """It waits for as long as heartbeats come, up to so many seconds."""
+        """Returns the next header, waiting for as long as heartbeats arrive, up to `seconds`."""
         until = time.monotonic() + seconds
         while not (header := self.take(self.connection.receive(self.silence))):
-            if self.heard > until:
+            if self.last_received_at > until:
                 raise TimeoutError
         return header
 
     def take(self, message: bytes) -> Header | None:
-        """None for a heartbeat."""
-        self.heard = time.monotonic()
+        """Parses a received message, and returns its header, or None for a heartbeat."""
+        self.last_received_at = time.monotonic()
         if len(message) == _HEADER.size:
             self.received += _HEADER.size
             self.flags = message[_FLAGS]
             return Header(*_HEADER.unpack(message))
         if message:
             raise ValueError(f"it sent a header of {len(message)} bytes, wanted {_HEADER.size}")
-        self._beats += 1
-        if self._beats > _SPARE_BEATS + _FASTEST * (self.heard - self.connection.opened) / self.interval:
-            raise ValueError(f"it sent {self._beats} heartbeats, wanted one in {self.interval:g} s")
+        self._heartbeats += 1
+        elapsed = self.last_received_at - self.connection.opened
+        if self._heartbeats > _HEARTBEAT_BURST + _HEARTBEAT_RATE_FACTOR * elapsed / self.interval:
+            raise ValueError(f"it sent {self._heartbeats} heartbeats, wanted one in {self.interval:g} s")
         return None
 
     def fill(self, array: np.ndarray) -> np.ndarray:
-        """Reads so many bytes of an array that was announced: all that are left of it, or whole pieces."""
+        """Fills `array` with the next bytes of an announced array: all that are left of it, or whole pieces."""
         for begin in range(0, array.size, PIECE):
             piece = array[begin : begin + PIECE].data
             length = self.connection.next_length(self.silence)
@@ -114,7 +118,7 @@ class Channel:
         return array
 
     def interrupt(self) -> None:
-        """Ends the waits of all threads."""
+        """Shuts the socket down, which wakes all threads that wait on it."""
         with suppress(OSError):
             self.connection.socket.shutdown(socket.SHUT_RDWR)
 
@@ -124,5 +128,5 @@ class Channel:
 
 
 def printable(text: object) -> str:
-    """Of the other end's words, for a log."""
-    return "".join(each if each.isprintable() else "?" for each in str(text)[:MOST_TEXT])
+    """Returns text from the peer in a form that is safe to log: truncated, and with only printable characters."""
+    return "".join(each if each.isprintable() else "?" for each in str(text)[:MAX_NOTICE_BYTES])

@@ -1,4 +1,4 @@
-"""A party of a deployed federation: it dials the server again and again, and answers what its own method allows."""
+"""A party of a deployed federation, which connects and reconnects to the server and answers what its method allows."""
 
 import json
 import math
@@ -29,7 +29,7 @@ from .budget import Budget
 from .channel import (
     CONFIG,
     FROZEN_WEIGHTS,
-    MOST_TEXT,
+    MAX_NOTICE_BYTES,
     NOTICE,
     SAME_RELEASE,
     SERVICE,
@@ -42,15 +42,18 @@ from .channel import (
 from .deployment import Party, guard_of, key_of
 from .party_state import PartyState
 
-_CALL = 10.0  # seconds for one call, until the server has answered the greeting
-_PAUSES = 0.02, 1.0  # seconds between two calls: at first, and at most
-_QUIET = 2.0  # seconds of dialling after which the log says why
-_MOST_CLIENTS = 1 << 20
+_CONNECT_TIMEOUT = 10.0  # seconds for one attempt, until the server has answered the hello
+_RETRY_DELAYS = 0.02, 1.0  # seconds between two attempts to connect: at first, and at most
+_WARN_AFTER = 2.0  # seconds of failed attempts after which the cause is logged
+_MAX_CLIENTS = 1 << 20
 _SERVER = "server"  # the name in its certificate, unless the policy has another
 
 
 class Client:
-    """entries: how many clients' data the process has. Raises InvalidArgument."""
+    """A party's side of a deployed federation, which answers the server's requests.
+
+    entries: how many clients' data the process has. Raises InvalidArgument.
+    """
 
     def __init__(self, settings: Party, schema: Schema, host: Host, entries: int) -> None:
         if not entries:
@@ -59,24 +62,24 @@ class Client:
         self._guard = guard_of(settings)
         warn_of_unknown("Party")
         self._dialer = Dialer(settings.address, key_of(self._guard))
-        self._who = f"Federation.run: party {self._guard.identity.party!r}"
+        self._caller = f"Federation.run: party {self._guard.identity.party!r}"
         self._state = PartyState(settings, schema, self._guard.identity.party)
         self.ledger = self._state.ledger
         self._budget = Budget(settings, schema.method, self.ledger)
-        self._client = self._clients = 0  # its number and that of all, as the server says
+        self._client = self._clients = 0  # this party's number and the number of clients, from the server
         self._last: tuple[int, ...] = ()  # the kind, topic and round of the request that it has answered last
-        self._common = np.empty(0, np.uint8)  # The next parameters take the memory of the last ones.
+        self._common = np.empty(0, np.uint8)  # This buffer is reused for each request's parameters.
 
     def take_part(self, round: int) -> tuple[int, np.ndarray]:
-        """Until a run of the server ends beyond that round: its next round, and the parameters.
+        """Answers requests until a run of the server ends after `round`. Returns its next round and the parameters.
 
         Raises Timeout, InvalidArgument, MismatchError, TransportError, and what training raises.
         """
         while True:
             channel, ended = self._connect(), threading.Event()
             try:
-                start_thread("pycoll heartbeat", partial(_beat, channel, ended))
-                if (final := self._answer(channel)) and final.round > round:
+                start_thread("pycoll heartbeat", partial(_send_heartbeats, channel, ended))
+                if (final := self._answer_requests(channel)) and final.round > round:
                     self._common = np.empty(0, np.uint8)
                     return final.round, final.common.view(self._schema.dtype)
             finally:
@@ -85,43 +88,46 @@ class Client:
 
     def _connect(self) -> Channel:
         address, timeout = self._settings.address, self._settings.timeout
-        begin, pause, has_warned = time.monotonic(), _PAUSES[0], False
+        begin, pause, has_warned = time.monotonic(), _RETRY_DELAYS[0], False
         while True:
             try:
-                return self._call(min(_CALL, timeout))
+                return self._handshake(min(_CONNECT_TIMEOUT, timeout))
             except Denied as error:
                 raise TransportError(
-                    f"{self._who} failed mutual authentication with {address}: {printable(error)}"
+                    f"{self._caller} failed mutual authentication with {address}: {printable(error)}"
                 ) from None
             except (OSError, ValueError) as error:
                 if isinstance(error, InvalidArgument):
                     raise
                 why = printable(getattr(error, "strerror", None) or error)
             if (waited := time.monotonic() - begin) >= timeout:
-                raise Timeout(f"{self._who} could not connect to the server at {address} in {timeout:g} s: {why}")
-            if waited > _QUIET and not has_warned:
+                raise Timeout(f"{self._caller} could not connect to the server at {address} in {timeout:g} s: {why}")
+            if waited > _WARN_AFTER and not has_warned:
                 log.warning("federation: trying to connect to %s for up to %g s: %s", address, timeout, why)
                 has_warned = True
             time.sleep(pause * random.SystemRandom().uniform(0.5, 1))
-            pause = min(2 * pause, _PAUSES[1])
+            pause = min(2 * pause, _RETRY_DELAYS[1])
 
-    def _call(self, seconds: float) -> Channel:
+    def _handshake(self, seconds: float) -> Channel:
         connection = self._dialer.dial(seconds)
         assert isinstance(connection, SecureConnection)
         try:
-            if objection := self._objection(connection):
-                raise Denied(objection)
+            if mismatch := self._identity_mismatch(connection):
+                raise Denied(mismatch)
             connection.most_bytes = most_bytes(SERVICE)
             hello = {"protocol": VERSION, SUMMARIES: self._schema.summaries}
             hello |= {**self._schema.facts(), **self._schema.model.outline}
             connection.request("hello", json.dumps(hello).encode(), seconds)
-            return Channel(connection, self._welcome(parse_json(connection.receive(seconds).decode())))
+            return Channel(connection, self._read_welcome(parse_json(connection.receive(seconds).decode())))
         except BaseException:
             connection.close()
             raise
 
-    def _objection(self, connection: SecureConnection) -> str:
-        """Why the other end is not this party's server; "" if it is. Parties and ranks may have the server's role."""
+    def _identity_mismatch(self, connection: SecureConnection) -> str:
+        """Returns why the peer is not this party's server, or "" if it is.
+
+        The role alone does not suffice, since parties and ranks may have it too.
+        """
         peer = connection.peer
         if denial := self._guard.denial(peer, ["join"]):
             return denial.sentence
@@ -132,12 +138,15 @@ class Client:
             '{"join": ["party:NAME"]} in the policy.json of each party'
         )
 
-    def _welcome(self, answer: object) -> float:
-        """The server's silence. Raises ConnectionError if it is worth calling again."""
-        said = answer if isinstance(answer, dict) else {}
-        if reason := said.get("reason"):
-            why = printable(said.get("why"))
-            if reason in ("mismatch", WITH_FROZEN) and said.get("protocol") != VERSION:
+    def _read_welcome(self, answer: object) -> float:
+        """Reads the server's handshake reply, and returns its `silence` timeout.
+
+        Raises ConnectionError if another attempt may succeed.
+        """
+        fields = answer if isinstance(answer, dict) else {}
+        if reason := fields.get("reason"):
+            why = printable(fields.get("why"))
+            if reason in ("mismatch", WITH_FROZEN) and fields.get("protocol") != VERSION:
                 reason, why = "mismatch", f"it has protocol {VERSION} and the server another, {SAME_RELEASE}"
             if reason in ("occupied", "rate", "ending"):
                 raise ConnectionError(why)
@@ -145,22 +154,22 @@ class Client:
                 raise ConnectionError(why)
             kind = MismatchError if reason in ("mismatch", WITH_FROZEN) else TransportError
             raise kind(f"Federation.run: the server at {self._settings.address} refused this client: {why}")
-        client, clients, silence = said.get("client", -1), said.get("clients", 0), said.get("silence", 0)
+        client, clients, silence = fields.get("client", -1), fields.get("clients", 0), fields.get("silence", 0)
         are_numbers = type(client) is int and type(clients) is int and isinstance(silence, (int, float))
-        are_numbers &= bool(re.fullmatch("[0-9a-f]+", updated := str(said.get("updated", 0))))
-        if not (are_numbers and 0 <= client < clients <= _MOST_CLIENTS and 0 < silence < math.inf):
-            raise TransportError(f"{self._who} got {printable(answer)} from the server, wanted a handshake reply")
+        are_numbers &= bool(re.fullmatch("[0-9a-f]+", updated := str(fields.get("updated", 0))))
+        if not (are_numbers and 0 <= client < clients <= _MAX_CLIENTS and 0 < silence < math.inf):
+            raise TransportError(f"{self._caller} got {printable(answer)} from the server, wanted a handshake reply")
         if self._entries not in (1, clients):
             raise InvalidArgument(
-                f"{self._who} has data of {self._entries} clients, wanted its own alone or that of all {clients}"
+                f"{self._caller} has data of {self._entries} clients, wanted its own alone or that of all {clients}"
             )
         self._schema.model.follow(updated)
         self._client, self._clients = client, clients
         log.info("federation: connected to %s as client %d of %d", self._settings.address, client, clients)
         return silence
 
-    def _answer(self, channel: Channel) -> Request | None:
-        """The server's last request; None if the connection has ended before."""
+    def _answer_requests(self, channel: Channel) -> Request | None:
+        """Answers requests until the server sends STOP, and returns that request; None if the connection ends first."""
         reply: Reply | None = None
         while True:
             try:
@@ -172,7 +181,9 @@ class Client:
                 log.warning("federation: the connection to the server has ended: %s", printable(error))
                 return None
             except ValueError as error:
-                raise TransportError(f"{self._who} refuses the server at {self._settings.address}: {error}") from None
+                raise TransportError(
+                    f"{self._caller} refuses the server at {self._settings.address}: {error}"
+                ) from None
             self._state.check_ledger(counted)
             if request.kind == Kind.STOP:
                 with suppress(OSError):
@@ -181,7 +192,10 @@ class Client:
             reply = self._reply_to(request, counted)
 
     def _receive(self, channel: Channel) -> tuple[Request, int]:
-        """Nothing is allocated before the header has passed."""
+        """Returns the next request, and the last round in which this party's update has counted.
+
+        Nothing is allocated before the header has been validated.
+        """
         header, model = self._next_header(channel), self._schema.model
         if header.kind == FROZEN_WEIGHTS and model.kept:
             if header.own != (kept := model.kept.read()).nbytes or header.common:
@@ -213,11 +227,11 @@ class Client:
         return request, header.number
 
     def _next_header(self, channel: Channel) -> Header:
-        while (header := channel.next_header()).kind == NOTICE and header.own <= MOST_TEXT:
+        while (header := channel.next_header()).kind == NOTICE and header.own <= MAX_NOTICE_BYTES:
             text = channel.fill(np.empty(header.own, np.uint8)).tobytes()
             log.warning("federation: the server says: %s", printable(text.decode(errors="replace")))
-        if objection := self._objection(channel.connection):
-            raise ValueError(objection)
+        if mismatch := self._identity_mismatch(channel.connection):
+            raise ValueError(mismatch)
         return header
 
     def _reply_to(self, request: Request, counted: int) -> Reply:
@@ -241,8 +255,8 @@ class Client:
         return reply
 
 
-def _beat(channel: Channel, ended: threading.Event) -> None:
-    """Also while the party trains, which may take longer than the server bears silence."""
+def _send_heartbeats(channel: Channel, ended: threading.Event) -> None:
+    """Sends heartbeats until `ended` is set, also while the party trains, which may outlast the server's timeout."""
     with suppress(OSError):
         while not ended.wait(channel.interval):
             channel.send_heartbeat()

@@ -1,4 +1,4 @@
-"""What makes a process the server of a deployed federation, or one of its parties."""
+"""The settings that make a process the server of a deployed federation, or one of its parties."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from ..ranges import check_finite
 if TYPE_CHECKING:
     from ...runtime.security.guard import Guard
 
-#: By which `pycoll federate` tells the script that it starts.
+#: The environment variable in which `pycoll federate` passes the deployment to the script that it starts.
 VARIABLE = "PYCOLL_RUN_FEDERATION"
 Place = str | os.PathLike[str] | None
 
@@ -114,12 +114,12 @@ class Party:
 
 
 def as_text(deployment: Server | Party) -> str:
-    """For VARIABLE."""
+    """Returns the deployment as JSON, for the environment variable VARIABLE."""
     return json.dumps(asdict(deployment), default=os.fspath)
 
 
 def deployment_of(given: object, ranks: int) -> Server | Party | None:
-    """The one that is given, or else the one of `pycoll federate`. Raises InvalidArgument."""
+    """Returns the given deployment, or else the one that `pycoll federate` has set. Raises InvalidArgument."""
     if given is None and (text := variables.text(VARIABLE)):
         settings = json.loads(text)
         given = Server(**settings) if "parties" in settings else Party(**settings)
@@ -129,18 +129,18 @@ def deployment_of(given: object, ranks: int) -> Server | Party | None:
         raise InvalidArgument(f"Federation: deployment is {given!r}, wanted a Server, a Party or None")
     if ranks > 1:
         raise InvalidArgument(f"Federation: comm has {ranks} ranks, wanted none for a {type(given).__name__}")
-    given.__post_init__()  # A pickle has not run it.
+    given.__post_init__()  # An unpickled object has not been validated.
     set_up_logging()
     return given
 
 
 def path_of(given: Place, variable: str = "") -> Path | None:
-    """Absolute, since the program may change its directory."""
+    """Returns the given path as an absolute one, since the program may change directory; or else that in `variable`."""
     return Path(given).expanduser().absolute() if given else variables.path(variable)
 
 
 def guard_of(deployment: Server | Party) -> Guard:
-    """Raises InvalidArgument if the other side would refuse the identity."""
+    """Returns the Guard of the deployment's identity. Raises InvalidArgument if the other side would refuse it."""
     from ...runtime.security.rank_guard import Sources, guard_of_rank
 
     caller, is_server = type(deployment).__name__, isinstance(deployment, Server)
@@ -160,5 +160,8 @@ def guard_of(deployment: Server | Party) -> Guard:
 
 
 def key_of(guard: Guard) -> Key:
-    """Its audience keeps a party from being taken in by another service of the same authority."""
+    """Returns the key for connections.
+
+    Its audience keeps another service of the same authority from posing as the server.
+    """
     return Key("", "given", guard, "federation")

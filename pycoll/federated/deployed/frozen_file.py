@@ -13,7 +13,10 @@ from ..state_file import read_state, write_state
 
 
 class FrozenFile:
-    """The file is a state with only parameters. Its entry "of" is the entry "model" of the states that it completes."""
+    """Writes and reads the file with a deployed server's frozen weights.
+
+    The file is a state with only parameters. Its entry "of" equals the entry "model" of the states that it completes.
+    """
 
     def __init__(self, state: Path, keys: Keys, model: SharedModel, operation: str) -> None:
         self._path, self._keys, self._model = state.with_name(f"{state.name}.frozen"), keys, model
@@ -21,7 +24,7 @@ class FrozenFile:
         self._written: np.ndarray | None = None
 
     def write(self, parameters: np.ndarray) -> None:
-        """Unless it has the federation's frozen weights already. Raises Error."""
+        """Writes the federation's frozen weights, unless the file has them already. Raises Error."""
         if not (base := self._model.kept) or base.read() is self._written:
             return
         state = {"parameters": base.added_to(parameters), "optimizer": {}, "residuals": {}, "asked": {}}
@@ -30,7 +33,10 @@ class FrozenFile:
         self._written = base.read()
 
     def complete(self, state: dict[str, Any]) -> dict[str, Any]:
-        """The state with its frozen weights, if the federation has others. Raises InvalidArgument."""
+        """Returns the state with the file's frozen weights added, if the federation's differ.
+
+        Raises InvalidArgument.
+        """
         model, entry = self._model, state.get("model")
         if not (model.layout and self._path.exists()) or entry == entry_of(model, is_long=False)["model"]:
             return state

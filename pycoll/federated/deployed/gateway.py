@@ -1,4 +1,4 @@
-"""How a deployed server reaches its parties: it admits those that dial its port, and knows who is there."""
+"""A deployed server's link to its parties: it admits those that connect to its port, and tracks which are present."""
 
 import json
 import threading
@@ -28,10 +28,10 @@ from .deployment import Server, key_of
 from .reply_store import ReplyStore
 from .session import Session
 
-_BURST, _CALLS = 10, 1.0  # calls of one party at once, and a second from then on
-_DESCRIPTORS = 3  # of a party: its socket, its thread's wakeup, and a reply that waits in a file
-_QUIET = 2.0  # seconds of waiting for parties after which the log names them
-_REMINDER = 300.0  # most seconds between two warnings about stragglers
+_CONNECT_BURST, _CONNECT_RATE = 10, 1.0  # a party's limit of connections: in a burst, and then per second
+_DESCRIPTORS_PER_PARTY = 3  # its socket, its thread's wakeup, and a reply that waits in a file
+_WARN_AFTER = 2.0  # seconds of waiting for parties after which the log names them
+_MAX_WARNING_INTERVAL = 300.0  # most seconds between two warnings about stragglers
 
 
 class Gateway:
@@ -47,28 +47,28 @@ class Gateway:
         self.store = ReplyStore(bool(settings.encrypt))
         self._guard, self._expected, self._least = guard, set(expected), least_of(settings, schema)
         self._numbers = {party: client for client, party in enumerate(settings.parties)}
-        self._changed = threading.Condition()  # It guards all below.
+        self._changed = threading.Condition()  # Its lock guards all attributes below.
         self._sessions: dict[int, Session] = {}
-        self._allowance = dict.fromkeys(range(len(counted)), 0.0)  # when each party's calls so far are paid off
-        self._absence: dict[int, str] = {}  # why each party has gone
+        self._rate_limit_until = dict.fromkeys(range(len(counted)), 0.0)  # when each party's leaky bucket is empty
+        self._absence_reasons: dict[int, str] = {}  # why each party has gone
         self._finished: set[int] = set()  # the parties that have the final parameters, and may dial for the next run
-        self._greeted: set[int] = set()  # the parties that the audit log has as come in this round
-        self._request: Request | None = None  # that the server waits for
+        self._audited: set[int] = set()  # the parties whose arrival in this round is in the audit log
+        self._request: Request | None = None  # the request whose replies the server waits for
         self._replies: deque[Reply] = deque()
-        self._posted, self._has_missed, self._is_open = 0.0, False, False
+        self._posted_at, self._has_missed, self._is_open = 0.0, False, False
         self._warn_at = 0.0  # when the log next names those who have not answered
         self._sent = self._received = 0  # bytes of sessions that have ended
         self.has_summaries = True
 
     def __enter__(self) -> Gateway:
         host, port, parties = self.settings.host, self.settings.port, len(self._numbers)
-        if lacking := allow_descriptors(_DESCRIPTORS * parties + 16):
+        if lacking := allow_descriptors(_DESCRIPTORS_PER_PARTY * parties + 16):
             raise InvalidArgument(
                 f"Server: {parties} parties need {lacking} more file descriptors, wanted a higher ulimit -n"
             )
         with self._changed:
             try:
-                self._listener = Listener(bind(host, port), SERVICE, key_of(self._guard), self._greet, is_brief=True)
+                self._listener = Listener(bind(host, port), SERVICE, key_of(self._guard), self._on_hello, is_brief=True)
             except OSError as error:
                 raise TransportError(f"Server: cannot listen on {host}:{port}: {error.strerror}") from None
             self._is_open = True
@@ -100,48 +100,48 @@ class Gateway:
             return sorted(self._sessions)
 
     def await_parties(self) -> None:
-        """Until enough are free for a round. Raises Timeout."""
+        """Waits until enough parties are idle for a round. Raises Timeout."""
         with self._changed:
             self._has_missed = False
             while True:
-                if not self._await(lambda: len(self._free()) >= self._least, self.settings.timeout):
+                if not self._await(lambda: len(self._idle_clients()) >= self._least, self.settings.timeout):
                     raise Timeout(
-                        f"Federation.run: the server has {counted(len(self._free()), 'client')} after "
+                        f"Federation.run: the server has {counted(len(self._idle_clients()), 'client')} after "
                         f"{self.settings.timeout:g} s, wanted at least {self._least}; "
-                        f"{self._named(self._unavailable())}"
+                        f"{self._describe_unavailable(self._unavailable())}"
                     )
                 if not self._expected:
                     break
                 self._await(lambda: not self._expected, self.settings.wait)
                 self._expected.clear()
-            self._greeted.clear()
+            self._audited.clear()
 
     def await_missing(self) -> list[int]:
-        """If a party has been missing since await_parties(), does that again and returns the free ones; else none."""
+        """Waits for parties again if one has been missing since await_parties(), and returns the idle ones; else []."""
         with self._changed:
             if not self._has_missed:
                 return []
             log.warning("federation: retrying a round that was discarded because clients are missing")
             self.await_parties()
-            return sorted(self._free())
+            return sorted(self._idle_clients())
 
     def post(self, request: Request, record: Record) -> set[int]:
         with self._changed:
-            record(self._free() & request.clients.keys())
-            self._request, self._posted = request, time.monotonic()
-            self._warn_at = self._posted + min(self.settings.silence, _REMINDER)
-            self._replies = deque(map(_late, self._replies))
+            record(self._idle_clients() & request.clients.keys())
+            self._request, self._posted_at = request, time.monotonic()
+            self._warn_at = self._posted_at + min(self.settings.silence, _MAX_WARNING_INTERVAL)
+            self._replies = deque(map(_marked_late, self._replies))
             for client in request.clients:
                 session = self._sessions.get(client)
                 if session and not session.request:
                     session.assign(request)
                 else:
                     self._has_missed = True
-                    self._replies.append(request.reply(client, why=self._excuse(client)))
+                    self._replies.append(request.reply(client, why=self._why_unavailable(client)))
         return set(request.clients)
 
     def next(self, until: float | None) -> Reply | None:
-        until = self._posted + self.settings.timeout if until is None else until
+        until = self._posted_at + self.settings.timeout if until is None else until
         with self._changed:
             while not self._changed.wait_for(
                 lambda: self._replies, wait_limit(min(until, self._warn_at) - time.monotonic())
@@ -158,52 +158,63 @@ class Gateway:
                 session.notices.append(text)
 
     def stop(self, round: int, parameters: np.ndarray) -> None:
-        """Parties that are expected or still train get `wait` to come for the parameters."""
+        """Sends the final parameters. Parties that are expected or still training have `wait` seconds to fetch them."""
         final = Request(Kind.STOP, round, {}, parameters.view(np.uint8))
         with self._changed:
             self._request = final
-            for client in self._free():
+            for client in self._idle_clients():
                 self._sessions[client].assign(final)
             self._await(lambda: not (self._sessions or self._expected), self.settings.wait)
             self._await(lambda: all(s.request is not final for s in self._sessions.values()), self.settings.timeout)
 
     def _warn_of_stragglers(self, until: float) -> None:
-        """A party that hangs in training still sends heartbeats, so nothing else would name it before the deadline."""
+        """Logs the parties that have not answered yet.
+
+        A party that hangs in training still sends heartbeats, so nothing else would name it before the deadline.
+        """
         assert self._request is not None
         now = time.monotonic()
-        self._warn_at = now + min(now - self._posted, _REMINDER)
+        self._warn_at = now + min(now - self._posted_at, _MAX_WARNING_INTERVAL)
         log.warning(
             "federation: round %d has waited %.0f s, and waits up to %.0f s more (see Method's deadline): %s",
             self._request.round,
-            now - self._posted,
+            now - self._posted_at,
             max(until - now, 0),
-            self._named([client for client, session in self._sessions.items() if session.request is self._request]),
+            self._describe_unavailable(
+                [client for client, session in self._sessions.items() if session.request is self._request]
+            ),
         )
 
-    def _free(self) -> set[int]:
+    def _idle_clients(self) -> set[int]:
         return {client for client, session in self._sessions.items() if not session.request}
 
     def _unavailable(self) -> set[int]:
-        return set(self._numbers.values()) - self._free()
+        return set(self._numbers.values()) - self._idle_clients()
 
-    def _excuse(self, client: int) -> str:
+    def _why_unavailable(self, client: int) -> str:
         if (session := self._sessions.get(client)) and session.request:
             if session.request.kind == Kind.STOP:
                 return "has yet to take the result"
             return "has not answered" if session.request is self._request else "is still busy with an earlier request"
-        return f"is not connected since it {self._absence[client]}" if client in self._absence else "is not connected"
+        return (
+            f"is not connected since it {self._absence_reasons[client]}"
+            if client in self._absence_reasons
+            else "is not connected"
+        )
 
-    def _named(self, clients: Collection[int]) -> str:
-        some = [f"party {self.settings.parties[client]!r} {self._excuse(client)}" for client in sorted(clients)[:5]]
+    def _describe_unavailable(self, clients: Collection[int]) -> str:
+        some = [
+            f"party {self.settings.parties[client]!r} {self._why_unavailable(client)}" for client in sorted(clients)[:5]
+        ]
         return "; ".join(some) + f"; and {len(clients) - len(some)} more" * (len(clients) > len(some))
 
     def _await(self, is_over: Callable[[], bool], seconds: float) -> bool:
-        if self._changed.wait_for(is_over, min(seconds, _QUIET)) or seconds <= _QUIET:
+        if self._changed.wait_for(is_over, min(seconds, _WARN_AFTER)) or seconds <= _WARN_AFTER:
             return is_over()
         is_ending = self._request is not None and self._request.kind == Kind.STOP
         awaited = self._expected | self._sessions.keys() if is_ending else self._unavailable()
-        log.warning("federation: the server waits up to %g s: %s", seconds, self._named(awaited))
-        return self._changed.wait_for(is_over, wait_limit(seconds - _QUIET))
+        log.warning("federation: the server waits up to %g s: %s", seconds, self._describe_unavailable(awaited))
+        return self._changed.wait_for(is_over, wait_limit(seconds - _WARN_AFTER))
 
     # ---- For sessions
 
@@ -212,7 +223,7 @@ class Gateway:
 
     def deliver(self, session: Session, answer: Reply) -> None:
         with self._changed:
-            self._replies.append(answer if session.request is self._request else _late(answer))
+            self._replies.append(answer if session.request is self._request else _marked_late(answer))
             session.request = None
             self._offer_final(session)
             self._changed.notify_all()
@@ -223,13 +234,15 @@ class Gateway:
         with self._changed:
             client, request = session.client, session.request
             del self._sessions[client]
-            self._absence[client] = why or "has left"
+            self._absence_reasons[client] = why or "has left"
             if request and request.kind == Kind.STOP and not why:
                 self._finished.add(client)
             self._sent, self._received = self._sent + session.channel.sent, self._received + session.channel.received
             if request and request.kind != Kind.STOP and request is self._request:
                 self._has_missed |= not is_refused
-                self._replies.append(request.reply(client, REFUSED if is_refused else DROPPED, self._absence[client]))
+                self._replies.append(
+                    request.reply(client, REFUSED if is_refused else DROPPED, self._absence_reasons[client])
+                )
             self._changed.notify_all()
 
     def _offer_final(self, session: Session) -> None:
@@ -238,11 +251,11 @@ class Gateway:
 
     # ---- Admission, on the control server's thread
 
-    def _greet(self, connection: Any, _: str, body: bytes) -> None:
+    def _on_hello(self, connection: Any, _: str, body: bytes) -> None:
         party = connection.peer.party
         with self._changed:
-            theirs, model = _facts_in(body), self.schema.model
-            reason, why = self._objection(party, theirs)
+            party_facts, model = _facts_in(body), self.schema.model
+            reason, why = self._refusal(party, party_facts)
             if reason:
                 if reason not in ("ending", WITH_FROZEN):
                     connection.record_refusal(reason, why)
@@ -251,10 +264,10 @@ class Gateway:
                 return
             client, silence = self._numbers[party], self.settings.silence
             session = Session(self, Channel(connection, silence), client)
-            self.has_summaries &= theirs.get(SUMMARIES) == self.schema.summaries
+            self.has_summaries &= party_facts.get(SUMMARIES) == self.schema.summaries
             self._listener.release(connection)
             welcome = {"client": client, "clients": len(self._numbers), "silence": silence, "updated": model.updated()}
-            frozen = kept.read() if (kept := model.kept) and not model.agrees_with(theirs, "frozen") else None
+            frozen = kept.read() if (kept := model.kept) and not model.agrees_with(party_facts, "frozen") else None
             try:
                 start_thread(f"pycoll party {party}", partial(session.serve, welcome, frozen))
             except TransportError:
@@ -264,22 +277,22 @@ class Gateway:
             self._expected.discard(client)
             self._offer_final(session)
             self._changed.notify_all()
-            if client not in self._greeted:
-                self._greeted.add(client)
+            if client not in self._audited:
+                self._audited.add(client)
                 connection.record("arrival", client=client)
                 log.info("federation: party %r connected", party)
 
-    def _objection(self, party: str, theirs: dict[str, Any]) -> tuple[str, str]:
-        """A reason of docs/wire.md and a sentence; two empty texts if the party may come."""
+    def _refusal(self, party: str, party_facts: dict[str, Any]) -> tuple[str, str]:
+        """Returns why a party is refused, as a reason of docs/wire.md and a sentence; two empty strings to admit it."""
         if (client := self._numbers.get(party)) is None:
             return "stranger", f"party {party!r} is not among the server's {len(self._numbers)} parties"
         now = time.monotonic()
-        if self._allowance[client] > now + _BURST / _CALLS:
-            return "rate", f"party {party!r} calls too often, wanted {_CALLS:g} call a second"
-        self._allowance[client] = max(self._allowance[client], now) + 1 / _CALLS
-        if (protocol := theirs.get("protocol")) != VERSION:
+        if self._rate_limit_until[client] > now + _CONNECT_BURST / _CONNECT_RATE:
+            return "rate", f"party {party!r} calls too often, wanted {_CONNECT_RATE:g} call a second"
+        self._rate_limit_until[client] = max(self._rate_limit_until[client], now) + 1 / _CONNECT_RATE
+        if (protocol := party_facts.get("protocol")) != VERSION:
             why = f"has protocol {printable(protocol)} and the server {VERSION}, {SAME_RELEASE}"
-            self._absence[client] = why
+            self._absence_reasons[client] = why
             log.warning("federation: party %r is refused, since it %s", party, why)
             return "mismatch", f"party {party!r} {why}"
         if client in self._finished or not self._is_open:
@@ -287,18 +300,22 @@ class Gateway:
         if client in self._sessions:
             return "occupied", f"party {party!r} is connected already"
         model = self.schema.model
-        has_outline, can_supply = model.has_outline_of(theirs), model.can_supply(theirs)
+        has_outline, can_supply = model.has_outline_of(party_facts), model.can_supply(party_facts)
         has_all = model.has_frozen or (has_outline and not model.base)
-        if has_all and WITH_FROZEN not in theirs and not model.agrees_with(theirs, "exchanged"):
+        if has_all and WITH_FROZEN not in party_facts and not model.agrees_with(party_facts, "exchanged"):
             return WITH_FROZEN, f"the server exchanges frozen weights too, and party {party!r} does not"
         for name, fact in self.schema.facts().items():
-            if (other := theirs.get(name)) == fact or name == WITH_FROZEN or (can_supply and name.startswith("frozen")):
+            if (
+                (other := party_facts.get(name)) == fact
+                or name == WITH_FROZEN
+                or (can_supply and name.startswith("frozen"))
+            ):
                 continue
-            self._absence[client] = f"has another {name} than the server"
+            self._absence_reasons[client] = f"has another {name} than the server"
             why = f"party {party!r} has {name} {printable(other)}, and the server {printable(fact)}"
-            if has_outline and not model.agrees_with(theirs, "exchanged"):
+            if has_outline and not model.agrees_with(party_facts, "exchanged"):
                 why += "; they freeze different weights, which needs Federation(frozen='average') on the server"
-            elif model.base and name.startswith("frozen") and not (model.is_shared and OUTLINE in theirs):
+            elif model.base and name.startswith("frozen") and not (model.is_shared and OUTLINE in party_facts):
                 why += "; with Federation(frozen='shared') on both sides, the server sends its frozen weights"
             return "mismatch", why
         return "", ""
@@ -313,7 +330,7 @@ def _facts_in(hello: bytes) -> dict[str, Any]:
 
 
 def least_of(settings: Server, schema: Schema) -> int:
-    """The parties that a round needs. Raises InvalidArgument if the server does not have so many."""
+    """Returns the number of parties that a round needs. Raises InvalidArgument if the server has fewer."""
     method = schema.method
     fewest = max(method.aggregate.fewest_updates(), 2 if method.secure else 1)
     if fewest > len(settings.parties):
@@ -324,6 +341,6 @@ def least_of(settings: Server, schema: Schema) -> int:
     return max(fewest, settings.least or 1)
 
 
-def _late(answer: Reply) -> Reply:
-    """No request takes it for its own, although a round that is tried again has the same number."""
+def _marked_late(answer: Reply) -> Reply:
+    """Returns a copy of a late reply that matches no request, not even a retried round with the same number."""
     return replace(answer, round=-1, body=None)

@@ -1,4 +1,4 @@
-"""What a deployed server keeps of each round, so that it is counted once however often the server is killed.
+"""A deployed server's durable record of each round, so that it counts once however often the server is killed.
 
 A round counts once the state file has it. Its report is in that file, and a second file says which round `on_round`
 has seen last; so a server that dies between the two makes up for the call when it is started again.
@@ -29,7 +29,10 @@ TRAINING_VERSION = 1  # of its entry "training"
 
 
 def was_announced(marker: Path, round: int) -> bool:
-    """Whether `on_round` has had the state's last round. A damaged marker says no, which at worst repeats a call."""
+    """Returns whether `on_round` was called for the state's last round.
+
+    A damaged marker gives False, which at worst repeats a call.
+    """
     try:
         if marker.read_bytes() == b"%d" % round:
             return True
@@ -40,7 +43,7 @@ def was_announced(marker: Path, round: int) -> bool:
 
 
 class Journal:
-    """Raises InvalidArgument."""
+    """Commits a deployed server's rounds to its state file and audit log, and resumes them. Raises InvalidArgument."""
 
     def __init__(self, settings: Server, schema: Schema) -> None:
         least_of(settings, schema)
@@ -69,7 +72,7 @@ class Journal:
         return Gateway(self._settings, self._schema, self._guard, self._counted, self._present)
 
     def pending(self) -> dict[str, Any] | None:
-        """The state in the file, until the server has resumed from it. Raises InvalidArgument."""
+        """Returns the state in the file, or None once the server has resumed from it. Raises InvalidArgument."""
         if self._has_resumed or not (self._path and self._path.exists()):
             return None
         return read_state(self._path, self._keys, None, "Server")
@@ -81,13 +84,13 @@ class Journal:
         """
         if not (self._marker and (state := self.pending())):
             return self._stops.get((run, goal), goal)
-        self._report = report = self._take(state.get("server"))
+        self._report = report = self._load_server_entry(state.get("server"))
         goal = self._stops.get((run, goal), goal)
         load(state)
         self._has_resumed = True
         if was_announced(self._marker, report.round):
             self._unannounced = None
-        self._guard.record("resume", **self._facts_of(report))
+        self._guard.record("resume", **self._audit_fields(report))
         rest = (
             "resumes from there"
             if report.round + 1 < goal
@@ -97,33 +100,33 @@ class Journal:
         return goal
 
     def note_stop(self, state: dict[str, Any], run: int, goal: int) -> None:
-        """The run ends early with this state, and a restart is not to go on with it. Raises Error."""
+        """Records that the run ends early with this state, so that a restart does not continue it. Raises Error."""
         self._stops[run, goal] = state["round"]
         if self._report:
             self._write(state, self._report)
 
     def commit(self, state: dict[str, Any], report: Report, gateway: Gateway) -> None:
-        """Raises Error if the state cannot be written."""
+        """Writes a finished round to the state file and the logs. Raises Error if the state cannot be written."""
         for client in report.reported:
             self._counted[client] = report.round
         self._present, self._unannounced, self._has_resumed = gateway.present(), report, True
         self._report = report
         self._write(state, report)
-        self._guard.record("round", **self._facts_of(report))
+        self._guard.record("round", **self._audit_fields(report))
         for client, why in report.missing.items():
             event = "refused update" if client in report.refused else "missed update"
             self._guard.record(event, round=report.round, party=self._settings.parties[client], why=why)
             gateway.notify(client, f"in round {report.round}, {why}")
         if self._guard.audit:
             self._guard.audit.flush()
-        said = [f"{len(report.reported)} of {len(report.asked)} updates", *list(report.missing.values())[:5]]
-        said += [f"void: {report.void}"] * bool(report.void)
+        summary = [f"{len(report.reported)} of {len(report.asked)} updates", *list(report.missing.values())[:5]]
+        summary += [f"void: {report.void}"] * bool(report.void)
         if self._schema.method.count_labels and report.round == 0 and report.labels is None:
-            said.append("too few clients have counted their labels")
-        (log.warning if len(said) > 1 else log.info)("federation: round %d: %s", report.round, "; ".join(said))
+            summary.append("too few clients have counted their labels")
+        (log.warning if len(summary) > 1 else log.info)("federation: round %d: %s", report.round, "; ".join(summary))
 
     def announce(self, on_round: Callable[[Report], object] | None) -> list[Report]:
-        """The last round's report, unless `on_round` has had it."""
+        """Calls `on_round` with the last round's report, unless that was done already. Returns it in a list, or []."""
         if not (report := self._unannounced):
             return []
         self._unannounced = None
@@ -136,33 +139,33 @@ class Journal:
                 raise Error(f"Server: cannot write {self._marker}: {error.strerror}") from error
         return [report]
 
-    def _facts_of(self, report: Report) -> dict[str, Any]:
+    def _audit_fields(self, report: Report) -> dict[str, Any]:
         return {"round": report.round, "asked": len(report.asked), "updates": len(report.reported), "void": report.void}
 
     def _write(self, state: dict[str, Any], report: Report) -> None:
         if self._path:
-            own = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
+            entry = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
             fields = asdict(report)
-            own["training"] = {"version": TRAINING_VERSION, "metrics": fields.pop("train_metrics")}
-            own |= {"present": self._present, "report": fields}
-            own["stops"] = {"version": STOPS_VERSION, "runs": [[*key, end] for key, end in self._stops.items()]}
-            write_state(self._path, state | {"server": own}, self._keys, None, "Server")
+            entry["training"] = {"version": TRAINING_VERSION, "metrics": fields.pop("train_metrics")}
+            entry |= {"present": self._present, "report": fields}
+            entry["stops"] = {"version": STOPS_VERSION, "runs": [[*key, end] for key, end in self._stops.items()]}
+            write_state(self._path, state | {"server": entry}, self._keys, None, "Server")
 
-    def _take(self, own: Any) -> Report:
-        """Parties may have been added at the end of the list."""
-        if not isinstance(own, dict):
+    def _load_server_entry(self, entry: Any) -> Report:
+        """Loads a state's entry "server", and returns its report. Parties may have been appended to the list since."""
+        if not isinstance(entry, dict):
             raise InvalidArgument(
                 f"Server: {self._path} is not a deployed server's state, wanted one or a new file; to resume from it, "
                 "call Federation.load() before run()"
             )
-        check_version("Server", self._path, own.get("version"), VERSION)
+        check_version("Server", self._path, entry.get("version"), VERSION)
         try:
-            parties, report = list(own["parties"]), Report(**own["report"])
+            parties, report = list(entry["parties"]), Report(**entry["report"])
             report.missing = {int(client): why for client, why in report.missing.items()}
             report.client_metrics = {int(client): means for client, means in report.client_metrics.items()}
-            counted, present = [int(own["counted"][client]) for client in range(len(parties))], own["present"]
+            counted, present = [int(entry["counted"][client]) for client in range(len(parties))], entry["present"]
             present = [client for client in range(len(parties)) if client in present]
-            training, stops = own["training"], own["stops"]
+            training, stops = entry["training"], entry["stops"]
             check_version("Server", self._path, training["version"], TRAINING_VERSION)
             report.train_metrics = {name: float(value) for name, value in training["metrics"].items()}
             check_version("Server", self._path, stops["version"], STOPS_VERSION)

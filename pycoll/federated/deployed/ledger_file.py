@@ -21,7 +21,7 @@ def ledger_path(state: Path) -> Path:
 
 
 def read_ledger(state: Path, operation: str) -> Counts:
-    """No counts if there is no such file. Raises InvalidArgument."""
+    """Returns the counts in a state's ledger file, or none if there is no such file. Raises InvalidArgument."""
     if not (path := ledger_path(state)).exists():
         return Counter()
     ledger, is_intact = read_checked_json(operation, path)
@@ -32,7 +32,7 @@ def read_ledger(state: Path, operation: str) -> Counts:
 
 
 def write_ledger(state: Path, ledger: dict[str, Any]) -> None:
-    """Returns when the disk has it. Raises Error."""
+    """Replaces a state's ledger file, and returns once it is synced to disk. Raises Error."""
     path = ledger_path(state)
     try:
         with replacing(path) as draft:

@@ -26,24 +26,30 @@ VERSION = 3  # of the entry "party" in a state file
 
 
 class PartyState:
-    """Raises InvalidArgument for a state that is damaged, or of another party or model."""
+    """A party's privacy ledger and residuals, which its state file keeps.
+
+    Raises InvalidArgument for a state that is damaged, or of another party or model.
+    """
 
     def __init__(self, settings: Party, schema: Schema, party: str) -> None:
         self.has_feedback = bool(schema.method.codec and schema.method.feedback)
         self._path, self._keys = path_of(settings.state), Keys("Party", settings.encrypt)
         self._schema, self._party = schema, party
-        self._by_round: dict[int, np.ndarray] = {}  # after which each holds
-        self._last_round: int | None = None  # the highest of an update in the ledger, if that is known
+        self._by_round: dict[int, np.ndarray] = {}  # the residual after each round's update
+        self._last_round: int | None = None  # the latest round with an update in the ledger, if known
         if self._path:
             weakref.finalize(self, lock_state(self._path, "Party").close)
         counts = self._read(self._path) if self._path and self._path.exists() else Counts()
-        own = weakref.proxy(self)  # A cycle would keep the file locked after the federation is gone.
-        self.ledger = Ledger(counts, lambda ledger: own._store(ledger))
+        proxy = weakref.proxy(self)  # A cycle would keep the file locked after the federation is gone.
+        self.ledger = Ledger(counts, lambda ledger: proxy._store(ledger))
         if schema.method.privacy:
             self.ledger.warn_of_assumption()
 
     def check_ledger(self, counted: int) -> None:
-        """Raises InvalidArgument if epsilon would omit earlier updates. counted: the server's last of them, or -1."""
+        """Raises InvalidArgument if the ledger lacks earlier updates, which epsilon would then omit.
+
+        counted: the last round in which the server has counted this party's update, or -1.
+        """
         rounds = self.ledger.rounds()
         last = self._last_round if rounds else -1
         # After a round without privacy, epsilon is infinite whatever the ledger lacks.
@@ -55,11 +61,14 @@ class PartyState:
             )
 
     def note_round(self, round: int) -> None:
-        """Call it before the ledger records that round's update, so that one write stores both."""
+        """Notes an update's round. Call it before the ledger records the update, so that one write stores both."""
         self._last_round = max(round, self._last_round or 0)
 
     def after(self, counted: int) -> np.ndarray:
-        """A copy of the residual after that round, or -1. All others are of updates that have not counted."""
+        """Returns a copy of the residual after round `counted`, which may be -1.
+
+        It drops all other residuals, whose updates have not counted.
+        """
         if counted not in self._by_round or self._by_round[counted].size > self._schema.count:
             if counted >= 0:
                 log.warning("federation: the residual of round %d is lost; a party's state file would keep it", counted)
@@ -68,7 +77,10 @@ class PartyState:
         return self._by_round[counted].copy()
 
     def keep(self, round: int, residual: np.ndarray | None) -> None:
-        """Before the round's update is sent. None: the codec has spoiled it, and feedback begins anew."""
+        """Stores a round's residual, before its update is sent.
+
+        residual: None if the codec has made it non-finite, so that error feedback restarts from zero.
+        """
         if residual is None:
             self._by_round = {each: np.zeros(self._schema.count, np.float32) for each in (*self._by_round, round)}
         else:
@@ -76,24 +88,30 @@ class PartyState:
         self._write(self.ledger.state_dict())
 
     def _read(self, path: Path) -> Counts:
-        """Takes the residuals and the last round, and returns the ledger's counts."""
+        """Loads the residuals and the last round from the file, and returns the ledger's counts."""
         state = self._schema.model.lifted(read_state(path, self._keys, None, "Party"))
-        own, self._by_round = state.get("party"), state["residuals"]
-        if not isinstance(own, dict) or own.get("name") != self._party:
+        entry, self._by_round = state.get("party"), state["residuals"]
+        if not isinstance(entry, dict) or entry.get("name") != self._party:
             raise InvalidArgument(f"Party: {path} is not a state of party {self._party!r}, wanted one or a new file")
-        check_version("Party", path, own.get("version"), VERSION)
+        check_version("Party", path, entry.get("version"), VERSION)
         layouts = {(each.dtype.name, each.shape) for each in self._by_round.values()}
         counts = {self._schema.count, *self._schema.model.lengths()}
         if self.has_feedback and layouts - {("float32", (count,)) for count in counts}:
             raise InvalidArgument(f"Party: {path} belongs to a different model, wanted {self._schema.count} parameters")
-        saved = Entries(f"Party: {path}", own)
+        saved = Entries(f"Party: {path}", entry)
         self._last_round = None if saved.get("last_round") is None else saved.whole("last_round")
         return counts_in(saved.part("ledger"))
 
     def _write(self, ledger: dict[str, Any]) -> None:
         if self._path:
-            own = {"version": VERSION, "name": self._party, "ledger": ledger, "last_round": self._last_round}
-            state = {"party": own, "residuals": self._by_round, "parameters": np.empty(0), "optimizer": {}, "asked": {}}
+            entry = {"version": VERSION, "name": self._party, "ledger": ledger, "last_round": self._last_round}
+            state = {
+                "party": entry,
+                "residuals": self._by_round,
+                "parameters": np.empty(0),
+                "optimizer": {},
+                "asked": {},
+            }
             write_state(self._path, state, self._keys, None, "Party")
 
     def _store(self, ledger: dict[str, Any]) -> None:

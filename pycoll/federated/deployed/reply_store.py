@@ -1,4 +1,4 @@
-"""Where replies wait for their turn. All parties send at once, and the server adds in the order of their numbers."""
+"""Buffers replies until their turn: all parties send at once, but the server adds in the order of their numbers."""
 
 import tempfile
 import threading
@@ -28,10 +28,13 @@ class ReplyStore:
 
     def __init__(self, is_encrypted: bool) -> None:
         self._is_encrypted = is_encrypted
-        self._room, self._lock = MEMORY, threading.RLock()  # A collection may free an array while it is held.
+        self._free_bytes, self._lock = MEMORY, threading.RLock()  # A finalizer may run while the lock is held.
 
     def receive(self, channel: Channel, nbytes: int) -> Any:
-        """What numpy.asarray() makes uint8[nbytes] of. Raises as the channel does, and OSError for a full disk."""
+        """Receives a reply's body, as an object that numpy.asarray() turns into uint8[nbytes].
+
+        Raises as the channel does, and OSError for a full disk.
+        """
         if self._reserve(nbytes):
             body = np.empty(nbytes, np.uint8)
             weakref.finalize(body, self._reserve, -nbytes)
@@ -40,8 +43,8 @@ class ReplyStore:
 
     def _reserve(self, nbytes: int) -> bool:
         with self._lock:
-            has_room = nbytes <= self._room
-            self._room -= nbytes * has_room
+            has_room = nbytes <= self._free_bytes
+            self._free_bytes -= nbytes * has_room
             return has_room
 
 
@@ -75,7 +78,7 @@ class SpooledReply:
 
 
 def pieces(channel: Channel, nbytes: int) -> Iterator[memoryview]:
-    """Of an array that was announced. Each is overwritten by the next."""
+    """Receives an announced array, and yields it in pieces, each of which is overwritten by the next."""
     scratch = np.empty(min(nbytes, PIECE), np.uint8)
     for begin in range(0, nbytes, PIECE):
         yield channel.fill(scratch[: nbytes - begin]).data

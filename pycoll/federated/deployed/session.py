@@ -12,30 +12,36 @@ import numpy as np
 
 from ...runtime.control.connection import Denied
 from ..protocol import NOTHING, TOO_HEAVY, Kind, Reply, Request
-from .channel import CONFIG, FROZEN_WEIGHTS, MOST_TEXT, NOTICE, Channel, Header, printable
+from .channel import CONFIG, FROZEN_WEIGHTS, MAX_NOTICE_BYTES, NOTICE, Channel, Header, printable
 from .reply_store import pieces
 
-_MOST_SAMPLES = 1 << 40  # so that the sum of all weights is exact
-_LOOK = 1.0  # most seconds between two looks at whether an idle party may still train
+_MAX_SAMPLES = 1 << 40  # so that the sum of all weights is exact
+_PERMISSION_CHECK_INTERVAL = 1.0  # most seconds between two checks that an idle party may still train
 
 
 class Session:
-    """gateway: the Gateway, whose lock guards `request`: the one that the party has yet to answer."""
+    """The server's end of one party's connection.
+
+    gateway: the Gateway, whose lock guards `request`, the one that the party has yet to answer.
+    """
 
     def __init__(self, gateway: Any, channel: Channel, client: int) -> None:
         self.channel, self.client = channel, client
         self.request: Request | None = None
         self.notices: deque[str] = deque(maxlen=1)
         self._gateway, self._wakeup = gateway, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._cut_short = ""  # what would be lost if the connection ended now
+        self._transfer_in_progress = ""  # what would be lost if the connection ended now
 
     def assign(self, request: Request) -> None:
-        """With the gateway's lock."""
+        """Gives the party a request, and wakes its thread. The caller holds the gateway's lock."""
         self.request = request
         os.eventfd_write(self._wakeup, 1)
 
     def serve(self, welcome: dict[str, Any], frozen: np.ndarray | None) -> None:
-        """frozen: the server's frozen weights, if the party has others."""
+        """Exchanges requests and replies with the party until the run or the connection ends.
+
+        frozen: the server's frozen weights, if the party's differ.
+        """
         why, is_refused = "", False
         try:
             self.channel.connection.send(json.dumps(welcome).encode(), self.channel.silence)
@@ -45,16 +51,16 @@ class Session:
                 self._send(request)
                 self._gateway.deliver(self, self._receive(request))
             self._send(request)
-            # The party confirms it. To close before, with heartbeats unread, would lose what is still on its way.
+            # The party acknowledges STOP. Closing earlier, with heartbeats unread, would lose data in flight.
             self.channel.next_header(self.channel.silence)
         except (ValueError, Denied) as error:
             why, is_refused = f"was refused: {printable(error)}", True
             with suppress(OSError):
                 self._send_notice(why)
         except TimeoutError:
-            why = f"gave no sign of life for {self.channel.silence:g} s{self._cut_short}"
+            why = f"gave no sign of life for {self.channel.silence:g} s{self._transfer_in_progress}"
         except OSError as error:
-            why = f"lost its connection{self._cut_short}: {error.strerror or error}"
+            why = f"lost its connection{self._transfer_in_progress}: {error.strerror or error}"
         finally:
             self._gateway.remove(self, why, is_refused)
             self.close()
@@ -64,10 +70,10 @@ class Session:
         os.close(self._wakeup)
 
     def _await_request(self) -> Request:
-        channel, connection, waiting = self.channel, self.channel.connection, select.poll()
-        waiting.register(connection.socket, select.POLLIN)
-        waiting.register(self._wakeup, select.POLLIN)
-        channel.heard = beaten = time.monotonic()
+        channel, connection, poller = self.channel, self.channel.connection, select.poll()
+        poller.register(connection.socket, select.POLLIN)
+        poller.register(self._wakeup, select.POLLIN)
+        channel.last_received_at = heartbeat_sent_at = time.monotonic()
         while True:
             self._check_permission()
             with suppress(BlockingIOError):
@@ -78,19 +84,21 @@ class Session:
                     raise ValueError("it sent a reply that nobody has asked for")
             if self.request:
                 return self.request
-            if time.monotonic() > channel.heard + channel.silence:
+            if time.monotonic() > channel.last_received_at + channel.silence:
                 raise TimeoutError
-            if time.monotonic() > beaten + channel.interval:
+            if time.monotonic() > heartbeat_sent_at + channel.interval:
                 channel.send_heartbeat()
-                beaten = time.monotonic()
-            waiting.poll(1e3 * min(channel.interval / 2, _LOOK))
+                heartbeat_sent_at = time.monotonic()
+            poller.poll(1e3 * min(channel.interval / 2, _PERMISSION_CHECK_INTERVAL))
 
     def _check_permission(self) -> None:
         self.channel.connection.permit("hello")
         self.channel.connection.check_issuer()
 
     def _send_notice(self, text: str) -> None:
-        self.channel.send(Header(NOTICE, 0, 0, self.client, 0), np.frombuffer(text.encode()[:MOST_TEXT], np.uint8))
+        self.channel.send(
+            Header(NOTICE, 0, 0, self.client, 0), np.frombuffer(text.encode()[:MAX_NOTICE_BYTES], np.uint8)
+        )
 
     def _send(self, request: Request) -> None:
         if self.notices:
@@ -101,7 +109,7 @@ class Session:
         self.channel.send(header, request.clients.get(self.client, NOTHING), request.common, flags=request.form)
 
     def _receive(self, request: Request) -> Reply:
-        """Nothing is allocated before the header has passed."""
+        """Returns the party's reply to a request. Nothing is allocated before the header has been validated."""
         header, gateway = self.channel.next_header(), self._gateway
         parties = gateway.settings.parties
         if header.client != self.client:
@@ -112,17 +120,20 @@ class Session:
                 f"it answers step {header.kind}.{header.topic} of round {header.round}, wanted step "
                 f"{request.kind:d}.{request.topic:d} of round {request.round}"
             )
-        if not TOO_HEAVY <= header.number <= _MOST_SAMPLES:
-            raise ValueError(f"it has {header.number} samples, wanted 0 to {_MOST_SAMPLES}")
+        if not TOO_HEAVY <= header.number <= _MAX_SAMPLES:
+            raise ValueError(f"it has {header.number} samples, wanted 0 to {_MAX_SAMPLES}")
         schema = gateway.schema.with_form(request.form)
         most = schema.reply_bytes(request.kind, request.topic, request.round, len(parties))
         if header.own > most or header.common:
             raise ValueError(f"it announces {header.own + header.common} bytes, wanted at most {most}")
-        reply, self._cut_short = request.reply(self.client, header.number), f" within a reply of {header.own} bytes"
+        reply, self._transfer_in_progress = (
+            request.reply(self.client, header.number),
+            f" within a reply of {header.own} bytes",
+        )
         if gateway.awaits(request):
             reply.body = gateway.store.receive(self.channel, header.own)
         else:
             deque(pieces(self.channel, header.own), maxlen=0)
-        self._cut_short = ""
+        self._transfer_in_progress = ""
         self._check_permission()
         return reply

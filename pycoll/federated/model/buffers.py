@@ -19,10 +19,10 @@ class Buffers:
     "reset" is the batch counter of averaged statistics, which starts from the same value in each round. "cache" is
     not persistent, and may be rebuilt in another shape or type.
 
-    chosen: roles by name pattern. statistics: the default role of running statistics. Raises InvalidArgument.
+    role_patterns: roles by name pattern. statistics: the default role of running statistics. Raises InvalidArgument.
     """
 
-    def __init__(self, model: torch.nn.Module, chosen: Mapping[str, str], statistics: str) -> None:
+    def __init__(self, model: torch.nn.Module, role_patterns: Mapping[str, str], statistics: str) -> None:
         self.roles: dict[str, str] = {}
         self.is_shared = True  # A party's model is its own, and keeps the local buffers.
         self.by_default: list[str] = []  # the running statistics for which the program has chosen no role
@@ -33,7 +33,7 @@ class Buffers:
             module, leaf = _owner(model, name)
             role = "constant" if _is_persistent(module, leaf) else "cache"
             is_estimate = leaf in (_STATISTICS if _tracks_statistics(module) else _SINGULAR_VECTORS)
-            matches = [wanted for pattern, wanted in chosen.items() if fnmatchcase(name, pattern)]
+            matches = [wanted for pattern, wanted in role_patterns.items() if fnmatchcase(name, pattern)]
             if matches := [wanted for wanted in matches if wanted == "local" or buffer.is_floating_point()]:
                 role = matches[-1]
             elif is_estimate and buffer.is_floating_point() and not _is_frozen(module):
@@ -42,13 +42,13 @@ class Buffers:
             if leaf == "num_batches_tracked":
                 role = "local" if self.roles.get(name.removesuffix(leaf) + "running_mean") == "local" else "reset"
             self.roles[name] = role
-        for pattern, wanted in chosen.items():
+        for pattern, wanted in role_patterns.items():
             if not any(fnmatchcase(name, pattern) for name in self.named(wanted)):
                 kind = "floating-point buffer" if wanted == "average" else "buffer"
                 raise InvalidArgument(f"TorchClients: buffers has {pattern!r}, which applies to no {kind} of the model")
 
     def named(self, role: str) -> list[str]:
-        return [name for name, its in self.roles.items() if its == role]
+        return [name for name, assigned in self.roles.items() if assigned == role]
 
     def start_training(self, model: torch.nn.Module, samples: int | None) -> None:
         """Sets training mode, except in layers whose statistics are constant or would come from a single sample."""
@@ -60,21 +60,23 @@ class Buffers:
 
     @contextmanager
     def of_client(self, model: torch.nn.Module, client: int) -> Iterator[None]:
-        """Inside, the model has the client's buffers. Afterwards it has its own again, and its modules' modes.
+        """Swaps the client's buffers into the model, and restores the model's own buffers and modes on exit.
 
         Raises InvalidArgument if a buffer has changed that is neither averaged nor declared local.
         """
         modes, outer, changed = [(module, module.training) for module in model.modules()], self._client, []
-        before = {name: (each, each.clone()) for name, each in self._swapped(model).items() if client != outer}
+        before = {
+            name: (each, each.clone()) for name, each in self._per_client_buffers(model).items() if client != outer
+        }
         for name, value in self._by_client.pop(client, {}).items():
-            _put(model, name, before[name][0], value)
+            _set_buffer(model, name, before[name][0], value)
         self._client = client
         try:
             yield
         finally:
             self._client = outer
             for name, (buffer, value) in before.items():
-                now, role = _get(model, name), self.roles[name]
+                now, role = _get_buffer(model, name), self.roles[name]
                 if now is None or _are_equal(now, value):
                     continue
                 is_rebuilt = (now.shape, now.dtype) != (value.shape, value.dtype)
@@ -82,14 +84,14 @@ class Buffers:
                     changed.append(name)
                 elif role != "reset":
                     self._by_client.setdefault(client, {})[name] = now.detach().clone()
-                _put(model, name, buffer if buffer.device == now.device else now, value)
+                _set_buffer(model, name, buffer if buffer.device == now.device else now, value)
             for module, mode in modes:
                 module.training = mode
         if changed:
             can_average = before[changed[0]][1].is_floating_point()
             raise InvalidArgument(
                 f"TorchClients: buffer {changed[0]!r} changes at a client, and the federation's model would lack its "
-                f"values; wanted {how_to_choose(changed[0], can_average=can_average)}"
+                f"values; wanted {role_hint(changed[0], can_average=can_average)}"
             )
         if late := [name for name in _persistent_names(model) if name not in self._known]:
             raise InvalidArgument(
@@ -97,14 +99,14 @@ class Buffers:
                 "model that has it before the clients are constructed, or persistent=False for a cache"
             )
 
-    def _swapped(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    def _per_client_buffers(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
         roles = ("reset", "constant", "cache", "local") if self.is_shared else ("reset", "constant", "cache")
-        buffers = {name: _get(model, name) for name, role in self.roles.items() if role in roles}
+        buffers = {name: _get_buffer(model, name) for name, role in self.roles.items() if role in roles}
         return {name: each for name, each in buffers.items() if each is not None and each.layout is torch.strided}
 
 
-def how_to_choose(name: str, *, can_average: bool = True) -> str:
-    """The end of an error message about that buffer."""
+def role_hint(name: str, *, can_average: bool = True) -> str:
+    """Returns the end of an error message, which says how to give this buffer a role."""
     _, dot, leaf = name.rpartition(".")
     pattern = ("*." if dot else "") + ("running_*" if leaf in _STATISTICS else leaf)
     other = ", or 'average' to exchange it" if can_average else ""
@@ -112,7 +114,7 @@ def how_to_choose(name: str, *, can_average: bool = True) -> str:
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements in row-major order, as uint8."""
+    """Returns a tensor's elements in row-major order, as uint8."""
     plain = tensor.detach().dequantize() if tensor.is_quantized else tensor.detach().to_dense()
     return plain.contiguous().as_strided((plain.numel(),), (1,)).view(torch.uint8)
 
@@ -121,13 +123,13 @@ def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
     return torch.equal(bytes_of(first), bytes_of(second).to(first.device))  # A subclass may move the model.
 
 
-def _get(model: torch.nn.Module, name: str) -> torch.Tensor | None:
+def _get_buffer(model: torch.nn.Module, name: str) -> torch.Tensor | None:
     module, leaf = _owner(model, name)
     return getattr(module, leaf)
 
 
-def _put(model: torch.nn.Module, name: str, buffer: torch.Tensor, value: torch.Tensor) -> None:
-    """Writes in place if possible, because several modules may share the buffer."""
+def _set_buffer(model: torch.nn.Module, name: str, buffer: torch.Tensor, value: torch.Tensor) -> None:
+    """Sets a buffer's value, in place if possible, because several modules may share the buffer."""
     module, leaf = _owner(model, name)
     if not _is_persistent(module, leaf) and getattr(module, leaf).shape != value.shape:
         return  # A cache has grown, and its module may remember the new length in an attribute.

@@ -23,52 +23,54 @@ class Calls:
     def __init__(self, model: torch.nn.Module, samples: Samples, *, has_loss: bool) -> None:
         self._model, self._has_loss = model, has_loss
         self._is_direct, self._is_keyed = samples.is_pair and has_loss, samples.is_keyed
-        self._unpacks: set[tuple[int, object]] = set()  # the functions that have failed on a form
+        self._unpacks: set[tuple[int, object]] = set()  # each function and form of input whose direct call has failed
 
     def augment(self, function: Callable[[Any, Any], Batch], inputs: Any, targets: Any) -> Batch:
         def whole(batch: Any) -> Batch:
             batch, labels = function(batch, None)
             return batch["x"] if isinstance(batch, Mapping) else batch, batch["y"] if labels is None else labels
 
-        return self._by_keys(function, partial(function, inputs, targets), whole, (inputs, targets))
+        return self._with_dict_fallback(function, partial(function, inputs, targets), whole, (inputs, targets))
 
     def forward(self, inputs: Any, targets: Any) -> Any:
         if not self._has_loss:
             return _forward(self._model, inputs, targets)
         call = partial(_forward, self._model, inputs)
         if self._is_direct and (isinstance(inputs, Mapping) or type(inputs) in (tuple, list)):
-            call = partial(self._either, (id(self._model), type(inputs)), partial(self._model, inputs), call)
-        return self._by_keys(self._model, call, partial(_forward, self._model), (inputs, targets))
+            call = partial(self._with_fallback, (id(self._model), type(inputs)), partial(self._model, inputs), call)
+        return self._with_dict_fallback(self._model, call, partial(_forward, self._model), (inputs, targets))
 
     def score(self, function: Callable[[Any, Any], Any], outputs: Any, inputs: Any, targets: Any) -> Any:
         """Applies a loss or a metric. A batch without targets is its own target."""
         applied = partial(_score, function, outputs)
         if targets is not None:
-            return self._by_keys(function, partial(applied, targets), applied, (inputs, targets))
+            return self._with_dict_fallback(function, partial(applied, targets), applied, (inputs, targets))
         if not self._is_direct:
             return applied(inputs)
-        return self._either((id(function), type(None)), lambda: applied(None), lambda: applied(inputs))
+        return self._with_fallback((id(function), type(None)), lambda: applied(None), lambda: applied(inputs))
 
-    def _by_keys(self, function: object, direct: Callable[[], Any], whole: Callable[[Any], Any], batch: Batch) -> Any:
+    def _with_dict_fallback(
+        self, function: object, direct: Callable[[], Any], whole: Callable[[Any], Any], batch: Batch
+    ) -> Any:
         if not self._is_keyed:
             return direct()
-        return self._either((id(function), "keys"), direct, lambda: whole({"x": batch[0], "y": batch[1]}))
+        return self._with_fallback((id(function), "keys"), direct, lambda: whole({"x": batch[0], "y": batch[1]}))
 
-    def _either(self, key: tuple[int, object], direct: Callable[[], Any], unpacked: Callable[[], Any]) -> Any:
+    def _with_fallback(self, key: tuple[int, object], direct: Callable[[], Any], fallback: Callable[[], Any]) -> Any:
         if key in self._unpacks:
-            return unpacked()
+            return fallback()
         state = torch.get_rng_state()
         try:
             return direct()
         except Exception:
             torch.set_rng_state(state)  # The failed call must not change what dropout draws.
-            result = unpacked()
+            result = fallback()
         self._unpacks.add(key)
         return result
 
 
 def _forward(model: torch.nn.Module, inputs: Any, labels: Any = None) -> Any:
-    """A dict becomes keyword arguments and a tuple positional ones, unless the model takes it as one argument.
+    """Calls the model, with a dict as keywords and a tuple as positional arguments, unless it takes them whole.
 
     labels: for a model that computes its own loss. Entries of a dict that the model does not take are left out.
     """
@@ -99,7 +101,7 @@ def takes_argument(model: torch.nn.Module, name: str) -> bool:
 
 
 def _signature(model: Any) -> tuple[list[str], list[str], set[Any]]:
-    """The names of the arguments of forward(), those without a default, and the kinds of all."""
+    """Returns the names of the arguments of forward(), those without a default, and the kinds of all."""
     if isinstance(model, torch.jit.ScriptModule):
         declared = model.forward.schema.arguments[1:]
         return [each.name for each in declared], [each.name for each in declared if not each.has_default_value()], set()
@@ -118,7 +120,7 @@ def logits_of(outputs: Any) -> Any:
 
 
 def _score(function: Callable[[Any, Any], Any], outputs: Any, targets: Any) -> Any:
-    """The losses of torch take only tensors."""
+    """Applies a loss or a metric. torch's own losses take only tensors, so they get the outputs' logits."""
     plain = function.func if isinstance(function, partial) else function
     if not torch.is_tensor(outputs) and str(getattr(plain, "__module__", "")).startswith("torch.nn"):
         outputs = logits_of(outputs)
@@ -126,7 +128,7 @@ def _score(function: Callable[[Any, Any], Any], outputs: Any, targets: Any) -> A
 
 
 def own_loss(outputs: Any, targets: Any) -> torch.Tensor:
-    """The loss that the model has returned."""
+    """Returns the loss that the model has computed itself, from its outputs."""
     found = outputs.get("loss") if isinstance(outputs, Mapping) else getattr(outputs, "loss", outputs)
     for each in found if isinstance(found, (tuple, list)) else [found]:
         if isinstance(each, torch.Tensor) and each.ndim == 0:

@@ -1,4 +1,4 @@
-"""The frozen weights that a model's flat array has, although they do not travel in a round."""
+"""The frozen weights that are part of a model's flat array, although they are not sent in a round."""
 
 import numpy as np
 import torch
@@ -7,7 +7,7 @@ from .layout import Layout, real
 
 
 class FrozenWeights:
-    """The federation's own copy of them, or, without `is_copied`, whatever the model has at the time.
+    """A model's frozen weights: the federation's own copy, or without `is_copied` the model's current values.
 
     A long array has them among the trained weights, in the model's order. A short one has only the trained weights.
     """
@@ -18,18 +18,18 @@ class FrozenWeights:
         self._copy = self._in_model() if is_copied else None
 
     def read(self) -> np.ndarray:
-        """As one flat array, which the caller must not change."""
+        """Returns the frozen weights as one flat array, which the caller must not change."""
         return self._in_model() if self._copy is None else self._copy
 
     def write(self, values: np.ndarray) -> None:
-        """Takes over an array like that of read(), and copies it into the model."""
+        """Replaces the frozen weights, also in the model, with an array like that of read(), which it keeps."""
         self._to_model(values, self._layout.frozen)
         self._layout.forget_digests()
         if self._copy is not None:
             self._copy = values
 
     def changed(self) -> list[str]:
-        """The tensors whose bits in the model are no longer those of the copy."""
+        """Returns the names of the tensors whose bits in the model differ from the copy."""
         if self._copy is None:
             return []
         copy, bits = torch.from_numpy(self._copy), torch.int32 if self._copy.itemsize == 4 else torch.int64
@@ -54,7 +54,7 @@ class FrozenWeights:
         return not all(np.array_equal(*pair, equal_nan=True) for pair in pairs)
 
     def added_to(self, array: np.ndarray) -> np.ndarray:
-        """The long form of a short array. A long one stays as it is."""
+        """Returns the array with the frozen weights inserted, or unchanged if it has them already."""
         if array.size == max(self._layout.lengths):
             return array
         long = self._layout.widened(array)

@@ -11,21 +11,21 @@ from ...errors import InvalidArgument
 from .buffers import Buffers, bytes_of
 
 _TRAINABLE = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
-_MOST_FACTS = 16  # for each list of tensors, because a handshake has at most 16 KiB
+_MAX_FACTS = 16  # for each list of tensors, because a handshake has at most 16 KiB
 
 
 class Layout:
-    """The array has the trainable parameters and then the averaged buffers, each in row-major order.
+    """Maps a model to a flat array: the trainable parameters and then the averaged buffers, each in row-major order.
 
     Programs see `with_frozen`, which also has the frozen parameters of the trained type, as parameters_to_vector does.
-    After include_frozen(), that is what travels. Raises InvalidArgument.
+    After include_frozen(), those are exchanged too. Raises InvalidArgument.
     """
 
     def __init__(self, model: torch.nn.Module, buffers: Buffers) -> None:
         parameters = dict(model.named_parameters())
         self.model, self.buffers, self.has_frozen = model, buffers, False
         self._trained = [name for name, each in parameters.items() if each.requires_grad] or list(parameters)
-        _check(parameters, self._trained)
+        _check_parameters(parameters, self._trained)
         self._averaged = buffers.named("average")
         self.names = self.at_start = self._trained + self._averaged
         dtypes = {parameters[name].dtype for name in self._trained}
@@ -44,7 +44,7 @@ class Layout:
         self._digests: dict[str, str] = {}
 
     def tensors(self, names: list[str]) -> dict[str, torch.Tensor]:
-        """Looks them up anew, because moving a model replaces its buffers."""
+        """Returns the named tensors. It looks them up each time, because moving a model replaces its buffers."""
         every: dict[str, torch.Tensor] = dict(self.model.named_parameters())
         if self.buffers.roles:
             every.update(self.model.named_buffers())
@@ -54,7 +54,10 @@ class Layout:
         return [list(tensor.shape) for tensor in self.tensors(self.with_frozen).values()]
 
     def read(self, names: list[str] | None = None) -> np.ndarray:
-        """The model's values. An element that still is the rounding of its master copy gives the master's value."""
+        """Returns the model's values as a flat array.
+
+        An element that still is the rounding of its master copy gives the master's value.
+        """
         names = names or self.names
         pieces = {name: real(tensor) for name, tensor in self.tensors(names).items()}
         for name in self._masters.keys() & pieces.keys():
@@ -63,7 +66,7 @@ class Layout:
         return self.flat(pieces, names)
 
     def flat(self, pieces: dict[str, torch.Tensor], names: list[str]) -> np.ndarray:
-        """An array of the named tensors with these values, and zeros for those that have none."""
+        """Returns a flat array of the named tensors, with the values in `pieces`, and zeros for the others."""
         array = torch.zeros(self._length(names), dtype=self._dtype, device="cpu")
         for name, span in self.spans(names).items():
             if name in pieces:
@@ -71,7 +74,7 @@ class Layout:
         return array.numpy()
 
     def write(self, array: Any) -> None:
-        """Copies in place, so tensors keep their type, memory format, storage and ties."""
+        """Copies a flat array into the model in place, so tensors keep their type, memory format, storage and ties."""
         values = array.detach() if torch.is_tensor(array) else torch.from_numpy(np.require(array, None, ["C", "W"]))
         for names in (self.names, self.with_frozen, self._trained):
             if values.shape == (self._length(names),):
@@ -88,7 +91,7 @@ class Layout:
                 self._masters[name] = piece.to(target.device, self._dtype, copy=True)
 
     def trainable(self) -> dict[str, tuple[torch.Tensor, torch.Tensor | None]]:
-        """Each parameter that requires a gradient now, with its master copy if it has one."""
+        """Returns each parameter that requires a gradient now, with its master copy if it has one."""
         if unfrozen := sorted(self.unfrozen().difference(self._written)):
             raise InvalidArgument(
                 f"TorchClients: parameter '{unfrozen[0]}' is not exchanged, because it was frozen at the start; to "
@@ -98,7 +101,7 @@ class Layout:
         return {name: (each, self._masters.get(name)) for name, each in parameters if each.requires_grad}
 
     def unfrozen(self) -> set[str]:
-        """The parameters that require a gradient now, but did not at the start."""
+        """Returns the parameters that require a gradient now, but did not at the start."""
         return {name for name, each in self.model.named_parameters() if each.requires_grad}.difference(self._trained)
 
     def freeze_again(self) -> None:
@@ -108,11 +111,11 @@ class Layout:
 
     @property
     def statistics(self) -> int:
-        """The elements of the averaged buffers, with which the array ends."""
+        """The number of elements of the averaged buffers, with which the array ends."""
         return self._length(self._averaged)
 
     def sample(self, array: np.ndarray | None = None) -> dict[str, bytes]:
-        """The first elements of each trained parameter, or what writing this array would make of them."""
+        """Returns the first elements of each trained parameter, or the values that writing `array` would give them."""
         spans, found = self.spans(self.names), {}
         for name, tensor in self.tensors(self._trained).items():
             first = real(tensor)
@@ -139,7 +142,7 @@ class Layout:
             stepped[spans[name]] = before[spans[name]]
 
     def can_hold(self, array: np.ndarray) -> bool:
-        """Whether the values are finite in tensors of a narrower type than the array, above all in float16."""
+        """Returns whether the values stay finite in tensors of a narrower type than the array, above all float16."""
         spans = self.spans(self.names)
         return all(
             np.abs(array[spans[name]]).max(initial=0) <= torch.finfo(tensor.dtype).max
@@ -160,7 +163,7 @@ class Layout:
         self.names, self.count, self.has_frozen = self.with_frozen, max(self.lengths), True
 
     def learn(self, unfrozen: set[str]) -> None:
-        """From now on, these parameters are updated beside those that were from the start."""
+        """Lets these parameters take updates from now on, besides those that did from the start."""
         self.learning = {*self.at_start, *(self.frozen if self.learns_all else unfrozen)}
 
     def learn_all(self) -> None:
@@ -168,7 +171,10 @@ class Layout:
         self.learn(set())
 
     def changes(self, array: np.ndarray, before: np.ndarray) -> list[str]:
-        """The tensors without updates that differ between two arrays with frozen weights, by more than rounding."""
+        """Returns the frozen tensors that take no updates but differ between two arrays by more than rounding.
+
+        Both arrays include the frozen weights.
+        """
         spans, rounding, names = self.spans(self.with_frozen), 4 * torch.finfo(self._dtype).eps, []
         for name in self.frozen:
             new, old = array[spans[name]], before[spans[name]]
@@ -180,12 +186,12 @@ class Layout:
         return names
 
     def checksums(self, omitted: list[str]) -> dict[str, int]:
-        """Of all other parameters. They tell of a change in one pass on the device, and without a copy."""
+        """Returns checksums of all parameters but `omitted`, to detect a change in one device pass, without a copy."""
         names = set(omitted)
         return {name: _checksum(each) for name, each in self.model.named_parameters() if name not in names}
 
     def exchanged(self, array: np.ndarray) -> np.ndarray:
-        """Takes the part that travels from an array with frozen weights, and leaves anything else as it is."""
+        """Returns the exchanged part of an array that includes frozen weights, and any other value as it is."""
         if self.has_frozen or not self.frozen or not _is_flat(array, max(self.lengths)):
             return array
         return self.converted(array, self.sizes(self.with_frozen))
@@ -202,14 +208,14 @@ class Layout:
         return {_unwrapped(name): self._sizes[name] for name in names}
 
     def fits(self, sizes: dict[str, int]) -> bool:
-        """Whether each parameter among these tensors can be exchanged."""
+        """Returns whether each parameter among these tensors can be exchanged."""
         own, buffers = self.sizes(self.with_frozen), set(map(_unwrapped, self.buffers.roles))
         return all(own[name] == size if name in own else name in buffers for name, size in sizes.items())
 
     def converted(
         self, array: np.ndarray, sizes: dict[str, int], fill: np.ndarray | None = None, names: list[str] | None = None
     ) -> np.ndarray:
-        """Rearranges an array of these tensors for `names`, by default those that travel.
+        """Rearranges a flat array of the tensors in `sizes` into one of `names`, by default the exchanged tensors.
 
         Other tensors get zeros, or the values of `fill`, whose type the result then has.
         """
@@ -221,18 +227,18 @@ class Layout:
         return result
 
     def digest_without(self, sizes: dict[str, int]) -> str:
-        """Of the parameters that are not among these tensors."""
+        """Returns a digest of the parameters that are not among these tensors."""
         others = [name for name, _ in self.model.named_parameters() if _unwrapped(name) not in sizes]
         return _digest(repr(self._contents(others)).encode())
 
     # ---- Comparing models
 
     def facts(self) -> dict[str, str]:
-        """What all processes must share: names and shapes in the array's order, and the bits of all that is frozen."""
+        """Returns what all processes must agree on: the array's names and shapes, and digests of frozen tensors."""
         return self._facts_of(self.names)
 
     def outline(self) -> str:
-        """A digest of the facts that would remain if the frozen weights travelled."""
+        """Returns a digest of the facts that would remain if the frozen weights were exchanged."""
         return _digest(repr(self._facts_of(self.with_frozen)).encode())
 
     def forget_digests(self) -> None:
@@ -241,10 +247,10 @@ class Layout:
     def _facts_of(self, names: list[str]) -> dict[str, str]:
         frozen = [*dict(self.model.named_parameters()).keys() - names, *self.buffers.named("constant")]
         shapes = [_shape(name, tensor) for name, tensor in self.tensors(names).items()]
-        return _listed("exchanged tensor", shapes) | _listed("frozen tensor", self._contents(frozen))
+        return _as_facts("exchanged tensor", shapes) | _as_facts("frozen tensor", self._contents(frozen))
 
     def _contents(self, names: list[str]) -> list[str]:
-        """Each tensor is hashed only once."""
+        """Returns a sorted description of each tensor, with its shape, dtype and digest. Digests are cached."""
         for name, tensor in self.tensors([name for name in names if name not in self._digests]).items():
             digest = _digest(bytes_of(tensor).cpu().numpy().data)
             self._digests[name] = f"{_shape(name, tensor)} of {tensor.dtype} with digest {digest}"
@@ -252,7 +258,7 @@ class Layout:
 
 
 def real(tensor: torch.Tensor) -> torch.Tensor:
-    """A view outside autograd, in which a complex number is two real ones."""
+    """Returns a detached view of a tensor, in which a complex number is two real ones."""
     return torch.view_as_real(tensor.detach().resolve_conj()) if tensor.is_complex() else tensor.detach()
 
 
@@ -263,11 +269,11 @@ def _checksum(tensor: torch.Tensor) -> int:
 
 
 def _is_flat(array: object, count: int) -> bool:
-    """A custom optimizer's state may hold anything."""
+    """Returns whether a value is a flat array of `count` elements. A custom optimizer's state may hold anything."""
     return isinstance(array, np.ndarray) and array.shape == (count,)
 
 
-def _check(parameters: dict[str, torch.nn.Parameter], trained: list[str]) -> None:
+def _check_parameters(parameters: dict[str, torch.nn.Parameter], trained: list[str]) -> None:
     if not parameters:
         raise InvalidArgument("TorchClients: the model has no parameters, wanted some to train")
     for name, parameter in parameters.items():
@@ -275,8 +281,8 @@ def _check(parameters: dict[str, torch.nn.Parameter], trained: list[str]) -> Non
         if torch.nn.parameter.is_lazy(parameter):
             why = "uninitialized, wanted a lazy module that has seen a batch"
         elif parameter.is_meta or hasattr(parameter, "device_mesh"):
-            came = "on the meta device" if parameter.is_meta else "a DTensor (fully_shard?)"
-            why = f"{came}, wanted a plain tensor with values"
+            got = "on the meta device" if parameter.is_meta else "a DTensor (fully_shard?)"
+            why = f"{got}, wanted a plain tensor with values"
         elif name in trained and parameter.dtype not in _TRAINABLE:
             why = f"of {parameter.dtype}, wanted it frozen or of a floating-point type with at least 16 bits"
         elif name in trained or (type(parameter) is torch.nn.Parameter and parameter.layout is torch.strided):
@@ -286,7 +292,7 @@ def _check(parameters: dict[str, torch.nn.Parameter], trained: list[str]) -> Non
 
 
 def _unwrapped(name: str) -> str:
-    """A party may compile or wrap its model without the others doing so."""
+    """Strips the prefixes of wrappers from a name, since only some parties may compile or wrap their model."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "").removeprefix("module.")
 
 
@@ -298,9 +304,9 @@ def _digest(data: bytes | memoryview) -> str:
     return hashlib.sha256(data).hexdigest()[:32]
 
 
-def _listed(kind: str, texts: list[str]) -> dict[str, str]:
-    """One fact for each tensor, or for each group of a long list, so that a mismatch says where it is."""
-    facts, step = {f"{kind} count": str(len(texts))}, len(texts) // _MOST_FACTS + 1
+def _as_facts(kind: str, texts: list[str]) -> dict[str, str]:
+    """Returns one fact for each tensor, or for each group of a long list, so that a mismatch can be located."""
+    facts, step = {f"{kind} count": str(len(texts))}, len(texts) // _MAX_FACTS + 1
     for begin in range(0, len(texts), step):
         first, *rest = texts[begin : begin + step]
         more = f" and {len(rest)} more with digest {_digest(repr(rest).encode())}" if rest else ""

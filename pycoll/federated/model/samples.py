@@ -15,8 +15,9 @@ Batch = tuple[Any, Any]  # inputs and targets; the latter may be None
 
 
 class Samples:
-    """Tensors and map-style data sets are cut into batches here. Anything else `is_batched`, and is only iterated.
+    """One client's data, read as batches.
 
+    Tensors and map-style data sets are cut into batches here. Anything else `is_batched`, and is only iterated.
     is_keyed: the data is dict(x=, y=), which becomes a pair.
     """
 
@@ -58,7 +59,7 @@ class Samples:
         return self.is_plain and isinstance(self._data, (tuple, list)) and len(self._data) == 2
 
     def on_device(self, batch: Batch, device: torch.device) -> Batch:
-        """If no tensor of a pair has to move, its rows keep the types that the data has given them."""
+        """Moves a batch to the device. If no tensor of a pair has to move, its containers keep their types."""
         columns: list[Any] = []
         _map(columns.append, batch)
         if self.is_pair and all(each.device == device for each in columns if torch.is_tensor(each)):
@@ -79,26 +80,26 @@ class Samples:
             ) from error
 
     def in_order(self, batch: int) -> Iterator[Batch]:
-        """Data that is batched already keeps its own batch size."""
+        """Returns the batches without shuffling. Data that is batched already keeps its own batch size."""
         if self.is_batched:
             return map(_split, self._data)
         return (self.take(slice(begin, begin + batch)) for begin in range(0, len(self), batch))
 
     def singly(self, random: np.random.Generator, most: int) -> list[Batch]:
-        """Batches of one sample each: random ones, or the first of data that is batched already."""
+        """Returns up to `most` batches of one sample: random ones, or the first of data that is batched already."""
         if not self.is_batched:
             return [self.take(slice(row, row + 1)) for row in random.permutation(len(self))[:most].tolist()]
         rows = (_take(batch, slice(row, row + 1)) for batch in self.in_order(1) for row in range(rows_of(batch)))
         return list(islice(rows, most))
 
     def labels(self, purpose: str) -> np.ndarray:
-        """The class of each sample. Raises InvalidArgument."""
+        """Returns the class of each sample. Raises InvalidArgument."""
         pieces = [np.zeros(0, np.int64)]
         for _, targets in [self._whole] if self._whole else self.in_order(64):
             if not are_classes(targets) or (targets < 0).any():
-                came = f"{getattr(targets, 'dtype', type(targets).__name__)}{list(getattr(targets, 'shape', ()))}"
+                got = f"{getattr(targets, 'dtype', type(targets).__name__)}{list(getattr(targets, 'shape', ()))}"
                 raise InvalidArgument(
-                    f"TorchClients: targets are {came}, wanted a non-negative class index for each sample for {purpose}"
+                    f"TorchClients: targets are {got}, wanted a non-negative class index for each sample for {purpose}"
                 )
             pieces.append(targets.cpu().numpy().astype(np.int64))
         return np.concatenate(pieces)
@@ -118,14 +119,17 @@ def rows_of(batch: Batch) -> int:
 
 
 def _is_sample(record: Any) -> bool:
-    """Whether it evidently lacks a batch dimension."""
+    """Returns whether a record evidently lacks a batch dimension."""
     inputs, targets = _split(record)
     tokens = inputs.get("input_ids") if isinstance(inputs, Mapping) else None
     return isinstance(targets, Number) or getattr(targets, "ndim", 1) == 0 or getattr(tokens, "ndim", 2) == 1
 
 
 def _is_list_of_records(data: Any) -> bool:
-    """Records are batches or samples. The entries of a list [inputs, targets] differ in kind or are tensors."""
+    """Returns whether the data is a list of batches or of samples.
+
+    The entries of a list [inputs, targets], by contrast, differ in kind or are tensors.
+    """
     if not isinstance(data, list):
         return False
     are_dicts = all(isinstance(each, Mapping) and each.keys() == data[0].keys() for each in data)
@@ -133,7 +137,10 @@ def _is_list_of_records(data: Any) -> bool:
 
 
 def _split(batch: Any) -> Batch:
-    """A dict keeps its labels among the inputs, because some models need them in their forward pass."""
+    """Splits a batch into inputs and targets.
+
+    A dict keeps its labels among the inputs, because some models need them in their forward pass.
+    """
     batch = _with_tensors(batch)
     if isinstance(batch, Mapping):
         return batch, batch.get("labels", batch.get("label"))
@@ -148,7 +155,7 @@ def _split(batch: Any) -> Batch:
 
 
 def _with_tensors(batch: Any) -> Any:
-    """A tokenizer returns lists unless it is asked for tensors."""
+    """Converts the lists in a batch's dict to tensors, since a tokenizer returns lists by default."""
     if isinstance(batch, (tuple, list)) and batch and isinstance(batch[0], Mapping):
         return (_with_tensors(batch[0]), *batch[1:])
     return {name: _column(name, each) for name, each in batch.items()} if isinstance(batch, Mapping) else batch
@@ -173,17 +180,17 @@ def _has_rows(column: Any) -> bool:
 
 
 def _take(batch: Batch, rows: torch.Tensor | slice) -> Batch:
-    def of(column: Any) -> Any:
+    def take_rows(column: Any) -> Any:
         if type(column) in (list, tuple) and not isinstance(rows, slice):
             return [column[row] for row in rows.tolist()]
         is_scalar = isinstance(column, str) or getattr(column, "ndim", 1) == 0
         return column[rows] if hasattr(column, "__getitem__") and not is_scalar else column
 
-    return _map(of, batch)
+    return _map(take_rows, batch)
 
 
 def _map(function: Callable[[Any], Any], nest: Any) -> Any:
-    """Applies it to each column. A list of strings is one column."""
+    """Applies a function to each column of a nested batch. A list of strings is one column."""
     if type(nest) is torch.Tensor:
         return function(nest)
     if type(nest) in (tuple, list) and not (nest and isinstance(nest[0], str)):
@@ -194,7 +201,7 @@ def _map(function: Callable[[Any], Any], nest: Any) -> Any:
 
 
 def _is_metadata(column: Any) -> bool:
-    """Whether it is a list with plain values for each sample, such as its words or their offsets."""
+    """Returns whether a column is a list with plain values for each sample, such as its words or their offsets."""
     if not isinstance(column, list):
         return False
     leaves: list[Any] = []

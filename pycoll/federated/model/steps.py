@@ -20,7 +20,7 @@ class Weights:
         self._scale = _LOSS_SCALE if any(each.dtype == torch.float16 for each in self._parameters.values()) else 1.0
 
     def gradients(self, loss: torch.Tensor) -> Gradients:
-        """Of the parameters that the loss depends on, in their masters' type."""
+        """Returns the gradients of the parameters that the loss depends on, in their masters' type."""
         while self._scale > 1:
             scaled = self._backward(loss.float() * self._scale)
             if all(each.to_dense().isfinite().all() for each in scaled.values()):
@@ -29,7 +29,10 @@ class Weights:
         return self._backward(loss)
 
     def _backward(self, loss: torch.Tensor) -> Gradients:
-        """Reentrant activation checkpointing rules out autograd.grad(), so this borrows each parameter's .grad."""
+        """Runs the backward pass, and returns the gradients.
+
+        Reentrant activation checkpointing rules out autograd.grad(), so this borrows each parameter's .grad.
+        """
         kept = [(each, each.grad) for each in self._parameters.values()]
         try:
             for each, _ in kept:
@@ -45,7 +48,7 @@ class Weights:
         return found
 
     def step(self, optimizer: torch.optim.Optimizer | SGD, gradients: Gradients) -> None:
-        """optimizer: over the masters."""
+        """Steps an optimizer of the master weights with these gradients, and copies the masters into the parameters."""
         for name, gradient in gradients.items():
             self.masters[name].grad = gradient
         optimizer.step()

@@ -10,7 +10,10 @@ from .participant import pair_purpose, threshold_of
 
 
 class Collector:
-    """add() each masked vector, then total(). directory: the public keys of all who advertised."""
+    """The server's state in a secure sum: add() each masked vector, then call total().
+
+    directory: the public keys of all clients that advertised them.
+    """
 
     def __init__(self, round: int, survivors: float, directory: Mapping[int, bytes]) -> None:
         self.round, self.directory = round, dict(directory)
@@ -19,12 +22,12 @@ class Collector:
         self._sum: np.ndarray | None = None
 
     def require(self, clients: int) -> None:
-        """Raises TooFewShares if so many are not enough: then the round is not worth going on with."""
+        """Raises TooFewShares if this many clients are below the threshold, so that the round cannot succeed."""
         if clients < self.threshold:
             raise shamir.TooFewShares(f"secure aggregation: {clients} clients, wanted at least {self.threshold}")
 
     def add(self, client: int, vector: np.ndarray) -> None:
-        """The client's masked vector: uint32[count] or uint64[count]."""
+        """Adds a client's masked vector, uint32[count] or uint64[count], to the sum."""
         self.survivors.append(client)
         if self._sum is None:
             self._sum = vector.copy()
@@ -32,7 +35,7 @@ class Collector:
             self._sum += vector
 
     def total(self, members: list[int], shares: Mapping[int, Mapping[int, bytes]]) -> np.ndarray:
-        """The sum of the vectors that were added, without any mask.
+        """Returns the sum of the vectors that were added, without any mask.
 
         members: those whose shares the others got, so that masks were made for them. shares: by holder, what each
         survivor revealed. Raises TooFewShares.
@@ -40,12 +43,12 @@ class Collector:
         self.require(len(self.survivors))
         assert self._sum is not None
         masks = [(self._secret(client, shares), -1) for client in self.survivors]
-        for lost in sorted(set(members) - set(self.survivors)):
-            key = X25519PrivateKey.from_private_bytes(self._secret(lost, shares))
+        for dropout in sorted(set(members) - set(self.survivors)):
+            key = X25519PrivateKey.from_private_bytes(self._secret(dropout, shares))
             for client in self.survivors:
                 secret = mask.agree(key, self.directory[client][KEY_BYTES:])
-                seed = mask.key_for(secret, pair_purpose(self.round, client, lost))
-                masks.append((seed, -1 if client < lost else 1))
+                seed = mask.key_for(secret, pair_purpose(self.round, client, dropout))
+                masks.append((seed, -1 if client < dropout else 1))
         mask.add_masks(self._sum, masks)
         return self._sum
 

@@ -11,16 +11,16 @@ from ...errors import InvalidArgument
 from ..ranges import check_bits, check_finite
 
 LEAST_FRACTION = 8  # bits
-_LARGEST_SUM = 2.0**1023  # Its steps are still a float.
-_PART = 1 << 14  # numbers encoded at a time, which fit in a core's cache
+_LARGEST_SUM = 2.0**1023  # Below it, the step size is still a finite float.
+_BLOCK = 1 << 14  # numbers encoded at a time, which fit in a core's cache
 
 
 @dataclass(frozen=True)
 class FixedPoint:
-    """Steps of 2^-fraction, as many as fit: the sum of `terms` numbers of magnitude `range` does not overflow.
+    """A fixed-point format with the finest step, 2^-fraction, at which `terms` numbers up to `range` sum safely.
 
     bits: 32 or 64, of the integers. range: largest magnitude of a number, above 0, finite. Raises InvalidArgument where
-    that leaves fewer than 8 bits for the fraction: small numbers would all be rounded to none.
+    that leaves fewer than 8 bits for the fraction: small numbers would all be rounded to zero.
     """
 
     bits: int
@@ -47,19 +47,22 @@ class FixedPoint:
 
     @property
     def fraction(self) -> int:
-        # One bit is the sign. float64 has 52 bits after the first, so steps finer than that would be empty.
+        # One bit is the sign. float64 has 52 bits after the first, so finer steps would add no precision.
         return min(self.bits - 2 - math.ceil(math.log2(self.range * self.terms)), 52)
 
     def widened(self) -> FixedPoint:
-        """64 bits with up to 2^32 times the range. From 32 bits the steps stay the same, and so do all sums."""
+        """Returns a 64-bit format with up to 2^32 times the range.
+
+        From 32 bits the step stays the same, and so do all sums.
+        """
         return FixedPoint(
             64, math.ldexp(self.range, min(32, 64 - self.bits + self.fraction - LEAST_FRACTION)), self.terms
         )
 
     def encode(self, x: np.ndarray, weight: float = 1, out: np.ndarray | None = None) -> np.ndarray:
-        """x * weight in x's type, then rounded to the nearest step: uint[count], two's complement, into `out` if given.
+        """Returns x * weight, computed in x's type, in fixed point: uint[count], two's complement, in `out` if given.
 
-        Raises InvalidArgument beyond `range`.
+        It rounds to the nearest step. Raises InvalidArgument beyond `range`.
         """
         factor = x.dtype.type(weight)
         with np.errstate(over="ignore"):
@@ -70,18 +73,18 @@ class FixedPoint:
             )
         out = np.empty(x.size, self.dtype) if out is None else out
         signed = out.view(np.int32 if self.bits == 32 else np.int64)
-        steps = np.empty(min(x.size, _PART), x.dtype)
+        steps = np.empty(min(x.size, _BLOCK), x.dtype)
         scale = x.dtype.type(math.ldexp(1.0, self.fraction))  # a power of two: products with it are exact
-        for begin in range(0, x.size, _PART):
-            part = x[begin : begin + _PART]
-            now = steps[: part.size]
-            np.multiply(part, factor, out=now)
-            np.multiply(now, scale, out=now)
-            np.rint(now, out=now)
-            signed[begin : begin + _PART] = now
+        for begin in range(0, x.size, _BLOCK):
+            part = x[begin : begin + _BLOCK]
+            scaled = steps[: part.size]
+            np.multiply(part, factor, out=scaled)
+            np.multiply(scaled, scale, out=scaled)
+            np.rint(scaled, out=scaled)
+            signed[begin : begin + _BLOCK] = scaled
         return out
 
     def decode(self, total: np.ndarray) -> np.ndarray:
-        """float64[count] of a sum of encoded numbers."""
+        """Converts a sum of encoded numbers to float64[count]."""
         signed: np.ndarray = total.view(np.int32 if self.bits == 32 else np.int64)
         return np.multiply(signed, math.ldexp(1.0, -self.fraction), dtype=np.float64)

@@ -18,23 +18,24 @@ except ImportError as error:
     raise ImportError("secure aggregation needs the package cryptography: pip install cryptography") from error
 
 KEY_BYTES = 32
-_CHUNK = 1 << 17  # bytes: large enough for a call's own cost; zeros, mask and numbers fit in a core's cache
+_CHUNK = 1 << 17  # bytes: enough to amortize a call, while zeros, mask and numbers fit in a core's cache
 _ZEROS = bytes(_CHUNK)
 
 
-def agree(mine: X25519PrivateKey, theirs: bytes) -> bytes:
-    """A secret of 32 bytes that the owner of the other private key comes to as well. For key_for(), nothing else."""
-    return mine.exchange(X25519PublicKey.from_public_bytes(theirs))
+def agree(private_key: X25519PrivateKey, public_key: bytes) -> bytes:
+    """Returns the 32-byte X25519 secret shared with the owner of a public key. Use it only through key_for()."""
+    return private_key.exchange(X25519PublicKey.from_public_bytes(public_key))
 
 
 def key_for(secret: bytes, purpose: bytes) -> bytes:
-    """A key of 32 bytes, for one purpose only."""
+    """Derives from a secret a 32-byte key for one purpose."""
     return HKDF(hashes.SHA256(), KEY_BYTES, salt=None, info=b"pycoll federated 2 " + purpose).derive(secret)
 
 
 def add_masks(vector: np.ndarray, masks: Iterable[tuple[bytes, int]]) -> None:
-    """vector += sign * the seed's mask, for each (seed, sign), modulo 2^bits. vector: uint32 or uint64, contiguous.
+    """Adds sign * the seed's mask to the vector for each (seed, sign), modulo 2^bits.
 
+    vector: uint32 or uint64, contiguous.
     sign: 1 or -1. A mask is the key stream of AES-256 in counter mode, counted from 0, as little-endian integers; it is
     the generator of Bonawitz et al. A seed is used for one vector only. All masks are added to a part of the vector
     before the next part is touched.
@@ -47,18 +48,18 @@ def add_masks(vector: np.ndarray, masks: Iterable[tuple[bytes, int]]) -> None:
     step = _CHUNK // vector.itemsize
     for begin in range(0, vector.size, step):
         part = vector[begin : begin + step]
-        zeros, room = memoryview(_ZEROS)[: part.nbytes], scratch[: part.nbytes].data
+        zeros, output = memoryview(_ZEROS)[: part.nbytes], scratch[: part.nbytes].data
         mask = scratch[: part.nbytes].view(vector.dtype.newbyteorder("<"))
         for stream, operation in streams:
-            stream.update_into(zeros, room)
+            stream.update_into(zeros, output)
             operation(part, mask, out=part)
 
 
-def seal(key: bytes, message: bytes, about: bytes) -> bytes:
-    """Encrypted and authenticated, together with `about`. A key seals one message."""
-    return ChaCha20Poly1305(key).encrypt(bytes(12), message, about)
+def seal(key: bytes, message: bytes, associated_data: bytes) -> bytes:
+    """Encrypts a message, and authenticates it together with `associated_data`. A key seals only one message."""
+    return ChaCha20Poly1305(key).encrypt(bytes(12), message, associated_data)
 
 
-def open_sealed(key: bytes, sealed: bytes, about: bytes) -> bytes:
-    """The message. Raises cryptography's InvalidTag if it, or what it is about, was changed."""
-    return ChaCha20Poly1305(key).decrypt(bytes(12), sealed, about)
+def open_sealed(key: bytes, sealed: bytes, associated_data: bytes) -> bytes:
+    """Decrypts a message. Raises cryptography's InvalidTag if it, or its associated data, was changed."""
+    return ChaCha20Poly1305(key).decrypt(bytes(12), sealed, associated_data)

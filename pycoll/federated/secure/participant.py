@@ -12,16 +12,16 @@ from ..ranges import check_fraction
 from . import mask, shamir
 from .mask import KEY_BYTES, X25519PrivateKey
 
-LEAST = 2  # clients in a sum: that of one would be its vector
+LEAST = 2  # the fewest clients in a sum, since the sum of one client would reveal its vector
 
 
 def threshold_of(survivors: float, clients: int) -> int:
-    """How many clients must stay to the end: the part `survivors` of them, rounded up."""
+    """Returns how many clients must stay to the end: the fraction `survivors` of them, rounded up."""
     return max(LEAST, math.ceil(check_fraction("secure aggregation", "survivors", survivors) * clients - 1e-9))
 
 
 def pair_purpose(round: int, one: int, other: int) -> bytes:
-    """Of the seed that two clients share; the same from both sides."""
+    """Returns the key derivation label for the mask seed that two clients share, which is the same for both."""
     return b"mask" + struct.pack("<3q", round, min(one, other), max(one, other))
 
 
@@ -36,15 +36,15 @@ class Participant:
         self._directory: dict[int, bytes] = {}
         self._peers: list[int] = []
         self._shares: dict[int, bytes] = {}
-        self._secrets: dict[int, bytes] = {}  # agreed with each peer, of which the keys that seal shares are made
+        self._secrets: dict[int, bytes] = {}  # the secret agreed with each peer, from which sealing keys are derived
         self._done: set[str] = set()
 
     def advertise(self) -> bytes:
-        """Two public keys: for sealing shares, and for agreeing on masks."""
+        """Returns two public keys: for sealing shares, and for agreeing on masks."""
         return self._sealing.public_key().public_bytes_raw() + self._masking.public_key().public_bytes_raw()
 
     def share(self, directory: Mapping[int, bytes]) -> dict[int, bytes]:
-        """Sealed shares of this client's two secrets, for every other client of the directory of public keys."""
+        """Returns sealed shares of this client's two secrets, for every other client in the directory of keys."""
         if directory.get(self.client) != self.advertise():
             raise InvalidArgument(f"secure aggregation: the directory has another key for client {self.client}")
         if len(set(directory.values())) < len(directory):
@@ -53,35 +53,40 @@ class Participant:
         self.threshold = threshold_of(self._survivors, len(directory))
         if self.threshold > len(directory):
             raise shamir.TooFewShares(f"secure aggregation: {len(directory)} clients, wanted at least {self.threshold}")
-        self._once("share")
+        self._check_first_call("share")
         keys = shamir.split(self._masking.private_bytes_raw(), self.threshold, directory)
         seeds = shamir.split(self._self_seed, self.threshold, directory)
         self._shares[self.client] = keys[self.client] + seeds[self.client]
         return {
-            peer: mask.seal(self._key(self.client, peer), keys[peer] + seeds[peer], self._about(self.client, peer))
+            peer: mask.seal(
+                self._key(self.client, peer), keys[peer] + seeds[peer], self._share_label(self.client, peer)
+            )
             for peer in directory
             if peer != self.client
         }
 
     def receive(self, sealed: Mapping[int, bytes]) -> None:
-        """The others' shares, by sender; who sent none takes no part in the sum."""
+        """Decrypts and stores the other clients' shares, by sender.
+
+        A client that sent none takes no part in the sum.
+        """
         if len(sealed) + 1 < self.threshold:
             raise shamir.TooFewShares(
                 f"secure aggregation: {len(sealed) + 1} clients, wanted at least {self.threshold}"
             )
         for sender, box in sealed.items():
             self._shares[sender] = mask.open_sealed(
-                self._key(sender, self.client), box, self._about(sender, self.client)
+                self._key(sender, self.client), box, self._share_label(sender, self.client)
             )
         self._peers = sorted(sealed)
 
     def lacks(self, senders: Iterable[int]) -> list[int]:
-        """Those whose shares receive() has not taken; it stops at the first that does not open."""
+        """Returns the senders whose shares receive() has not stored; it stops at the first that does not decrypt."""
         return [sender for sender in senders if sender not in self._shares]
 
     def masked(self, vector: np.ndarray) -> np.ndarray:
-        """The vector (uint32 or uint64) plus this client's masks, which cancel in the sum over all. In place."""
-        self._once("mask")
+        """Adds this client's masks to a uint32 or uint64 vector in place, and returns it."""
+        self._check_first_call("mask")
         masks = [(self._self_seed, 1)]
         for peer in self._peers:
             secret = mask.agree(self._masking, self._directory[peer][KEY_BYTES:])
@@ -91,19 +96,20 @@ class Participant:
         return vector
 
     def reveal(self, survivors: Collection[int]) -> dict[int, bytes]:
-        """A share for each client: of the self-mask of those who sent their vector, of the key of those who did not.
+        """Returns a share for each client: of a survivor's self-mask seed, or of a dropout's mask key.
 
-        Of no client both, and only once: both together would uncover its vector.
+        It never reveals both shares of a client, and answers only once: the two together would uncover that vector.
         """
-        left = len(self._shares.keys() & set(survivors))  # Numbers that are no member's hide nothing in the sum.
+        left = len(self._shares.keys() & set(survivors))  # Non-members add nothing that hides a vector.
         if left < self.threshold or self.client not in survivors:
             raise shamir.TooFewShares(f"secure aggregation: {left} clients are left, wanted at least {self.threshold}")
-        self._once("reveal")
+        self._check_first_call("reveal")
         size = shamir.SHARE_BYTES
         return {peer: s[size:] if peer in survivors else s[:size] for peer, s in self._shares.items()}
 
-    def _once(self, step: str) -> None:
-        # Two vectors under the same masks would show their difference, two lists of survivors both secrets of a client.
+    def _check_first_call(self, step: str) -> None:
+        # Two vectors under the same masks would reveal their difference. Answers to two lists of survivors could reveal
+        # both secrets of a client.
         if step in self._done:
             raise Error(f"secure aggregation: client {self.client} was asked twice to {step} in round {self.round}")
         self._done.add(step)
@@ -112,7 +118,7 @@ class Participant:
         peer = receiver if sender == self.client else sender
         if peer not in self._secrets:  # one agreement for both directions, which differ in purpose
             self._secrets[peer] = mask.agree(self._sealing, self._directory[peer][:KEY_BYTES])
-        return mask.key_for(self._secrets[peer], self._about(sender, receiver))
+        return mask.key_for(self._secrets[peer], self._share_label(sender, receiver))
 
-    def _about(self, sender: int, receiver: int) -> bytes:
+    def _share_label(self, sender: int, receiver: int) -> bytes:
         return b"share" + struct.pack("<3q", self.round, sender, receiver)

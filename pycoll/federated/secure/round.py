@@ -1,4 +1,4 @@
-"""One round of secure aggregation in messages: both sides of what secure.Participant and secure.Collector say."""
+"""The messages of one round of secure aggregation, which carry the steps of secure.Participant and secure.Collector."""
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -37,16 +37,16 @@ class Overflow(InvalidArgument):
 
 
 class TooNarrow(TooFewShares):
-    """A client needs a wide sum. Nothing is unmasked yet, so it is safe to begin anew."""
+    """Raised if a client needs a widened sum. Nothing is unmasked yet, so it is safe to start again."""
 
 
 class SecureClients:
-    """A rank's clients in one round."""
+    """The Participants of the clients that one rank hosts, in one round."""
 
     def __init__(self, settings: Secure, round: int) -> None:
         self._settings, self._round = settings, round
         self._participants: dict[int, secure.Participant] = {}
-        self._clients = 0  # who advertised keys, at all ranks
+        self._clients = 0  # how many advertised keys, over all ranks
 
     def keys(self, client: int) -> np.ndarray:
         participant = secure.Participant(client, self._round, self._settings.survivors)
@@ -59,7 +59,10 @@ class SecureClients:
         return pack(self._participants[client].share(keys))
 
     def masked(self, client: int, sealed: np.ndarray, update: np.ndarray, weight: int) -> np.ndarray:
-        """The masked vector: update * weight in fixed point, the weight, and a zero. Raises Unreadable or Overflow."""
+        """Returns the masked vector: update * weight in fixed point, the weight, and a zero.
+
+        Raises Unreadable or Overflow.
+        """
         participant, boxes = self._participants[client], _unpacked(sealed)
         is_wide = boxes.pop(_WIDE, None) is not None
         try:
@@ -95,8 +98,9 @@ def secure_sum(
     *,
     wide: bool = False,
 ) -> tuple[np.ndarray, int, list[int]]:
-    """The sum of vector * weight as float64[count], the sum of weights, and whose they are. Raises TooFewShares.
+    """Runs a secure sum, and returns the sum of vector * weight as float64[count], of the weights, and the survivors.
 
+    Raises TooFewShares.
     parameters: what the clients get. count: the elements of a vector; by default, those of `parameters`. wide:
     whether to use FixedPoint.widened(); without it, a client that needs that causes TooNarrow.
     """
