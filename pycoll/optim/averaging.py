@@ -21,7 +21,10 @@ from .strategy import Closure, Strategy
 
 
 class GradientAveraging(Strategy):
-    """Every rank steps with the mean of all ranks' gradients. builder: it makes the buckets, and has their codec."""
+    """The strategy in which every rank steps with the mean of all ranks' gradients.
+
+    builder: makes the buckets, and holds their codec.
+    """
 
     def __init__(
         self, group: Group, parameters: ParameterSet, buckets: BucketQueue[Any], builder: BucketBuilder
@@ -77,7 +80,7 @@ class GradientAveraging(Strategy):
                 self._group.run_round(self._allreduce, self._buckets.rewind)
                 for bucket in self._buckets:
                     bucket.finish()
-            # These are means, so all ranks find the same.
+            # The gradients are averaged by now, so all ranks get the same answer.
             has_overflowed = reducer.checks_overflow and not all_finite(self._parameters.gradients())
         finally:
             reducer.end_pass(has_overflowed=has_overflowed)
@@ -119,7 +122,7 @@ class GradientAveraging(Strategy):
 
     @not_traced
     def _evaluate(self, closure: Closure) -> Any:
-        """The closure's loss, averaged over ranks, with averaged gradients."""
+        """Runs the closure, averages its gradients, and returns its loss averaged over ranks."""
         loss = closure()
         self._average()
         return self._group.mean_loss(loss)
@@ -167,7 +170,10 @@ class GradientAveraging(Strategy):
 
 
 def match_strides(optimizer: torch.optim.Optimizer) -> None:
-    """Fused kernels ignore strides, and a model may have become channels_last since its buckets were made."""
+    """Gives the gradients of fused groups their parameters' strides.
+
+    Fused kernels ignore strides, and a model may have become channels_last since its buckets were made.
+    """
     for parameter in (p for group in optimizer.param_groups if group.get("fused") for p in group["params"]):
         if parameter.grad is not None and parameter.grad.stride() != parameter.stride():
             parameter.grad = torch.empty_like(parameter).copy_(parameter.grad)

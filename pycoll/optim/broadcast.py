@@ -35,9 +35,10 @@ def broadcast_model(
     root: int,
     memory_of: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor.detach(),
 ) -> None:
-    """As broadcast_tensors(), of weights or buffers. Those that all ranks have already do not cross a slow link."""
+    """Broadcasts weights or buffers as broadcast_tensors() does, but tensors that are already equal on all ranks do not
+    cross a slow link."""
     if comm.node_size == comm.size or not isinstance(root, int) or not 0 <= root < comm.size:
-        return broadcast_tensors(comm, tensors, root, memory_of)  # It also says what is wrong with the root.
+        return broadcast_tensors(comm, tensors, root, memory_of)  # That call also reports an invalid root.
     owners = {memory_of(tensor): tensor for tensor in tensors}
 
     def send(memories: list[torch.Tensor]) -> None:
@@ -47,8 +48,10 @@ def broadcast_model(
 
 
 def on_host(state: Any) -> Any:
-    """A state with its tensors on the CPU, so that it takes no memory on the receiver's current device. Optimizers
-    bring what they load to their parameters' device."""
+    """Returns a state with its tensors on the CPU, so that it takes no memory on the receiver's current device.
+
+    Optimizers move what they load to their parameters' device.
+    """
     if isinstance(state, torch.Tensor):
         return state.cpu()
     if isinstance(state, dict):
@@ -59,9 +62,9 @@ def on_host(state: Any) -> Any:
 
 
 def group_facts(optimizer: torch.optim.Optimizer, names: Mapping[int, str]) -> list[tuple[str, str]]:
-    """For agreement(): what broadcast_state_dict() needs to be the same, besides the parameters.
+    """Returns the layout of the parameter groups, for agreement(): broadcast_state_dict() needs it to be equal.
 
-    names: of each parameter, by its id.
+    names: each parameter's name, by its id.
     """
     groups = optimizer.param_groups
     places = [
@@ -102,12 +105,13 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def note_first_broadcast(comm: Communicator) -> None:
-    """Says that what has been sent so far has only given all ranks the same start."""
+    """Records the bytes sent so far as those of the initial broadcast, which training_stats() leaves out."""
     _first_bytes[comm] = comm.stats()
 
 
 def training_stats(comm: Communicator | ContinuingCommunicator) -> dict[str, Any]:
-    """comm.stats() without the bytes of the first broadcast, which may exceed those of a whole compressed run."""
+    """Returns comm.stats() without the bytes of the first broadcast, which may exceed those of a whole compressed
+    run."""
     current = comm.current if isinstance(comm, ContinuingCommunicator) else comm
     stats = current.stats()
     first = _first_bytes.get(current, {})

@@ -29,9 +29,9 @@ from .wrapper import OptimizerWrapper
 
 
 class DataParallelOptimizer(OptimizerWrapper):
-    """No gradient passes through this class: each subclass has its own hook, average and step."""
+    """The base of the optimizers that average gradients. Each subclass has its own hook, average and step."""
 
-    def _take(
+    def _take_arguments(
         self,
         optimizer: torch.optim.Optimizer,
         named_parameters: Iterable[Named] | None,
@@ -66,11 +66,11 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._buckets: BucketQueue[Any] = BucketQueue(reducer, keeps=self.goes_on)
         self._hooks = GradientHooks(self, type(self)._on_gradient)
         self._finalizer = weakref.finalize(self, _release, self._hooks, self._comm)
-        self._finalizer.atexit = False  # communicators know by themselves what an exit asks of them
+        self._finalizer.atexit = False  # Communicators clean up at exit by themselves.
 
     def _start(self) -> None:
         """Ends a subclass's construction: all ranks take rank 0's parameters and state. Collective."""
-        self._adopt(self._parameters.add(self._parameters.named()))
+        self._add_trained(self._parameters.add(self._parameters.named()))
         self.broadcast_state()
         if self._comm.size == 1 and self.goes_on:  # It must know its buffers when it meets other ranks.
             self._broadcast_model(0)
@@ -82,8 +82,10 @@ class DataParallelOptimizer(OptimizerWrapper):
     def _choose_first(self, describe: Callable[[Workload], Workload]) -> None:
         """Lets "auto" compress the first step on a slow link. Collective."""
         reducer = self._reducer
-        if reducer.auto and (how := reducer.compression):
-            contents = [contents_of(how, [entry.parameter for entry in bucket.entries]) for bucket in self._buckets]
+        if reducer.auto and (compression := reducer.compression):
+            contents = [
+                contents_of(compression, [entry.parameter for entry in bucket.entries]) for bucket in self._buckets
+            ]
             self._group.repeat(lambda: reducer.choose_first(contents, describe))
 
     def __repr__(self) -> str:
@@ -112,7 +114,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         except Exception:
             del self.param_groups[known:]
             raise
-        self._adopt(self._parameters.add(named))
+        self._add_trained(self._parameters.add(named))
         self.broadcast_state()
 
     @contextmanager
@@ -142,7 +144,7 @@ class DataParallelOptimizer(OptimizerWrapper):
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`."""
         if not self.goes_on:
-            super().move(comm)  # which refuses
+            super().move(comm)  # It raises InvalidArgument.
         self._group.move(comm)
 
     def stats(self) -> dict[str, Any]:
@@ -158,7 +160,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         for bucket in self._buckets:
             for entry in bucket.entries:
                 if entry.parameter.grad is entry.view:
-                    entry.parameter.grad = entry.view.clone()  # the bucket's memory goes
+                    entry.parameter.grad = entry.view.clone()  # The bucket's memory is freed.
         self._buckets.replace([])
         self._buckets.is_started = False
         self._group.close()
@@ -167,15 +169,15 @@ class DataParallelOptimizer(OptimizerWrapper):
     # GradScaler unscales by itself, as it could not tell a wrapped fused optimizer to.
     _step_supports_amp_scaling = False
 
-    # What a subclass says.
+    # What subclasses implement.
 
     @abstractmethod
-    def _adopt(self, trained: list[Named]) -> None:
+    def _add_trained(self, trained: list[Named]) -> None:
         """Makes buckets and hooks for new parameters, which are the same on all ranks. Collective."""
 
     @abstractmethod
     def _on_gradient(self, parameter: torch.Tensor) -> None:
-        """A backward pass has added to the parameter's gradient."""
+        """Handles a gradient that a backward pass has just accumulated into the parameter."""
 
     @abstractmethod
     def _average(self) -> None:
@@ -187,9 +189,9 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     @abstractmethod
     def _regroup(self, comm: Communicator) -> None:
-        """Moves all that belonged to the ranks there were to the survivors' communicator. Collective over them."""
+        """Moves the optimizer's buckets and state to the survivors' communicator. Collective over the survivors."""
 
-    # Inside.
+    # Helpers.
 
     @property
     def _comm(self) -> Communicator:
@@ -202,7 +204,10 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._group.model.broadcast(self._comm, [parameter for _, parameter in self._parameters.trained], given, root)
 
     def _raise_pending_loss(self) -> None:
-        """Follows work that is not repeated. Otherwise the next step would recover, and use what that work has left."""
+        """Raises a rank failure that is pending on a device, after work that is not repeated.
+
+        Otherwise the next step would recover, and use that work's incomplete result.
+        """
         if self.goes_on:
             await_devices(self._comm)
 
@@ -222,12 +227,12 @@ class DataParallelOptimizer(OptimizerWrapper):
 
 
 def is_averaging(optimizer: object) -> bool:
-    """True for a DataParallelOptimizer whose collectives for the next step have started."""
+    """Returns whether this is a DataParallelOptimizer whose collectives for the next step have started."""
     return isinstance(optimizer, DataParallelOptimizer) and optimizer._buckets.is_started and not optimizer._hooks.delay
 
 
 def has_spent_gradients(optimizer: object) -> bool:
-    """True for a DataParallelOptimizer whose gradients are still those of its last step."""
+    """Returns whether this is a DataParallelOptimizer whose gradients are still those of its last step."""
     return isinstance(optimizer, DataParallelOptimizer) and optimizer._hooks.are_spent()
 
 

@@ -133,24 +133,26 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         caller, comm = type(self).__name__, init() if comm is None else comm
         with agreement(comm, caller) as facts:
             check_flag(caller, "error_reset", error_reset)
-            how, always_resets, reset_codec = optimizer_codec(caller, codec, error_reset=error_reset)
+            compression, always_resets, reset_codec = optimizer_codec(caller, codec, error_reset=error_reset)
             facts["codec"] = f"{'auto' if is_auto(codec) else compression_of(codec)}{' with error_reset' * error_reset}"
             facts["delay"] = check_whole(caller, "delay", delay, 0, 1)
             if on_failure != "continue":  # Otherwise ranks of other hosts may join.
-                how = drop_auto_in_shared_memory(how, comm)
-            self._compression = how
-            facts.update(self._take(optimizer, named_parameters, bucket_bytes, on_failure))
+                compression = drop_auto_in_shared_memory(compression, comm)
+            self._compression = compression
+            facts.update(self._take_arguments(optimizer, named_parameters, bucket_bytes, on_failure))
             if always_resets and (cause := obstacle(optimizer, self._parameters.named())):
                 raise InvalidArgument(f"{caller}: error_reset cannot be used, since {cause}")
-            if how and how.momentum:
+            if compression and compression.momentum:
                 check_no_momentum(optimizer)
-            if delay and (cause := obstacle_to_delay(optimizer, how, error_reset=error_reset, continues=self.goes_on)):
+            if delay and (
+                cause := obstacle_to_delay(optimizer, compression, error_reset=error_reset, continues=self.goes_on)
+            ):
                 raise InvalidArgument(f"{caller}: delay=1 cannot be used, since {cause}")
-        super().__init__(comm, Reducer(how), on_members)
+        super().__init__(comm, Reducer(compression), on_members)
         group, parameters = self._group, self._parameters
         copies = CopiedParameters(parameters) if delay and comm.size > 1 else None
         averaged, self._codec = copies or parameters, None
-        if how:
+        if compression:
             self._codec = CodecBuckets(self._reducer, averaged, group.comm, bucket_bytes, continues=self.goes_on)
         auto = self._reducer.auto
         self._switch: StrategySwitch | None = None
@@ -173,13 +175,13 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._choose_first(background.describe if copies else lambda work: work)
         if self._builder:
             self._builder.after_choice()
-        if how and not auto:
-            warn_if_idle(caller, how, self._buckets.parameters())
-            warn_if_sparse(caller, comm.rank, how, self._buckets.parameters())
+        if compression and not auto:
+            warn_if_idle(caller, compression, self._buckets.parameters())
+            warn_if_sparse(caller, comm.rank, compression, self._buckets.parameters())
 
     # A step, which the strategy carries out.
 
-    def _adopt(self, trained: list[Named]) -> None:
+    def _add_trained(self, trained: list[Named]) -> None:
         (self._switch or self._strategy).add(trained)
         if self._buckets or self._strategy.has_own_state:
             self._hooks.add(parameter for _, parameter in trained)
@@ -194,7 +196,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         if self._group.recovery:
             self._group.recovery.note_gradient()
-        if not self._delay:  # That sends gradients when a GradScaler has unscaled them.
+        if not self._delay:  # A delay sends gradients only when a GradScaler has unscaled them.
             self._reducer.note_gradient()
         self._strategy.on_gradient(parameter)
 
@@ -220,7 +222,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
     @not_traced
     def _end_step(self) -> None:
-        if self._switch and not self._delay:  # That lets "auto" choose between two of its exchanges.
+        if self._switch and not self._delay:  # A delay lets "auto" choose between two of its exchanges.
             self._strategy = self._switch.adapt(self.optimizer)
         self._strategy.end_step()
         self._hooks.note_step()
@@ -342,7 +344,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._raise_pending_loss()
 
     def _restart(self) -> None:
-        """Makes all ranks begin the next step alike, whatever each has loaded or missed."""
+        """Discards work in flight, so that all ranks begin the next step alike, whatever each has loaded or missed."""
         self._strategy.cancel()
         if self._switch:
             self._switch.auto.restart()
@@ -383,7 +385,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     def _regroup(self, comm: Communicator) -> None:
         self._group.use(comm)
         self._move_buckets()
-        confirm(comm)  # Where the result stands, no other confirmation follows.
+        confirm(comm)  # If the interrupted work's result is kept, no other confirmation follows.
 
     def _move_buckets(self) -> None:
         self._reducer.connect(self._comm)
@@ -415,5 +417,5 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
 
 def has_own_state(optimizer: object) -> bool:
-    """True for a DistributedOptimizer under error reset, whose ranks step with different gradients."""
+    """Returns whether this is a DistributedOptimizer under error reset, whose ranks step with their own gradients."""
     return isinstance(optimizer, DistributedOptimizer) and optimizer._has_own_state

@@ -35,10 +35,10 @@ class ErrorResetStrategy(Strategy):
         self.reset.on_zero_grad()
 
     def on_gradient(self, parameter: torch.Tensor) -> None:
-        """Gradients are not sent."""
+        """Does nothing, since gradients are not sent."""
 
     def synchronize(self) -> None:
-        """Each rank steps with its own gradients."""
+        """Does nothing, since each rank steps with its own gradients."""
 
     def is_synchronized(self) -> bool:
         return True
@@ -69,7 +69,7 @@ class ErrorResetStrategy(Strategy):
         return norm
 
     def _repeat[Result](self, work: Callable[[Communicator], Result]) -> Result:
-        """A loss that interrupts the work also interrupts the exchange that is under way."""
+        """Runs collective work with recovery. A lost rank also interrupts the exchange in flight, which is rewound."""
         return self._group.repeat(lambda: work(self._group.comm), lambda _: self.reset.rewind())
 
     @compiles_callees
@@ -129,7 +129,7 @@ class ErrorResetStrategy(Strategy):
 def read_changes(
     comm: Communicator, trained: list[Named], saved: Sequence[Entries], *, is_wanted: bool
 ) -> list[dict[str, Any]]:
-    """What load() takes of the ranks' entries "pycoll". Changes nothing, and warns of what cannot be taken over."""
+    """Returns what load() takes from the ranks' entries "pycoll". Changes nothing, and warns of what is dropped."""
     parts = [each.part("error_reset") for each in saved if "error_reset" in each.state]
     if is_wanted:
         return read_states(comm, trained, parts)

@@ -1,4 +1,4 @@
-"""How a pycoll optimizer follows the members."""
+"""Lets a pycoll optimizer follow changes of the job's membership."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -10,11 +10,11 @@ from ..runtime.membership.follower import Change, Follower
 
 @dataclass(eq=False)
 class OptimizerFollower(Follower):
-    """An optimizer has its own communicator, on which it recovers from losses. Only a join moves it."""
+    """The follower of an optimizer, which recovers from lost ranks on its own communicator. Only a join moves it."""
 
     comm: Callable[[], Communicator]  # Returns that communicator.
     move: Callable[[Communicator], object]
-    barrier: Callable[[], object]  # On that communicator, with recovery.
+    barrier: Callable[[], object]  # A barrier on that communicator, with recovery.
     in_lockstep: bool = True  # All ranks recover from a loss in the same step.
 
     def prepare(self, change: Change) -> None:
@@ -23,7 +23,7 @@ class OptimizerFollower(Follower):
 
     def survivors(self, members: Collection[int]) -> Communicator | None:
         """Drops the ranks that the job has lost, and returns the communicator over which the state is divided then.
-        Collective. members: those of the job. None if ranks may disagree on that communicator."""
+        Collective. members: those of the job. Returns None if ranks may disagree on that communicator."""
         if not self.in_lockstep:
             return None
         comm = self._current()

@@ -7,7 +7,7 @@ from ..errors import InvalidArgument
 
 
 def distribute_keras(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """None unless these are the arguments for a Keras 3 optimizer."""
+    """Returns the distributed optimizer if these arguments have a Keras 3 optimizer, and None otherwise."""
     optimizers = getattr(sys.modules.get("keras"), "optimizers", None)
     if not isinstance(args[0] if args else kwargs.get("optimizer"), getattr(optimizers, "Optimizer", ())):
         return None
@@ -19,7 +19,7 @@ def distribute_keras(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
 
 class TakesKeras:
-    """A base class. Python calls no __init__ for an object of another class."""
+    """A base class whose constructor returns a Keras optimizer if given one. Python then skips __init__."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         return distribute_keras(args, kwargs) or super().__new__(cls)

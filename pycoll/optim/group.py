@@ -23,7 +23,7 @@ from .wrapper import OptimizerWrapper
 class Group:
     """Runs an optimizer's collectives on `comm`, which a loss or a move replaces. A round is one average.
 
-    recovery: is given with on_failure="continue". regroup: the owner's method that moves it to the survivors.
+    recovery: given with on_failure="continue". regroup: the owner's method that moves it to the survivors.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Group:
         return self.comm.size > 1 and not self._owner.own_options
 
     def repeat[Result](self, work: Callable[[], Result], undo: Callable[[Error], object] | None = None) -> Result:
-        """Does collective work; with recovery, until no rank is lost in it."""
+        """Runs collective work. With recovery, repeats it until it completes without losing a rank."""
         return self.recovery.run(work, undo, self._regroup()) if self.recovery else work()
 
     # A step, in the order of the calls.
@@ -78,14 +78,14 @@ class Group:
         self.repeat(work, restore)
 
     def after_launches(self) -> None:
-        """Starts what travels beside a round's buckets, once all ranks have launched them."""
+        """Starts the small collectives that accompany a round's buckets, once those are launched."""
         if self.recovery:
             self.recovery.begin_average(self.comm)
         self._options.count_round(self._owner.own_options)
         self.model.statistics.post(self.comm)
 
     def end_round(self) -> None:
-        """Raises MismatchError on all ranks if their options differ."""
+        """Finishes the round's comparison of options. Raises MismatchError on all ranks if they differ."""
         self._options.wait()
         if self.recovery:
             self.recovery.end_average(self.comm)
@@ -93,7 +93,7 @@ class Group:
             self.after_round()
 
     def mean_loss(self, loss: Any) -> Any:
-        """The mean over ranks of what a closure has returned. Collective unless that is None."""
+        """Returns the mean over ranks of what a closure has returned. Collective unless that is None."""
         if loss is None:
             return None
         own = torch.as_tensor(loss, dtype=torch.float64).detach().reshape(1)
@@ -101,11 +101,11 @@ class Group:
         return mean[0].to(loss.dtype) if isinstance(loss, torch.Tensor) else float(mean[0])
 
     def doubt_weights(self) -> None:
-        """Makes the next check_weights() compare them. All ranks call it."""
+        """Makes the next check_weights() compare the ranks' weights. All ranks call it."""
         self._checksums.may_differ = self._checksums.is_on
 
     def check_weights(self, trained: list[Named]) -> None:
-        """If the ranks' weights may differ, repairs rounding, or raises MismatchError on all. Collective."""
+        """Compares weights that may differ: repairs rounding, or raises MismatchError on all ranks. Collective."""
         if self._checksums.may_differ and self.are_replicas:
             self._checksums.discard()
             self.model.note_mismatch()
@@ -113,7 +113,7 @@ class Group:
                 self._checksums.note_repair()
 
     def end_step(self, trained: list[Named]) -> None:
-        """The parameters have their new values. Collective."""
+        """Checks the replicas and shares buffers, after the parameters have been updated. Collective."""
         self.bypass.end_step()
         self.check_weights(trained)
         if self.comm.size > 1:
@@ -124,12 +124,12 @@ class Group:
     # Other ranks.
 
     def use(self, comm: Communicator) -> None:
-        """Goes on with the survivors' communicator."""
+        """Switches to the survivors' communicator."""
         self.comm = comm
         self._options.move(comm)
 
     def move(self, comm: Communicator) -> None:
-        """Switches to a duplicate of `comm`, from which old and new ranks count alike. Collective over `comm`."""
+        """Switches to a duplicate of `comm`, and restarts the counts of rounds and steps. Collective over `comm`."""
         assert self.recovery
         self.use(lineage_of(self.comm).move(comm))
         self.recovery.start(self.comm)

@@ -1,4 +1,4 @@
-"""Stands for DistributedOptimizer in a program for Keras, also where torch is not installed."""
+"""A proxy for DistributedOptimizer in Keras programs, which works without torch installed."""
 
 import importlib.util
 import sys
@@ -13,7 +13,7 @@ def avoids_torch() -> bool:
 
 
 class LazyDistributedOptimizer:
-    """Stands for the class, and imports it for anything but a Keras optimizer."""
+    """A proxy for the class DistributedOptimizer, which imports it for anything but a Keras optimizer."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return distribute_keras(args, kwargs) or self._load()(*args, **kwargs)

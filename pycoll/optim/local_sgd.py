@@ -1,4 +1,4 @@
-"""Local methods: ranks train alone for many steps, and agree on what came of it."""
+"""Local methods: ranks take many local steps, and then average their parameter changes."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ class LocalSGD(LocalOptimizer):
         on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         rounds = Rounds(sync_every, codec, feedback, fragments, delay, alpha)
-        super().__init__(optimizer, named_parameters, comm, rounds, _all_the_way, on_failure, on_members)
+        super().__init__(optimizer, named_parameters, comm, rounds, _plain_sgd, on_failure, on_members)
 
 
 class SparseLoCo(LocalOptimizer):
@@ -154,16 +154,19 @@ class SparseLoCo(LocalOptimizer):
     ) -> None:
         rounds = Rounds(sync_every, codec, feedback, fragments, delay, alpha, decay, orthogonal_gain, True)
         super().__init__(
-            optimizer, named_parameters, comm, rounds, outer_optimizer or _all_the_way, on_failure, on_members
+            optimizer, named_parameters, comm, rounds, outer_optimizer or _plain_sgd, on_failure, on_members
         )
 
 
 def _nesterov(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
-    """With foreach, the step is made in the pseudo-gradient's memory, and takes no further copy of the model."""
+    """Returns DiLoCo's default outer optimizer.
+
+    With foreach, it steps in the pseudo-gradient's memory, and takes no further copy of the model.
+    """
     return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True, foreach=True)
 
 
-def _all_the_way(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
+def _plain_sgd(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=1.0)
 
 

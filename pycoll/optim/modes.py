@@ -12,12 +12,12 @@ Switch = Callable[[str, Callable[[], Any]], Any]
 
 
 def has_modes(optimizer: object) -> bool:
-    """True for a schedule-free optimizer, whose eval() and train() change the parameters."""
+    """Returns whether the optimizer is schedule-free, so that its eval() and train() change the parameters."""
     return all(callable(getattr(optimizer, mode, None)) for mode in ("eval", "train"))
 
 
 def intercept_modes(optimizer: torch.optim.Optimizer, switch: Switch) -> None:
-    """Routes both calls through a wrapper's method, for as long as the wrapper lives.
+    """Routes eval() and train() through a wrapper's method, for as long as the wrapper lives.
 
     The methods are replaced on the wrapped optimizer, since scripts call them on either object.
     """

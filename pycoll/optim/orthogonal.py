@@ -11,7 +11,7 @@ _BLOCK_ROWS, _BLOCK_COLUMNS = 128, 8192  # The rows decide the cost per element,
 
 
 def is_matrix(tensor: torch.Tensor) -> bool:
-    """Whether it has several rows and several columns, with all dimensions but the first as columns."""
+    """Returns whether a tensor has several rows and columns, counting all dimensions but the first as columns."""
     return tensor.dim() > 1 and 1 < len(tensor) < tensor.numel()
 
 
@@ -22,7 +22,7 @@ def add_orthogonalized_(matrix: torch.Tensor, gain: float, orthogonal_gain: floa
     """
     tiny = torch.finfo(matrix.dtype).tiny
     with torch.autocast(matrix.device.type, enabled=False):
-        for blocks in _batches(_wide(matrix), batch_elements):
+        for blocks in _batches(_as_wide_matrix(matrix), batch_elements):
             gram = _gram(blocks / _magnitude(blocks))
             gram /= _trace(gram).clamp_(min=tiny)
             identity = factor = torch.eye(gram.shape[1], dtype=gram.dtype, device=gram.device)
@@ -34,7 +34,7 @@ def add_orthogonalized_(matrix: torch.Tensor, gain: float, orthogonal_gain: floa
             blocks.copy_(factor.add_(identity, alpha=gain) @ blocks)
 
 
-def _wide(tensor: torch.Tensor) -> torch.Tensor:
+def _as_wide_matrix(tensor: torch.Tensor) -> torch.Tensor:
     matrix = tensor.view(len(tensor), -1)
     return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T
 
@@ -51,7 +51,10 @@ def _batches(wide: torch.Tensor, elements: int) -> Iterator[torch.Tensor]:
 
 
 def _magnitude(matrices: torch.Tensor) -> torch.Tensor:
-    """A power of two near each matrix's largest entry. Dividing by it is exact, and keeps squares from underflowing."""
+    """Returns a power of two near each matrix's largest entry.
+
+    Dividing by it is exact, and keeps squares from underflowing.
+    """
     largest = matrices.abs().amax((-2, -1), keepdim=True).clamp_(min=torch.finfo(matrices.dtype).tiny)
     return largest / (2 * torch.frexp(largest).mantissa)
 

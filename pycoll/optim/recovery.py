@@ -10,7 +10,7 @@ from ..runtime.membership.recovery import Recovery
 
 
 class StepRecovery:
-    """Repeats work, and knows whose samples an average has.
+    """Repeats work that a lost rank has interrupted, and records which members contributed to an average.
 
     on_members: called with the member numbers after every change.
     """
@@ -22,7 +22,7 @@ class StepRecovery:
         self._backward_ns: int | None = None  # When the last gradient came that is not averaged yet.
 
     def start(self, comm: Communicator) -> None:
-        """From now on losses among these ranks are survived. Until the first call they raise."""
+        """Enables recovery from the loss of ranks of `comm`. Before the first call, a loss raises."""
         self.averaged_over = []
         self._loop = Recovery(comm, self._on_members)
 
@@ -32,15 +32,15 @@ class StepRecovery:
         undo: Callable[[Error], object] | None,
         regroup: Callable[[Communicator], object] | None,
     ) -> Result:
-        """Does collective work, until no rank is lost in it. See Recovery.run()."""
+        """Runs collective work, and repeats it until it completes without losing a rank. See Recovery.run()."""
         return self._loop.run(work, undo, regroup) if self._loop else work()
 
     def note_gradient(self) -> None:
-        """Called in a backward pass."""
+        """Records the time of the latest gradient of a backward pass."""
         self._backward_ns = time.perf_counter_ns()
 
     def begin_average(self, comm: Communicator) -> None:
-        """Called in the work that averages, and so again when that is repeated."""
+        """Records the members that contribute to the average, again whenever that is repeated."""
         self.averaged_over = comm.members
 
     def end_average(self, comm: Communicator) -> None:

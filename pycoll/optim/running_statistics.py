@@ -1,4 +1,4 @@
-"""Broadcasts the running statistics of BatchNorm and its kin in each step, as DistributedDataParallel does."""
+"""Broadcasts the running statistics of layers such as BatchNorm in each step, as DistributedDataParallel does."""
 
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -10,7 +10,7 @@ from .parameters.untrained import Entry
 
 
 class RunningStatistics:
-    """Sends rank 0's in one flat message. They are vectors whose lengths are the same on all ranks."""
+    """Broadcasts rank 0's running statistics in one flat message. They are vectors of equal lengths on all ranks."""
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         # Asking a module for an attribute would cost more than all the rest.
@@ -25,7 +25,7 @@ class RunningStatistics:
         return entry.is_shared and entry.is_running and tensor.is_floating_point() and tensor.dim() == 1
 
     def post(self, comm: Communicator) -> None:
-        """Lets the broadcast travel until wait(). Both are collective, and in order with the communicator's others."""
+        """Starts the broadcast, which wait() ends. Both are collective, and in order with the communicator's others."""
         tensors = [tensor for buffers, name in self._places if (tensor := buffers[name]) is not None]
         if tensors:
             flat = torch.cat(tensors)
@@ -35,7 +35,7 @@ class RunningStatistics:
             self._under_way = finish, flat, tensors if comm.rank else []
 
     def wait(self) -> None:
-        """Ends what post() has started, if anything."""
+        """Finishes the broadcast that post() has started, if any."""
         if self._under_way:
             (finish, flat, tensors), self._under_way = self._under_way, None
             finish()

@@ -114,7 +114,7 @@ class ShardedOptimizer(DividedOptimizer):
                     "ShardedOptimizer: on_failure='continue' keeps gradients for a retry, but "
                     "shard_gradients=True frees them; use only one of the two"
                 )
-            facts.update(self._take(optimizer, named_parameters, bucket_bytes, on_failure))
+            facts.update(self._take_arguments(optimizer, named_parameters, bucket_bytes, on_failure))
             if (
                 comm.size > 1 or self.goes_on or isinstance(optimizer, torch.optim.LBFGS)
             ):  # Ranks may join a single one.
@@ -130,10 +130,10 @@ class ShardedOptimizer(DividedOptimizer):
         self._choose_first(lambda work: work._replace(scatters=True))
         trained = self._buckets.parameters()
         warn_if_sparse(type(self).__name__, comm.rank, gradients, trained)
-        for how in filter(None, (None if self._reducer.auto else gradients, weights)):
-            warn_if_idle(type(self).__name__, how, trained)
+        for compression in filter(None, (None if self._reducer.auto else gradients, weights)):
+            warn_if_idle(type(self).__name__, compression, trained)
 
-    # What any optimizer has.
+    # The methods of any torch optimizer.
 
     @not_traced
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
@@ -170,7 +170,7 @@ class ShardedOptimizer(DividedOptimizer):
         self.optimizer.zero_grad(set_to_none=set_to_none)
         self._note_zero_grad(self._parameters.known, set_to_none=set_to_none)
         self._buckets.is_averaged = False
-        self._forget()
+        self._clear_gradients()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds parameters, as the wrapped optimizer does. Collective: they are compared and broadcast from rank 0."""
@@ -240,7 +240,7 @@ class ShardedOptimizer(DividedOptimizer):
         buckets = [stats for bucket in self._compressed() if (stats := bucket.stats())]
         return {**super().stats(), **({"buckets": buckets} if self._codecs.gradients else {})}
 
-    # What this one adds.
+    # The methods that this wrapper adds.
 
     def synchronize(self) -> None:
         """Gathers the full averaged gradients on every rank, so that they may be read or changed before ``step()``.
@@ -250,12 +250,12 @@ class ShardedOptimizer(DividedOptimizer):
                 "synchronize: no rank has whole gradients with shard_gradients=True; to clip, call clip_grad_norm_()"
             )
         self._average()
-        if not self._whole:
+        if not self._has_full_gradients:
             self._repeat_gather(self._gather_gradients, means=True)
-        self._whole = True
+        self._has_full_gradients = True
 
     def _is_synchronized(self) -> bool:
-        return self._buckets.is_averaged and self._whole
+        return self._buckets.is_averaged and self._has_full_gradients
 
     @torch.no_grad()
     def clip_grad_norm_(
@@ -267,8 +267,8 @@ class ShardedOptimizer(DividedOptimizer):
             The norm before clipping, the same on every rank: a scalar tensor.
         """
         self._average()
-        if self._whole:
-            self._take_back()
+        if self._has_full_gradients:
+            self._reload_gradients()
         total = self._group.repeat(lambda: self._norm(norm_type))
         if error_if_nonfinite and not total.isfinite():
             raise RuntimeError(f"clip_grad_norm_: the norm of order {norm_type} of the gradients is {total}")

@@ -34,7 +34,7 @@ class _Contents(NamedTuple):
 
 
 class SharedModel:
-    """What only some ranks have, or have in another shape, stays each rank's own.
+    """Keeps buffers and frozen layers equal, except those that only some ranks have, or have in another shape.
 
     shares_statistics: the owner posts `statistics` in each step. Otherwise a rank keeps its own while it trains them.
     """
@@ -69,13 +69,13 @@ class SharedModel:
         self.restart()
 
     def restart(self) -> None:
-        """Makes the next step a first one, as it is for a newcomer."""
+        """Treats the next step as the first, as a newcomer does."""
         self._changing, self._suspects = [], {}
         self._running, self.statistics = set(), RunningStatistics()
         self._is_due = self._is_first = True
 
     def buffers(self) -> Iterator[Named]:
-        """Those that should be equal between steps, for the replica check."""
+        """Yields the buffers that should be equal between steps, for the replica check."""
         for key, entry in sorted(self._with_late_buffers().items()):
             is_left_out = key in self._running if self._shares_statistics else entry.is_only_written
             if entry.is_shared and not is_left_out and (memory := self._memory(entry)) is not None:
@@ -98,24 +98,24 @@ class SharedModel:
             repeat(lambda comm: self._send(comm, self._changing))
 
     def synchronize(self, repeat: Repeat) -> None:
-        """As end_step(), and gives all ranks rank 0's running statistics too. Collective."""
+        """Does what end_step() does, and also broadcasts rank 0's running statistics. Collective."""
         if self._is_due or self._entries:
             self._share(repeat, with_statistics=True)
         if self._suspects:
             self._check_suspects(repeat)
 
     def keep_buffers(self) -> None:
-        """Copies those that training changes, for kept_buffers()."""
+        """Copies the buffers that training changes, for kept_buffers()."""
         entries = (entry for key, entry in self._entries.items() if entry.is_running or key in self._changing)
         self._kept = self._copies(entry for entry in entries if entry.is_shared)
 
     def drop_kept_buffers(self) -> None:
-        """They belong to weights that are gone."""
+        """Drops the copies of keep_buffers(), because the weights that they belong to were replaced."""
         self._kept = []
 
     @contextmanager
     def kept_buffers(self) -> Iterator[None]:
-        """Inside, the model has the buffers of the last keep_buffers()."""
+        """Temporarily gives the model the buffers of the last keep_buffers()."""
         present = self._copies(entry for entry, _ in self._kept)
         for entry, values in self._kept:
             self._write(entry, values)
@@ -147,7 +147,7 @@ class SharedModel:
         self._is_due = self._is_first = False
 
     def _find_running(self, comm: Communicator, own: dict[str, _Contents], differing: Container[str]) -> set[str]:
-        """The keys of the running statistics that any rank trains, or has trained. Collective."""
+        """Returns the keys of the running statistics that any rank trains, or has trained. Collective."""
         keys = [key for key in own if own[key].kind and RunningStatistics.takes(self._entries[key])]
         trained = [
             key for key in keys if key in self._running or key in differing or self._entries[key].is_only_written
@@ -185,7 +185,7 @@ class SharedModel:
     def _compare(
         self, comm: Communicator, keys: Iterable[str], *, with_statistics: bool = True
     ) -> tuple[dict[str, _Contents], dict[str, list[_Contents]]]:
-        """This rank's contents, and those of all ranks where they differ. Drops the entries that do not match."""
+        """Returns this rank's contents, and all ranks' where they differ. Drops the entries that do not match."""
         own = {key: self._contents(self._entries[key], with_statistics=with_statistics) for key in sorted(keys)}
         if all_equal(comm.allreduce(extremes_of(own), "max")):
             return own, {}
@@ -204,7 +204,7 @@ class SharedModel:
         return _Contents(kind, digest_of(memory) if memory.numel() > 1 else repr(memory.tolist()))
 
     def _memory(self, entry: Entry) -> torch.Tensor | None:
-        """None unless it has elements of which all ranks hold the same ones."""
+        """Returns the entry's local memory, or None unless it has elements and all ranks hold the same part of it."""
         tensor = entry.tensor
         if tensor is None or torch.nn.parameter.is_lazy(tensor):
             return None
@@ -225,7 +225,8 @@ class SharedModel:
 
     @torch.inference_mode()
     def _write(self, entry: Entry, values: torch.Tensor) -> None:
-        """Autograd is not told, since a graph that the script has retained may have saved the buffer."""
+        """Overwrites a buffer without telling autograd, since a graph that the script has retained may have saved
+        it."""
         memory = self._memory(entry)
         if memory is not None and (memory.dtype, memory.shape) == (values.dtype, values.shape):
             distinct = tuple(slice(None if stride else 1) for stride in memory.stride())  # It may be expanded.

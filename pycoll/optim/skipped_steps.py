@@ -1,12 +1,14 @@
-"""GradScaler for optimizers whose ranks meet after steps of their own. It would leave out the step() of a rank that has
-found an infinity, which would then meet the others in the wrong round. So they tell it that they do the unscaling."""
+"""Unscales gradients in place of a GradScaler, for optimizers that communicate after local steps.
+
+The scaler would skip step() on a rank that has found an infinity, which would then meet the others in the wrong round.
+"""
 
 import torch
 
 
 @torch.no_grad()
 def unscale(optimizer: torch.optim.Optimizer) -> bool:
-    """In step(): divides gradients by the scale of a GradScaler, if one is calling. False if they are not finite."""
+    """Divides the gradients by the scale of a GradScaler that is calling step(). Returns False if they overflowed."""
     scale, found = (vars(optimizer).get(name) for name in ("grad_scale", "found_inf"))
     if found is not None and found:
         return False

@@ -1,4 +1,4 @@
-"""What a DistributedOptimizer asks of the method by which its ranks train one model."""
+"""The interface between a DistributedOptimizer and the method by which its ranks train one model."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -12,14 +12,14 @@ Closure = Callable[[], Any]
 
 
 class Strategy(ABC):
-    """Gradient averaging, delayed or not, or error reset. All ranks have the same one, and change it at once."""
+    """A training method: gradient averaging, delayed or not, or error reset. All ranks switch to another at once."""
 
     has_own_state = False
     """Whether the wrapped optimizer's state differs between ranks."""
 
     @abstractmethod
     def add(self, trained: list[Named]) -> None:
-        """Takes new parameters, which are the same on all ranks. Collective."""
+        """Adds parameters, which are the same on all ranks. Collective."""
 
     # A step, in the order of the calls.
 
@@ -28,12 +28,15 @@ class Strategy(ABC):
         """Clears the gradients. Collective after a backward pass whose step was skipped."""
 
     def skip_step(self) -> None:
-        """Ends what was sent of gradients that will not be used. Collective after a backward pass without a step."""
+        """Finishes the collectives of gradients that will go unused.
+
+        Collective after a backward pass without a step.
+        """
         return
 
     @abstractmethod
     def on_gradient(self, parameter: torch.Tensor) -> None:
-        """A backward pass has added to the parameter's gradient."""
+        """Handles a gradient that a backward pass has just accumulated into the parameter."""
 
     @abstractmethod
     def synchronize(self) -> None:
@@ -45,7 +48,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def before_unscaling(self) -> None:
-        """A GradScaler is about to look for overflows, and must decide alike on all ranks. Collective."""
+        """Ensures that a GradScaler, which is about to look for overflows, decides alike on all ranks. Collective."""
 
     @abstractmethod
     def clip(self, clip: Callable[[], torch.Tensor], *, error_if_nonfinite: bool) -> torch.Tensor:
@@ -57,20 +60,23 @@ class Strategy(ABC):
 
     @abstractmethod
     def end_step(self) -> None:
-        """Is called on the strategy of the next step, which codec="auto" may just have chosen. Collective."""
+        """Ends a step.
+
+        It is called on the next step's strategy, which codec="auto" may just have chosen. Collective.
+        """
 
     # State between steps. A strategy that has none of its own leaves all but residuals() as they are.
 
     @abstractmethod
     def residuals(self) -> list[torch.Tensor]:
-        """What this rank has not sent yet; not copies."""
+        """Returns what this rank has not sent yet. The tensors are not copies."""
 
     def flush(self) -> None:
         """Applies an update that is delayed, and leaves the communicator free. One rank alone may call it."""
         return
 
     def state_dict(self, *, is_common: bool) -> dict[str, Any]:
-        """Entries under the key "pycoll". is_common: only what is the same on all ranks."""
+        """Returns the entries under the key "pycoll". is_common: only what is the same on all ranks."""
         return {}
 
     def load(self, saved: list[dict[str, Any]]) -> None:

@@ -22,7 +22,9 @@ from .strategy import Strategy
 
 
 class StrategySwitch:
-    """Keeps the averaging's buckets under error reset, so that a change allocates no symmetric memory.
+    """Switches between gradient averaging and error reset, as codec="auto" chooses.
+
+    It keeps the averaging's buckets under error reset, so that a change allocates no symmetric memory.
 
     The methods that change the choice return the strategy that follows it.
     """
@@ -48,13 +50,13 @@ class StrategySwitch:
 
     @not_traced
     def before_step(self) -> None:
-        """Error reset waits for its exchange from here to the end of the round, as if all buckets started now."""
+        """Reports all buckets as starting now under error reset, which waits for its exchange until the round ends."""
         if self._resetting and (timing := self._buckets.timing):
             for number, bucket in enumerate(self._buckets):
                 timing.note(bucket, number)
 
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
-        """Follows the wrapped optimizer's step. Now and then it is collective."""
+        """Lets "auto" choose again after the wrapped optimizer's step. Now and then it is collective."""
         auto, group, before = self.auto, self._group, self.auto.choice
 
         def describe(work: Workload) -> Workload:
@@ -67,16 +69,16 @@ class StrategySwitch:
             return self._resetting or self.averaging
         if (resetting := self._resetting) and not choice.error_reset:
 
-            def reunite() -> list[torch.Tensor]:
+            def equalize_ranks() -> list[torch.Tensor]:
                 broadcast_state_dict(group.comm, optimizer, 0)  # From now on, all ranks must take the same steps.
                 return resetting.reset.mean_residuals(group.comm)
 
-            for (_, parameter), mean in zip(self._parameters.trained, group.repeat(reunite), strict=True):
+            for (_, parameter), mean in zip(self._parameters.trained, group.repeat(equalize_ranks), strict=True):
                 parameter.detach().add_(mean)
         return self._switch(choice)
 
     def read(self, saved: Sequence[Entries]) -> Choice | None:
-        """The choice in the ranks' entries "pycoll", if they have one. Raises InvalidArgument."""
+        """Returns the choice in the ranks' entries "pycoll", if they have one. Raises InvalidArgument."""
         return read_choice(saved[0]) if saved else None
 
     def resume(self, choice: Choice) -> Strategy:

@@ -1,4 +1,4 @@
-"""An optimizer that stands in for another one."""
+"""The base class of optimizers that wrap another one."""
 
 import weakref
 from collections.abc import Callable, Collection, Sequence
@@ -20,7 +20,7 @@ from .follower import OptimizerFollower
 
 
 def _delegated(name: str, doc: str) -> Any:
-    """A property that reads and writes the wrapped optimizer's attribute."""
+    """Returns a property that reads and writes the wrapped optimizer's attribute."""
     return property(attrgetter(f"optimizer.{name}"), lambda self, value: setattr(self.optimizer, name, value), doc=doc)
 
 
@@ -60,7 +60,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.
     The others are compared now and then, and a difference raises MismatchError on all ranks."""
 
-    # What lets one training loop serve all kinds.
+    # These let one training loop serve all kinds of wrappers.
 
     def clip_grad_norm_(
         self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
@@ -97,7 +97,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
         self._comm.barrier()
 
     def _from_snapshot(self, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
-        """See from_snapshot()."""
+        """Returns what this optimizer is to load from a snapshot. See from_snapshot()."""
         return state
 
     def common_state(self) -> Any:
@@ -112,14 +112,14 @@ class OptimizerWrapper(torch.optim.Optimizer):
         """This rank's error feedback residuals and their momentum, as flat tensors (not copies)."""
         return []
 
-    # What the wrapped one has.
+    # The wrapped optimizer's attributes.
 
     param_groups = _delegated("param_groups", "The wrapped optimizer's parameter groups.")
     state = _delegated("state", "The wrapped optimizer's state.")
     defaults = _delegated("defaults", "The wrapped optimizer's default options.")
 
     def __getattr__(self, name: str) -> Any:
-        # For what is missing here: above all the dictionaries of hooks, so that a hook registered on either runs once.
+        # This serves above all the dictionaries of hooks, so that a hook registered on either object runs once.
         if name == "optimizer":
             raise AttributeError(name)
         return getattr(self.optimizer, name)
@@ -129,5 +129,8 @@ follower_of.register(OptimizerWrapper, lambda optimizer: optimizer._follower)
 
 
 def from_snapshot(optimizer: OptimizerWrapper, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
-    """What the optimizer is to load of a snapshot. state: one rank's. readers: each reads the state of one rank."""
+    """Returns what the optimizer is to load from a snapshot.
+
+    state: one rank's. readers: each reads the state of one rank.
+    """
     return optimizer._from_snapshot(state, readers)

@@ -1,4 +1,4 @@
-"""Gradients side by side, so that one collective averages many of them: how parameters are divided and placed."""
+"""Gradient buckets, which let one collective average many gradients, and the division of parameters into them."""
 
 from collections.abc import Callable, Hashable, Sequence
 
@@ -8,12 +8,12 @@ Named = tuple[str, torch.Tensor]
 
 
 def is_frozen(parameter: torch.Tensor) -> bool:
-    """True if the parameter has no gradient, and no backward pass can give it one."""
+    """Returns whether the parameter has no gradient, and no backward pass can give it one."""
     return not parameter.requires_grad and parameter.grad is None
 
 
 def drop_non_finite_(memory: torch.Tensor) -> None:
-    """Zeros for what is not a number, or infinite: seen once, and not again in every later step."""
+    """Replaces NaNs and infinities by zeros, so that they affect one step and not every later one."""
     memory.masked_fill_(~torch.isfinite(memory), 0)
 
 

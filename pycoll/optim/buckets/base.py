@@ -1,4 +1,4 @@
-"""What all kinds of buckets share: how a gradient arrives, and how a change to it before the step is noticed."""
+"""The base class of buckets, which receives gradients and detects changes to them before the step."""
 
 import warnings
 from abc import abstractmethod
@@ -16,7 +16,7 @@ from ..checks.model_wrappers import advice_for_trainer
 
 
 def recast_error(name: str) -> Error:
-    """The error for a parameter that no longer fits the memory that was made for it."""
+    """Returns the error for a parameter whose type, shape or device has changed since its memory was allocated."""
     return Error(
         f"parameter '{name}' has changed its type or shape, or its device, since the optimizer was built; "
         "convert the model first, or close() the optimizer and build another"
@@ -29,12 +29,12 @@ class Entry:
 
     name: str
     parameter: torch.Tensor
-    view: torch.Tensor  # of the bucket's memory, with the parameter's shape and strides
-    ready: bool = False  # this round's gradient has come
-    present: bool = False  # it came with the last round, on some rank
-    densified: bool = False  # a sparse gradient has been seen
-    version: int = 0  # of the gradient when it came
-    original: torch.Tensor | None = None  # the tensor that it came in, where a round may be repeated
+    view: torch.Tensor  # A view of the bucket's memory, with the parameter's shape and strides.
+    ready: bool = False  # This round's gradient has arrived.
+    present: bool = False  # Some rank had a gradient in the last round.
+    densified: bool = False  # A sparse gradient has been seen.
+    version: int = 0  # The gradient's version counter on arrival.
+    original: torch.Tensor | None = None  # The tensor that the gradient arrived in, if a round may be repeated.
 
     def __post_init__(self) -> None:
         self.place(self.view)
@@ -44,7 +44,7 @@ class Entry:
         self.view, self._alias, self.address = view, view.detach(), view.data_ptr()
 
     def fill(self) -> bool:
-        """Brings the gradient into the bucket; False (and zeros) where the parameter has none."""
+        """Copies the gradient into the bucket. If the parameter has none, writes zeros and returns False."""
         # Module.to() assigns to grad.data, which detaches it from the bucket.
         if self.view.data_ptr() != self.address:
             self.view = self._alias.detach()
@@ -57,12 +57,13 @@ class Entry:
                 raise recast_error(self.name)
             self.view.copy_(self.dense(grad.detach()) if grad.requires_grad or grad.is_sparse else grad)
             if grad.is_cuda and not grad.is_sparse:
-                grad.record_stream(torch.cuda.current_stream(grad.device))  # of another one, maybe; it is gone now
+                # It is freed now, and may belong to another stream.
+                grad.record_stream(torch.cuda.current_stream(grad.device))
             self.parameter.grad = self.view
         return True
 
     def dense(self, grad: torch.Tensor) -> torch.Tensor:
-        """The gradient, or with one warning a dense copy of a sparse one."""
+        """Returns the gradient as a dense tensor, and warns the first time that it is sparse."""
         if not grad.is_sparse:
             return grad
         if not self.densified:
@@ -72,18 +73,18 @@ class Entry:
         return grad.to_dense()
 
 
-class Arrivals:
-    """The CUDA streams on which gradients came: that of a hook is the one that its parameter was used on."""
+class GradientStreams:
+    """The CUDA streams on which gradients arrived. A hook runs on the stream that its parameter was used on."""
 
     def __init__(self) -> None:
         self._streams: dict[Any, None] = {}
 
     def note(self, entry: Entry) -> None:
-        """For a parameter on a GPU."""
+        """Records the current stream of a parameter that is on a GPU."""
         self._streams[torch.cuda.current_stream(entry.parameter.device)] = None
 
     def join(self) -> None:
-        """What the current stream is given from now on comes behind them all."""
+        """Makes the current stream wait for all recorded streams."""
         for stream in self._streams:
             current = torch.cuda.current_stream(stream.device)
             if stream != current:
@@ -92,24 +93,24 @@ class Arrivals:
 
 
 class BucketBase:
-    """What gradients arrive in. Until it is finished they must stay as they are, which is checked."""
+    """A buffer that collects gradients for one collective, and checks that they do not change until it finishes."""
 
     entries: list[Entry]
-    waiting: int  # gradients that this round still lacks
+    waiting: int  # The number of gradients that this round still lacks.
     _comm: Communicator
     _memory: torch.Tensor
     _work: Any = None
     _version = 0
 
     def __init__(self) -> None:
-        self.arrivals = Arrivals()
+        self.arrivals = GradientStreams()
         self._kept = Kept()
-        self._held = 0  # entries whose original is of this round
-        self._late: list[tuple[Entry, torch.Tensor | None]] = []  # gradients that only launch() brings into the bucket
+        self._held = 0  # The number of entries whose `original` is from this round.
+        self._late: list[tuple[Entry, torch.Tensor | None]] = []  # Only launch() copies these gradients in.
 
     @property
     def has_peers(self) -> bool:
-        """False on a single rank, which cannot diverge from others whatever the script does to its gradients."""
+        """Whether there are other ranks. A single rank cannot diverge, whatever the script does to its gradients."""
         return self._comm.size > 1
 
     def receive(self, entry: Entry) -> None:
@@ -120,18 +121,18 @@ class BucketBase:
         self.note()
 
     def take_over(self, entry: Entry) -> None:
-        """Moves a gradient here from a bucket that goes. A script that holds on to it has the new memory too."""
+        """Moves a gradient here from a bucket that is being replaced. References to it follow to the new memory."""
         old = entry.parameter.grad
         if old is not None and (old.dtype, old.device) == (entry.view.dtype, entry.view.device):
             entry.fill()
             old.data = entry.view
 
     def note(self) -> None:
-        """Remembers how gradients are. Torch counts what it writes, and views share their memory's counter."""
+        """Records the memory's version counter, which torch increments on a write to any of its views."""
         self._version = self._memory._version
 
     def check_untouched(self) -> None:
-        """Raises if somebody has changed gradients since: some may have been averaged then, and others not."""
+        """Raises Error if gradients have changed since note(), because only some may then have been averaged."""
         if self.waiting < len(self.entries) and self._memory._version != self._version:
             raise self.changed()
         for entry in self.entries if self.has_peers else ():
@@ -159,15 +160,15 @@ class BucketBase:
         """Hands the gradients to the reducer, which starts to average them."""
 
     def when_done(self, call: Callable[[], None]) -> None:
-        """The thread that ends the collective of launch() calls it."""
+        """Registers a callback, which runs on the thread that completes the collective of launch()."""
         self._work._when_done(call)
 
     def wait(self) -> None:
-        """Until the average is there; finish() is still to come."""
+        """Waits for the average. finish() must still be called."""
         self._work.wait()
 
     def finish(self) -> None:
-        """Waits for the average, and is ready for the gradients of the next round."""
+        """Waits for the average, and resets the bucket for the next round."""
         self._work.wait()
         self._work = None
         for entry in self.entries:
@@ -177,9 +178,10 @@ class BucketBase:
     # For rounds that are repeated.
 
     def hold(self, entry: Entry) -> None:
-        """Holds on to the tensor that a gradient came in, before receive(): that saves keep() a copy.
+        """Keeps a reference to the tensor that a gradient arrived in, which saves keep() a copy. It precedes receive().
 
-        It stays until the next one replaces it. Freed all at once, their pages would go back to the system each step.
+        Each tensor stays until the next replaces it: freeing all at once would return their pages to the system in
+        every step.
         """
         grad = entry.parameter.grad
         if grad is not None and grad is not entry.view and not grad.is_sparse:
@@ -187,14 +189,14 @@ class BucketBase:
             self._held += 1
 
     def keep(self) -> None:
-        """Remembers all that launch() and what follows change, to be called before it."""
+        """Backs up all that launch() and the rest of the round will change. It must precede launch()."""
         if self._held < len(self.entries):
             self._held = 0
         self._late = [(e, e.parameter.grad) for e in self.entries if not e.ready and e.parameter.grad is not e.view]
         self._kept.keep([] if self._held else [self._memory])
 
     def restore(self) -> None:
-        """Makes it as it was at keep()."""
+        """Restores the state that keep() has backed up."""
         self._kept.restore()
         for entry in self.entries:
             if self._held and entry.original is not None:
@@ -202,11 +204,11 @@ class BucketBase:
         for entry, grad in self._late:
             entry.parameter.grad = grad
 
-    def let_go(self) -> None:
-        """The round will not be repeated."""
+    def drop_backup(self) -> None:
+        """Drops the backup, once the round will not be repeated."""
         self._held, self._late = 0, []
         self._kept.release()
 
     def move(self, comm: Communicator) -> None:
-        """Averages over other ranks from now on. Collective over them."""
+        """Switches to the communicator `comm`. Collective over `comm`."""
         self._comm = comm

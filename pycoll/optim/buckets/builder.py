@@ -16,7 +16,7 @@ from .queue import BucketQueue
 
 
 class BucketBuilder:
-    """Keeps the same buckets in the queues of all ranks. codec: is given if some gradients may be compressed.
+    """Keeps the same buckets in the queues of all ranks. codec: given if some gradients may be compressed.
 
     Making buckets is collective, whereas loading a checkpoint is not, and a hook must not wait. So the round after a
     checkpoint that asks for other buckets launches nothing until agree().
@@ -34,39 +34,39 @@ class BucketBuilder:
         is_cpu = all(parameter.is_cpu for _, parameter in parameters.named())
         self.order = BucketOrder(parameters)
         #: The codec whose buckets are in the queue. Until "auto" first chooses one, they are those of dense training,
-        #: and so are its speed and bits. The codec's own take no host memory before they are written, but a GPU's.
+        #: with the same speed and bits. The codec's own take no host memory until written, but do take GPU memory.
         self.active = None if codec and codec.reducer.auto and is_cpu and not group.recovery else codec
-        self._spare: list[Any] = []  # These are the codec's own until then.
-        self._built: object = None  # This is what _wanted() gave for the present buckets.
+        self._inactive_buckets: list[Any] = []  # The codec's own buckets wait here until then.
+        self._built_layout: object = None  # What _wanted_layout() returned when the present buckets were built.
         self.is_stale = False  # The present round needs other buckets.
 
     def add(self) -> None:
-        """Takes in the parameters that have been added to the set. Collective."""
+        """Rebuilds the buckets to include newly added parameters. Collective."""
         self.order.add()
         self._repeat(self._build)
 
     # A round.
 
     def begin_round(self) -> None:
-        """Follows checkpoints and the choice of "auto", unless a round is under way."""
+        """Applies a loaded checkpoint and the choice of "auto" to the buckets, unless a round is under way."""
         if self._queue.is_started:
             return
-        self._take_loaded()
+        self._apply_loaded()
         if self.codec and not (self.active or self.codec.reducer.is_idle):
-            self._queue.replace(self._spare)
-            self.active, self._spare = self.codec, []
+            self._queue.replace(self._inactive_buckets)
+            self.active, self._inactive_buckets = self.codec, []
         if self.active:
             self.active.place_residuals()
 
     def before_launching(self) -> None:
-        """Called where a round may wait. Collective."""
+        """Rebuilds stale buckets, at a point where the round may block. Collective."""
         if self.is_stale:
             self._repeat(self.agree)
         if self.codec and not self.active:
             self.codec.count_dense_round()
 
     def end_round(self) -> None:
-        """Follows the order of this round's gradients, if that pays. Collective."""
+        """Rebuilds the buckets in the order of this round's gradients, if that starts them earlier. Collective."""
         if self.order.end_round(self.active.plan if self.active else self._plan_dense):
             self._repeat(self._build)
 
@@ -83,7 +83,7 @@ class BucketBuilder:
         return bool(self.codec) or self._group.comm.size > 2
 
     def broadcast(self, root: int) -> None:
-        """The next round has the buckets that rank `root` wants. Collective."""
+        """Adopts rank `root`'s bucket order and size for the next round. Collective."""
         sizes = self.codec.sizes if self.codec else None
         order, least = self._group.comm.broadcast_object((self.order.next_state, sizes and sizes.least), root)
         self.order.load(order)
@@ -93,23 +93,23 @@ class BucketBuilder:
     def agree(self) -> None:
         """Gives all ranks the buckets that rank 0 wants, while none is launched. Collective."""
         self.broadcast(0)
-        self._take_loaded()
+        self._apply_loaded()
         if self._group.comm.allreduce(np.array([self.is_stale], np.uint8), "max")[0]:
             self._build()
 
     def close(self) -> None:
         """Frees the buckets that are not in the queue."""
-        self._spare = []
+        self._inactive_buckets = []
 
-    # Inside.
+    # Helpers.
 
-    def _take_loaded(self) -> None:
+    def _apply_loaded(self) -> None:
         self.order.take_loaded()
         if self.codec:
             self.codec.take_size()
-        self.is_stale = self._wanted() != self._built
+        self.is_stale = self._wanted_layout() != self._built_layout
 
-    def _wanted(self) -> object:
+    def _wanted_layout(self) -> object:
         return self.order.state.forward, self.codec and self.codec.least
 
     def _plan_dense(self, named: list[Named]) -> list[list[Named]]:
@@ -120,17 +120,18 @@ class BucketBuilder:
         comm, named, continues = self._group.comm, self.order.named(), bool(self._group.recovery)
         buckets = self.codec.build(comm, named) if self.codec else []
         if not self.active:
-            self._spare, planned = buckets, self._plan_dense(named) if comm.size > 1 or continues else []
+            self._inactive_buckets, planned = buckets, self._plan_dense(named) if comm.size > 1 or continues else []
             buckets = [dense_bucket(comm, members, continues=continues) for members in planned]
         self._queue.replace_with_gradients(buckets)
-        self._built, self.is_stale = self._wanted(), False
+        self._built_layout, self.is_stale = self._wanted_layout(), False
 
     def _repeat(self, work: Callable[[], None]) -> None:
-        """Survivors of a loss move their buckets together before they build again, so all need the same ones."""
+        """Runs `work`, and restores the old buckets if a rank is lost, because the survivors must all move the same
+        buckets before they build again."""
         buckets = list(self._queue)
 
         def undo(_: object) -> None:
             self._queue.replace_with_gradients(buckets)
-            self._built = None
+            self._built_layout = None
 
         self._group.repeat(work, undo)

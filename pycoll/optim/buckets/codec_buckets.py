@@ -21,34 +21,37 @@ from .sizes import BucketSizes
 
 
 class CodecBuckets:
-    """For a reducer with a codec. Construction is collective. continues: rounds may have to be repeated."""
+    """Builds the buckets for a reducer with a codec, and saves and loads their state.
+
+    Construction is collective. continues: rounds may have to be repeated.
+    """
 
     def __init__(
         self, reducer: Reducer, parameters: ParameterSet, comm: Communicator, bucket_bytes: int, *, continues: bool
     ) -> None:
-        how = reducer.compression
-        assert how
-        self.how, self._parameters, self._continues = how, parameters, continues
+        compression = reducer.compression
+        assert compression
+        self.compression, self._parameters, self._continues = compression, parameters, continues
         self.reducer, self.store = reducer, reducer.store
         is_cpu = all(parameter.is_cpu for _, parameter in parameters.named())
-        self.sizes = BucketSizes(comm, bucket_bytes, how.codec, is_cpu=is_cpu, continues=continues)
-        self.least = self.sizes.least  # This one stays while a round is under way.
-        # A residual that holds gradients is still due to a parameter that gets no new one.
+        self.sizes = BucketSizes(comm, bucket_bytes, compression.codec, is_cpu=is_cpu, continues=continues)
+        self.least = self.sizes.least  # Unlike sizes.least, it does not change during a round.
+        # If the residual holds gradients, a parameter must receive it even when it gets no new gradient.
         self._is_absent = is_frozen if self.reducer.holds_gradients else _lacks_gradient
         # The dense bucket that reports on the others can know their gradients only if it starts after them.
         self._reports_last = self._is_absent is _lacks_gradient
         self.compressed: list[CompressedBucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
-        self._were_idle: bool | None = None  # The residuals were placed for this state of "auto".
+        self._placed_as_idle: bool | None = None  # The residuals were placed for this state of "auto".
 
     def take_size(self) -> None:
-        """Follows a checkpoint that has come from a run with other buckets, on which a codec's results depend."""
+        """Adopts the bucket size of a loaded checkpoint, because a codec's results depend on the buckets."""
         self.least = self.sizes.least
 
     def plan(self, named: list[Named]) -> list[list[Named]]:
-        """The members of each bucket."""
-        takes, size, dense_size = self.how.takes, self.sizes.of(named, self.least), self.sizes.dense(named)
+        """Returns the members of each bucket."""
+        takes, size, dense_size = self.compression.takes, self.sizes.of(named, self.least), self.sizes.dense(named)
         planned = plan(named, lambda p: size if takes(p) else dense_size, lambda p: (p.dtype, takes(p)))
         if self._reports_last:
             dense = [i for i, members in enumerate(planned) if not takes(members[0][1])]
@@ -62,9 +65,9 @@ class CodecBuckets:
         step, seen = max((view.step for view in self.store.views), default=0), self._seen()
         for view in list(self.store.views):
             self.store.retire(view)
-        buckets = [dense.get(i) or CompressedBucket(comm, its, self.reducer) for i, its in enumerate(planned)]
+        buckets = [dense.get(i) or CompressedBucket(comm, members, self.reducer) for i, members in enumerate(planned)]
         self.compressed = [bucket for bucket in buckets if isinstance(bucket, CompressedBucket)]
-        self._were_idle = None
+        self._placed_as_idle = None
         for view in self.store.views:
             view.step = step
         if entries := [entry for bucket in self.compressed for entry in bucket.entries]:
@@ -85,8 +88,11 @@ class CodecBuckets:
             self.reducer.overlap.open(comm, self.compressed[0].entries[0].view)
 
     def _make_dense(self, comm: Communicator, planned: list[list[Named]]) -> dict[int, DenseBucket]:
-        """By their places in the plan. One of them reports which compressed parameters are absent."""
-        takes, momentum, store = self.how.takes, self.how.momentum, self.store
+        """Returns the dense buckets by their index in the plan.
+
+        One of them reports which compressed parameters are absent.
+        """
+        takes, momentum, store = self.compression.takes, self.compression.momentum, self.store
         unwatched = [parameter for members in planned for _, parameter in members if takes(parameter)]
         dense = {}
         for i, members in enumerate(planned):
@@ -104,18 +110,19 @@ class CodecBuckets:
     # A round.
 
     def place_residuals(self) -> None:
-        """Precedes a round, since "auto" may have begun or ceased to compress."""
-        if self.reducer.auto and self._were_idle != self.reducer.is_idle:
-            self._were_idle = self.reducer.is_idle
+        """Moves the residuals between host and GPU before a round, if "auto" has begun or ceased to compress."""
+        if self.reducer.auto and self._placed_as_idle != self.reducer.is_idle:
+            self._placed_as_idle = self.reducer.is_idle
             for bucket in self.compressed:
                 bucket.place_residual()
 
     def clips(self, when: str) -> bool:
         """Whether gradients are clipped "before" or "after" they are averaged."""
-        return self.how.clip_norm > 0 and self.how.clip == when
+        return self.compression.clip_norm > 0 and self.compression.clip == when
 
     def count_dense_round(self) -> None:
-        """Other buckets have this round. A checkpoint is to be the same as if these had averaged without a codec."""
+        """Counts a round that ran on the plain dense buckets, so that a checkpoint is the same as if the codec's
+        buckets had averaged it uncompressed."""
         for view in self.store.views:
             self.reducer.count_step(view)
         if self._used:
@@ -123,7 +130,7 @@ class CodecBuckets:
 
     @contextmanager
     def around_average(self) -> Iterator[None]:
-        """Surrounds the wait for all buckets. It clips, and hands out the means of gradients that this rank lacked."""
+        """Clips before and after the wait for all buckets, and hands out the means of gradients this rank lacked."""
         self._clip("before")
         yield
         if self._used:
@@ -131,28 +138,28 @@ class CodecBuckets:
         self._clip("after")
 
     def launch(self) -> None:
-        """Follows the last bucket's launch: asks which compressed parameters have a gradient on some rank."""
+        """Starts to ask which compressed parameters have a gradient on some rank, after the last bucket's launch."""
         if self._used:
             self._used.launch()
 
     def wait(self) -> None:
-        """Until the answer is there."""
+        """Waits for the answer that launch() has asked for."""
         if self._used:
             self._used.wait()
 
     def _clip(self, when: str) -> None:
         if self.clips(when):
-            clip_(self._parameters.gradients(), self.how.clip_norm, self.reducer.scale)
+            clip_(self._parameters.gradients(), self.compression.clip_norm, self.reducer.scale)
 
     def move(self, comm: Communicator) -> None:
-        """Follows the buckets to other ranks."""
+        """Switches to the communicator `comm`, as the buckets have done."""
         if self._used:
             self._used.move(comm)
 
     # Checkpoints and statistics.
 
     def state_dict(self, comm: Communicator, *, is_common: bool) -> dict[str, Any]:
-        """is_common: only what is the same on all ranks."""
+        """Returns the codec's entries for a checkpoint. is_common: only what is the same on all ranks."""
         names = self._names()
         state = common_feedback(comm, self.store, names) if is_common else save_feedback(comm, self.reducer, names)
         return {**state, "seen": self._seen(), "feedback": self.reducer.state_dict(), **self.sizes.state_dict()}
@@ -211,7 +218,7 @@ def _lacks_gradient(parameter: torch.Tensor) -> bool:
 
 
 def state_without_codec(comm: Communicator) -> dict[str, Any]:
-    """The entries of CodecBuckets.state_dict() that every entry "pycoll" has."""
+    """Returns the part of CodecBuckets.state_dict() that the entry "pycoll" has even without a codec."""
     return {**common_feedback(comm, FeedbackStore(None), {}), "seen": []}
 
 

@@ -1,4 +1,4 @@
-"""Gradients side by side that travel encoded, with what error feedback keeps of each."""
+"""Buckets whose gradients are sent compressed, with error feedback."""
 
 from collections.abc import Callable, Container, Sequence
 from typing import Any
@@ -19,27 +19,27 @@ from .dense import DenseBucket
 
 
 class CompressedBucket(BucketBase):
-    """Parameters of one dtype without gaps, their mean by an encoded allreduce, and the residual of each."""
+    """A bucket of one dtype, without padding, that is averaged by a compressed all-reduce and keeps a residual."""
 
     def __init__(self, comm: Communicator, named: Sequence[Named], reducer: Reducer) -> None:
         super().__init__()
         assert reducer.compression
-        self._comm, self._how, self._reducer, store = comm, reducer.compression, reducer, reducer.store
+        self._comm, self._compression, self._reducer, store = comm, reducer.compression, reducer, reducer.store
         names = {parameter: name for name, parameter in named}
-        named, first = [(names[parameter], parameter) for parameter in arranged(self._how, names)], named[0][1]
+        named, first = [(names[parameter], parameter) for parameter in arranged(self._compression, names)], named[0][1]
         self._memory = torch.empty(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
         layout = FlatLayout.without_gaps([parameter for _, parameter in named])
         self.entries = [Entry(name, parameter, layout.read(self._memory, parameter)) for name, parameter in named]
         parts = self._memory.split([parameter.numel() for _, parameter in named])
         self._matrices = [part.view(p.shape) for part, (_, p) in zip(parts, named, strict=True)]
-        self._number = len(store.views)  # Each compressed bucket has one.
+        self._number = len(store.views)  # Each compressed bucket has one view.
         self._state = store.view(layout, on_host=reducer.is_idle)
-        self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
+        self._uncompressed: Any = None  # With momentum masking, velocity + residual of the all-reduce in flight.
         self.waiting = len(named)
-        self._dense = False  # some sparse payload of the last operation travelled dense
+        self._sent_dense = False  # Some sparse payload of the last all-reduce was sent dense.
 
     def place_residual(self) -> None:
-        """A GPU has it only while "auto" compresses."""
+        """Keeps the residual on the GPU while "auto" compresses, and in host memory otherwise."""
         residual, is_idle = self._state.residual, self._reducer.is_idle
         if residual is not None and not self._memory.is_cpu and residual.is_cpu != is_idle:
             self._state.move(None if is_idle else self._memory.device)
@@ -51,7 +51,7 @@ class CompressedBucket(BucketBase):
                 if not entry.ready:
                     entry.fill()
         if self._state.velocity is not None:
-            with CodecSpan("encode", self._how.codec):
+            with CodecSpan("encode", self._compression.codec):
                 self._correct_momentum(self._state.velocity)
         view = self._state
         bucket = Bucket(self._memory, view, self._matrices, step=view.step, number=self._number)
@@ -60,10 +60,10 @@ class CompressedBucket(BucketBase):
         reducer.count_step(view)
 
     def _correct_momentum(self, velocity: torch.Tensor) -> None:
-        velocity.mul_(self._how.momentum).add_(self._memory)
+        velocity.mul_(self._compression.momentum).add_(self._memory)
         self._memory.copy_(velocity)
-        if self._state.residual is not None and self._how.masking and self._how.codec.is_sparse:
-            self._meant = velocity + self._state.residual
+        if self._state.residual is not None and self._compression.masking and self._compression.codec.is_sparse:
+            self._uncompressed = velocity + self._state.residual
 
     def keep(self) -> None:
         super().keep()
@@ -73,8 +73,8 @@ class CompressedBucket(BucketBase):
         super().restore()
         self._state.restore()
 
-    def let_go(self) -> None:
-        super().let_go()
+    def drop_backup(self) -> None:
+        super().drop_backup()
         self._state.recycle_backup()
 
     def finish(self) -> None:
@@ -82,30 +82,30 @@ class CompressedBucket(BucketBase):
         super().finish()
         self._log_density()
         if self._state.velocity is not None:
-            with CodecSpan("decode", self._how.codec):
+            with CodecSpan("decode", self._compression.codec):
                 self._mask_momentum(self._state.velocity)
 
     def _mask_momentum(self, velocity: torch.Tensor) -> None:
         drop_non_finite_(velocity)
-        if self._meant is not None and self._state.residual is not None:
-            # What was sent has left the residual, but for what its format rounds away.
-            sent = (self._state.residual.abs() * 2 <= self._meant.abs()) & (self._meant != 0)
+        if self._uncompressed is not None and self._state.residual is not None:
+            # What was sent has left the residual, except for what its format rounds away.
+            sent = (self._state.residual.abs() * 2 <= self._uncompressed.abs()) & (self._uncompressed != 0)
             velocity.masked_fill_(sent, 0)
-            self._meant = None
+            self._uncompressed = None
 
     def _log_density(self) -> None:
-        """Says once when sparse chunks have become cheaper dense, and once when they are sparse again."""
+        """Logs each change between sending some sparse chunks dense, which is then smaller, and sending all sparse."""
         report = self._state.feedback.report
         dense = report["dense_payloads"] > 0
-        if dense != self._dense:
-            self._dense = dense
+        if dense != self._sent_dense:
+            self._sent_dense = dense
             names = f"{self.entries[0].name} to {self.entries[-1].name}"
             density = report["sent"] / max(1, self._memory.numel())
             what = "some payloads are sent dense, which is smaller" if dense else "all payloads are sparse again"
             log.info("rank %d, bucket %s: at density %.3f %s", self._comm.rank, names, density, what)
 
     def stats(self) -> dict[str, Any]:
-        """How the last operation went, and what is kept."""
+        """Returns the statistics of the last all-reduce, and the residual's norm."""
         report = self._state.feedback.report
         count = self._memory.numel()
         return {
@@ -118,7 +118,7 @@ class CompressedBucket(BucketBase):
 
 
 class UsedParameters:
-    """Which parameters of compressed buckets have a gradient on some rank: asked for exactly, beside lossy codecs.
+    """Finds out which parameters of compressed buckets have a gradient on some rank, by an uncompressed message.
 
     One that has had a gradient goes on receiving its residual, unless is_absent() is true on all ranks. `carriers` are
     dense buckets that report this, which saves a message in every step. Without them that message goes on `duplicate`,
@@ -137,63 +137,63 @@ class UsedParameters:
         self.all_watched = sum(len(bucket.watched) for bucket in carriers) == len(entries)
         self._comm = comm
         self._entries = entries
-        self._seen = np.zeros(len(entries), np.uint8)  # has ever had one: its residual may still be on its way
-        self._here = np.zeros(len(entries), np.uint8)
-        self._all_here = False
+        self._seen = np.zeros(len(entries), np.uint8)  # It has had a gradient, so it may have a residual.
+        self._is_present = np.zeros(len(entries), np.uint8)
+        self._all_present = False
         self._work: Any = None
 
     def seen(self) -> list[str]:
-        """Names of the parameters that have had a gradient on this rank."""
+        """Returns the names of the parameters that have had a gradient on this rank."""
         return [entry.name for entry, seen in zip(self._entries, self._seen, strict=True) if seen]
 
     def save(self) -> Callable[[], None]:
         """Returns a function that undoes what operations change from now on."""
-        seen, all_here = self._seen.copy(), self._all_here
+        seen, all_present = self._seen.copy(), self._all_present
 
         def restore() -> None:
             self._seen[:] = seen
-            self._all_here &= all_here  # move() may have cleared it since
+            self._all_present &= all_present  # move() may have cleared it since
 
         return restore
 
     def note(self, names: Container[str]) -> None:
-        """Says that these had one before: in the run that a checkpoint is of."""
+        """Marks the named parameters as having had a gradient, as a checkpoint records it."""
         for i, entry in enumerate(self._entries):
             self._seen[i] |= entry.name in names
 
     def note_gradients(self) -> None:
-        """Remembers those that have their first one now."""
+        """Marks the parameters that have their first gradient now."""
         for i in np.flatnonzero(self._seen == 0).tolist():
             self._seen[i] = self._entries[i].parameter.grad is not None
 
     def launch(self) -> None:
-        """Starts to ask, unless all ranks know that all have had one, and carriers report the rest."""
-        if self._all_here and self.all_watched:
+        """Starts the all-reduce of the flags, unless all parameters are known to be used and carriers report on all."""
+        if self._all_present and self.all_watched:
             return
         self.note_gradients()
         for i, entry in enumerate(self._entries):
-            self._here[i] = self._seen[i] and not self._is_absent(entry.parameter)
-        comm = self.duplicate if self.duplicate and self._all_here else self._comm
-        self._work = comm.allreduce(self._here, op="max", wait=False)
+            self._is_present[i] = self._seen[i] and not self._is_absent(entry.parameter)
+        comm = self.duplicate if self.duplicate and self._all_present else self._comm
+        self._work = comm.allreduce(self._is_present, op="max", wait=False)
 
     def wait(self) -> None:
-        """Until the answer is there; finish() is still to come."""
+        """Waits for the all-reduce of the flags. finish() must still be called."""
         if self._work:
             self._work.wait()
 
     def move(self, comm: Communicator) -> None:
-        """Asks other ranks from now on, some of whom may not know what the others have seen."""
-        self._comm, self._all_here = comm, False
+        """Switches to the communicator `comm`, whose ranks may not all know which parameters have had a gradient."""
+        self._comm, self._all_present = comm, False
 
     def finish(self) -> None:
         """Hands the mean to parameters that have no gradient here but have one elsewhere."""
         if self._work:
             self._work.wait()
             self._work = None
-            self._all_here |= bool(self._here.all())
+            self._all_present |= bool(self._is_present.all())
         absent = set()
         if any(self._is_absent(entry.parameter) for entry in self._entries):  # Reading the flags would block on a GPU.
             absent = {parameter for bucket in self._carriers for parameter in bucket.absent_on_all_ranks()}
-        for entry, present in zip(self._entries, self._here, strict=True):
+        for entry, present in zip(self._entries, self._is_present, strict=True):
             if entry.parameter.grad is None and present and entry.parameter not in absent:
                 entry.parameter.grad = entry.view

@@ -1,4 +1,4 @@
-"""Uncompressed gradients side by side in symmetric memory, so that one all-reduce averages many of them."""
+"""Buckets of uncompressed gradients in symmetric memory, so that one all-reduce averages many of them."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -13,11 +13,11 @@ from ...training.gradients.reducer import Reducer
 from . import Named, drop_non_finite_, is_frozen
 from .base import BucketBase, Entry
 
-ALIGNMENT = 64  # bytes: a gradient starts on its own cache line
+ALIGNMENT = 64  # In bytes. Each gradient starts on its own cache line.
 
 
 class DenseBucket(BucketBase):
-    """Parameters of one dtype, and one symmetric buffer for their gradients, on their device.
+    """One symmetric buffer for the gradients of parameters of one dtype, on their device.
 
     Behind the gradients lies one element a parameter: 1 where this rank has a gradient, 0 where not. It is averaged
     with them, so that ranks learn without another message which parameters got a gradient nowhere. Those keep
@@ -45,8 +45,8 @@ class DenseBucket(BucketBase):
             begins.append(count)
             count += math.ceil(parameter.numel() / step) * step
         self._memory: torch.Tensor = comm.empty(count + len(named) + len(watched), dtype, device=device)
-        self._memory.zero_()  # the gaps between gradients are averaged too
-        self._shared = comm.node_size > 1  # other ranks have mapped the memory
+        self._memory.zero_()  # The gaps between gradients are averaged too.
+        self._shared = comm.node_size > 1  # Other ranks have mapped the memory.
         self._present = self._memory[count:]
         self._comm = comm
         self.entries = [
@@ -59,7 +59,7 @@ class DenseBucket(BucketBase):
         self.watched, self._is_absent = watched, is_absent
 
     def move(self, comm: Communicator) -> None:
-        """Averages over other ranks from now on, in memory that these reach. Collective over them."""
+        """Switches to the communicator `comm`, and to memory that its ranks can map. Collective over `comm`."""
         super().move(comm)
         old = self._memory
         if len(set(node_of(comm))) < comm.size or old.is_cuda:  # Some ranks share memory.
@@ -67,7 +67,7 @@ class DenseBucket(BucketBase):
         elif self._shared:
             self._memory = old.clone()
         else:
-            return  # no other rank has reached it, or will
+            return  # No other rank has mapped the memory, and none will.
         self._shared = comm.node_size > 1
         self._present = self._memory[old.numel() - len(self._present) :]
         for entry, begin in zip(self.entries, self._begins, strict=True):
@@ -104,13 +104,13 @@ class DenseBucket(BucketBase):
                 drop_non_finite_(velocity)
 
     def absent_on_all_ranks(self) -> list[torch.Tensor]:
-        """The watched parameters that were absent on all ranks in the round that has finished."""
+        """Returns the watched parameters that were absent on all ranks in the round that has finished."""
         flags = self._present[len(self.entries) :].tolist()
         return [parameter for parameter, present in zip(self.watched, flags, strict=True) if not present]
 
 
 class InPlaceBucket(DenseBucket):
-    """One large parameter on the CPU, whose gradient is averaged in the memory that autograd gave it.
+    """A bucket of one large CPU parameter, whose gradient is averaged in the memory that autograd gave it.
 
     A buffer would lie idle while the backward pass builds that gradient, which for a language model's embedding is when
     memory peaks. Rounds cannot be repeated.
@@ -126,13 +126,13 @@ class InPlaceBucket(DenseBucket):
 
     @classmethod
     def suits(cls, named: Sequence[Named]) -> bool:
-        """True for a bucket of one such parameter."""
+        """Returns whether `named` is a single large, contiguous parameter on the CPU."""
         parameter = named[0][1]
         large = parameter.numel() * parameter.dtype.itemsize >= cls.LEAST_BYTES
         return len(named) == 1 and large and parameter.device.type == "cpu" and parameter.is_contiguous()
 
     def receive(self, entry: Entry) -> None:
-        self._take()
+        self._use_gradient_memory()
         entry.ready, self.waiting = True, 0
         self.note()
 
@@ -142,13 +142,13 @@ class InPlaceBucket(DenseBucket):
 
     def launch(self, reducer: Reducer) -> None:
         """Starts averaging the gradient as it is now: zeros where there is none."""
-        self._present.fill_(self._take())
-        self._asking = self._comm.allreduce(self._present, op="max", wait=False)
+        self._present.fill_(self._use_gradient_memory())
+        self._presence_work = self._comm.allreduce(self._present, op="max", wait=False)
         self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
         """Waits for the average, and hands it to a parameter that had a gradient elsewhere only."""
-        self._asking.wait()
+        self._presence_work.wait()
         BucketBase.finish(self)
         entry = self.entries[0]
         if entry.parameter.grad is None and self._present.item():
@@ -158,8 +158,8 @@ class InPlaceBucket(DenseBucket):
     def _address_of(self, entry: Entry) -> int:
         return self._memory.data_ptr()
 
-    def _take(self) -> bool:
-        """Makes the gradient this round's memory; False (and zeros) where the parameter has none."""
+    def _use_gradient_memory(self) -> bool:
+        """Makes the gradient this round's memory. If the parameter has none, uses zeros and returns False."""
         entry = self.entries[0]
         grad = entry.parameter.grad
         if grad is None:
@@ -179,7 +179,7 @@ def dense_bucket(
     *,
     continues: bool,
 ) -> DenseBucket:
-    """The kind that suits these parameters. continues: rounds may have to be repeated."""
+    """Returns the kind of dense bucket that suits these parameters. continues: rounds may have to be repeated."""
     if InPlaceBucket.suits(named) and not continues and not momentum:
         return InPlaceBucket(comm, *named[0])
     return DenseBucket(comm, named, momentum, velocities, watched, is_absent)

@@ -1,6 +1,6 @@
 """The order in which backward passes produce gradients, which all ranks agree on and their buckets follow.
 
-Now and then the ranks compare what came in one round, in a message of 8 bytes a parameter beside the gradients. The
+Now and then the ranks compare the order of one round, in a message of 8 bytes a parameter beside the gradients. The
 result depends on no clock, so a run that resumes from the saved entry changes its buckets in the same steps.
 
 The first order is the reverse of the optimizer's parameters, and add_param_group() restarts the count of rounds. With a
@@ -24,30 +24,33 @@ KEY, VERSION = "pycoll_bucket_order", 1  # These belong to the entry in a state 
 # The rounds that are compared. The gaps are odd, so that they see both kinds of steps where two alternate.
 _FIRST_ROUNDS, _INTERVAL = (1, 2, 3, 6, 11, 20), 31
 # A parameter that has lacked a gradient, got one, and lacked it again stays at the end. So the order settles.
-_MOST_CHANGES = 3
+_MAX_CHANGES = 3
 # New buckets take time, so they must start the average byte earlier by this share of a backward pass.
-_LEAST_GAIN = 0.01
+_MIN_GAIN = 0.01
 
 Planner = Callable[[list[Named]], list[list[Named]]]
-"""Given what BucketOrder.named() might return, it returns the members of each bucket in the order of their launches."""
+"""A function that divides ordered parameters into buckets, and returns each bucket's members in launch order."""
 
 
 class OrderState(NamedTuple):
-    """It is the same on all ranks. Both tuples refer to the list of trained parameters."""
+    """The agreed order of gradients, which is the same on all ranks.
+
+    Both tuples refer to the list of trained parameters.
+    """
 
     rounds: int = 0
     forward: tuple[int, ...] = ()  # These are indices. As in a forward pass, the last gets its gradient first.
     changes: tuple[int, ...] = ()  # How often each began or ceased to lack a gradient on some rank. Odd: it lacks one.
 
     def extended(self, count: int) -> OrderState:
-        """For `count` parameters in all. The gradients of further ones are expected last."""
+        """Returns this state for `count` parameters in all. The gradients of new parameters are expected last."""
         known = set(self.forward)
         new = tuple(i for i in range(count) if i not in known)
         return OrderState(0 if new else self.rounds, new + self.forward, (*self.changes, *[0] * count)[:count])
 
 
 class BucketOrder:
-    """It begins as the order of the optimizer's parameters."""
+    """Tracks the order in which gradients arrive, beginning with the order of the optimizer's parameters."""
 
     def __init__(self, parameters: ParameterSet) -> None:
         self._parameters = parameters
@@ -57,18 +60,21 @@ class BucketOrder:
         self._work: Any = None
 
     def add(self) -> None:
-        """Takes in the parameters that have been added to the set."""
+        """Extends the order by newly added parameters."""
         count = len(self._parameters.trained)
         self.state, self._loaded = self.state.extended(count), self._loaded and self._loaded.extended(count)
 
     def named(self) -> list[Named]:
-        """The trained parameters, as plan() takes them."""
+        """Returns the trained parameters, as plan() takes them."""
         return [self._parameters.trained[i] for i in self.state.forward]
 
     # A round. A repeated one calls post() and wait() again.
 
     def post(self, comm: Communicator, arrived: Sequence[torch.Tensor]) -> None:
-        """Follows the last launch. arrived: this rank's parameters, in the order of their gradients. Collective."""
+        """Starts to compare the ranks' orders after the last launch, if this round is due for it.
+
+        arrived: this rank's parameters, in the order of their gradients. Collective.
+        """
         self._work, number = None, self.state.rounds + 1
         if comm.size == 1 or (number % _INTERVAL and number not in _FIRST_ROUNDS) or not self.state.forward:
             return
@@ -79,26 +85,26 @@ class BucketOrder:
         self._work = comm.allreduce(self._message, "max", wait=False)
 
     def wait(self) -> None:
-        """Until the answer is there; end_round() is still to come."""
+        """Waits for the comparison. end_round() must still be called."""
         if self._work:
             self._work.wait()
 
     def end_round(self, planner: Planner) -> bool:
-        """Takes the order of this round if it was compared and the buckets gain by it, and says whether it has."""
+        """Adopts this round's order if it was compared and starts the buckets earlier. Returns whether it did."""
         rounds, forward, changes = self.state
         was_compared, self._work = self._work is not None, None
         self.state = OrderState(rounds + 1, forward, changes)
         if not (was_compared and self._message.any()):
             return False
         (places, lacking), trained = self._message.tolist(), self._parameters.trained
-        changes = tuple(min(n + (n % 2 != lacks), _MOST_CHANGES) for n, lacks in zip(changes, lacking, strict=True))
+        changes = tuple(min(n + (n % 2 != lacks), _MAX_CHANGES) for n, lacks in zip(changes, lacking, strict=True))
         end = max(places) + 1
         ready = {
             id(p): (end if n % 2 else place) / end for (_, p), place, n in zip(trained, places, changes, strict=True)
         }
         seen = tuple(sorted(forward, key=lambda i: -ready[id(trained[i][1])]))
         before, after = (_mean_start(planner([trained[i] for i in each]), ready) for each in (forward, seen))
-        gains = before - after > _LEAST_GAIN
+        gains = before - after > _MIN_GAIN
         self.state = OrderState(rounds + 1, seen if gains else forward, changes)
         return gains
 
@@ -106,19 +112,19 @@ class BucketOrder:
 
     @property
     def next_state(self) -> OrderState:
-        """The one with which the next round begins."""
+        """The state with which the next round begins."""
         return self._loaded or self.state
 
     def load(self, state: OrderState) -> None:
-        """It takes effect in take_loaded(), since a round may be under way."""
+        """Stores a state for take_loaded() to apply, since a round may be under way."""
         self._loaded = state
 
     def take_loaded(self) -> None:
-        """Precedes a round."""
+        """Applies the loaded state, if any, before a round."""
         self.state, self._loaded = self.next_state, None
 
     def state_dict(self) -> dict[str, Any]:
-        """The entry KEY."""
+        """Returns the checkpoint's entry KEY."""
         (rounds, forward, changes), trained = self.next_state, self._parameters.trained
         number_of = {id(parameter): number for number, (_, parameter) in enumerate(self._parameters.named())}
         kept = [i for i in forward if id(trained[i][1]) in number_of]
@@ -129,7 +135,7 @@ class BucketOrder:
         """Returns what load() takes. Raises InvalidArgument if it is damaged, or if a later release has written it."""
         named, trained = self._parameters.named(), self._parameters.trained
         numbers = entry.versioned(VERSION).wholes("parameters", 1 << 63)
-        counts = entry.wholes("changes", _MOST_CHANGES + 1)
+        counts = entry.wholes("changes", _MAX_CHANGES + 1)
         if not len(set(numbers)) == len(numbers) == len(counts):
             raise entry.wrong("parameters", f"{len(counts)} different numbers")
         index_of = {id(parameter): i for i, (_, parameter) in enumerate(trained)}
@@ -140,7 +146,7 @@ class BucketOrder:
 
 
 def _mean_start(planned: list[list[Named]], ready: dict[int, float]) -> float:
-    """When the average byte can start. ready: when the gradient of each parameter's id comes."""
+    """Returns the mean launch time over all bytes. ready: each gradient's arrival time, by its parameter's id."""
     start, total, weighted = 0.0, 0, 0.0
     for members in planned:
         start = max(start, *(ready[id(parameter)] for _, parameter in members))

@@ -12,7 +12,7 @@ from .timing import BucketTiming
 
 
 class BucketQueue[AnyBucket: BucketBase]:
-    """The buckets, and how far the present round of averaging has come.
+    """Launches buckets in a fixed order, and tracks the progress of the present round of averaging.
 
     reducer: runs their collectives. keeps: buckets remember what they change, so that a round can be repeated.
     """
@@ -22,9 +22,9 @@ class BucketQueue[AnyBucket: BucketBase]:
         self.timing = BucketTiming(reducer) if reducer.auto else None
         self._buckets: list[AnyBucket] = []
         self._places: dict[int, tuple[AnyBucket, Entry]] = {}  # by the parameter's id
-        self._turns: list[AnyBucket] = []  # These are the buckets in the order of their launches.
-        self.launched = 0  # These are always the first of them.
-        self.arrived: list[torch.Tensor] = []  # These parameters have had their gradient of this round, in turn.
+        self._launch_order: list[AnyBucket] = []
+        self.launched = 0  # The number of launched buckets, which are the first in that order.
+        self.arrived: list[torch.Tensor] = []  # The parameters that have this round's gradient, in order of arrival.
         self.is_syncing = True  # It is False inside no_sync().
         self.is_started = False  # A backward pass outside no_sync() has begun a round that is not finished.
         self.is_averaged = False  # Gradients are averages already, and no gradient came since.
@@ -39,16 +39,16 @@ class BucketQueue[AnyBucket: BucketBase]:
         """Appends buckets, which are the same on all ranks."""
         for bucket in buckets:
             self._buckets.append(bucket)
-            self._turns.append(bucket)
+            self._launch_order.append(bucket)
             self._places.update({id(entry.parameter): (bucket, entry) for entry in bucket.entries})
 
     def replace(self, buckets: Iterable[AnyBucket]) -> None:
-        """Takes other buckets, and leaves the round where it is."""
-        self._buckets, self._turns, self._places = [], [], {}
+        """Replaces the buckets, without changing the round's progress."""
+        self._buckets, self._launch_order, self._places = [], [], {}
         self.extend(buckets)
 
     def replace_with_gradients(self, buckets: Iterable[AnyBucket]) -> None:
-        """As replace(). Gradients that lie in the old buckets move to the new ones."""
+        """Replaces the buckets, and moves the gradients that are in the old ones to the new ones."""
         moving = [key for key, (_, entry) in self._places.items() if entry.parameter.grad is entry.view]
         self.replace(buckets)
         for bucket, entry in (self._places[key] for key in moving if key in self._places):
@@ -56,14 +56,14 @@ class BucketQueue[AnyBucket: BucketBase]:
 
     def launch_in_order(self, key: Callable[[AnyBucket], int]) -> None:
         """Sorts the launches of later rounds. The key is the same on all ranks."""
-        self._turns = sorted(self._buckets, key=key)
+        self._launch_order = sorted(self._buckets, key=key)
 
     def parameters(self) -> list[torch.Tensor]:
-        """Those of all buckets."""
+        """Returns the parameters of all buckets."""
         return [entry.parameter for _, entry in self._places.values()]
 
     def receive(self, parameter: torch.Tensor, *, is_final: bool = True) -> bool:
-        """Puts a new gradient into its bucket, and says whether that is full now. Inside no_sync() it only accumulates.
+        """Puts a new gradient into its bucket, and returns whether that is full. In no_sync() it only accumulates.
 
         is_final: the gradient will not change in the bucket before the launch, as it does if it is clipped there.
         """
@@ -93,11 +93,11 @@ class BucketQueue[AnyBucket: BucketBase]:
     @property
     def is_next_full(self) -> bool:
         """Whether the bucket whose turn it is has all its gradients."""
-        return self.launched < len(self._turns) and self._turns[self.launched].waiting == 0
+        return self.launched < len(self._launch_order) and self._launch_order[self.launched].waiting == 0
 
     def launch_next(self) -> None:
-        """Starts that bucket's collective."""
-        bucket = self._turns[self.launched]
+        """Starts the next bucket's collective."""
+        bucket = self._launch_order[self.launched]
         self.reducer.begin_pass()
         bucket.arrivals.join()
         if self._keeps:
@@ -109,18 +109,18 @@ class BucketQueue[AnyBucket: BucketBase]:
             self.timing.after_launch(bucket, self.launched - 1)
 
     def launch_rest(self) -> None:
-        """Starts all that are left, full or not."""
-        while self.launched < len(self._turns):
+        """Launches all remaining buckets, full or not."""
+        while self.launched < len(self._launch_order):
             self.launch_next()
 
     def rewind(self) -> None:
-        """Makes the buckets as they were before their launches."""
-        for bucket in self._turns[: self.launched]:
+        """Restores the buckets to their state before the launches."""
+        for bucket in self._launch_order[: self.launched]:
             bucket.restore()
         self.launched = 0
 
     def end_round(self) -> None:
-        """Follows the buckets' finish()."""
+        """Resets the queue for the next round, after the buckets' finish()."""
         for bucket in self._buckets:
-            bucket.let_go()
+            bucket.drop_backup()
         self.launched, self.arrived, self.is_started, self.is_averaged = 0, [], False, True

@@ -17,7 +17,10 @@ KEY, VERSION = "bucket_size", 1  # These belong to the entry in a state dict.
 
 
 class BucketSizes:
-    """Construction is collective. given: the argument bucket_bytes. continues: ranks may be lost or join."""
+    """Chooses the sizes of compressed and of dense buckets.
+
+    Construction is collective. given: the argument bucket_bytes. continues: ranks may be lost or join.
+    """
 
     def __init__(self, comm: Communicator, given: int, codec: Codec, *, is_cpu: bool, continues: bool) -> None:
         self._given, self._is_auto, self._is_cpu = int(given), isinstance(codec, AutoCodec), is_cpu
@@ -25,24 +28,27 @@ class BucketSizes:
         # A rank that joins later must arrive at the same buckets, and may have begun on another link.
         self._latency = link.round_trip / 2 if link and not continues else 0.0
         # A sparse codec selects within a bucket, so other buckets would change what a script means.
-        self._is_open = is_default(given) and (self._is_auto or not codec.is_sparse)
+        self._is_tunable = is_default(given) and (self._is_auto or not codec.is_sparse)
         if link:  # One rank may name the default size, and another leave it out.
-            self._is_open = bool(comm.allreduce(np.array([self._is_open], np.uint8), "min")[0])
+            self._is_tunable = bool(comm.allreduce(np.array([self._is_tunable], np.uint8), "min")[0])
         #: The smallest size for the link. None gives compressed buckets the size of dense ones.
-        self.least = least_bytes(link, overlaps=is_cpu) if link and self._is_open else None
+        self.least = least_bytes(link, overlaps=is_cpu) if link and self._is_tunable else None
 
     def of(self, trained: Sequence[Named], least: int | None) -> int:
-        """For the compressed ones among these parameters. least: a value that `self.least` has had."""
+        """Returns the size in bytes of compressed buckets for these parameters.
+
+        least: a value that `self.least` has had.
+        """
         if least is None:
             return self.dense(trained)
         return bucket_bytes(_bytes_of(trained), least, is_cpu=self._is_cpu)
 
     def dense(self, trained: Sequence[Named]) -> int:
-        """For the others."""
+        """Returns the size in bytes of dense buckets for these parameters."""
         return auto_bytes(_bytes_of(trained), self._latency, self._given) if self._is_auto else self._given
 
     def state_dict(self) -> dict[str, Any]:
-        """The entry, if one is needed."""
+        """Returns the checkpoint's entry KEY, if one is needed."""
         return {} if self.least is None else {KEY: {"version": VERSION, "least": self.least}}
 
     @staticmethod
@@ -52,13 +58,13 @@ class BucketSizes:
             entries_of({"pycoll": state}, rank).part("pycoll").part(KEY).versioned(VERSION).whole("least", 1)
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """A state without the entry leaves the size as it is."""
+        """Loads the size from a checkpoint. A state without the entry leaves the size as it is."""
         if KEY in state:
             self.use(int(state[KEY]["least"]))
 
     def use(self, least: int | None) -> None:
-        """Takes that of a checkpoint or of another rank. A size that the script gives wins."""
-        self.least = least if self._is_open else None
+        """Adopts the minimum size of a checkpoint or of another rank. A size that the script gives wins."""
+        self.least = least if self._is_tunable else None
 
 
 def _bytes_of(trained: Sequence[Named]) -> int:

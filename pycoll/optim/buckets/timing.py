@@ -1,4 +1,4 @@
-"""Shows an optimizer's buckets to codec="auto"."""
+"""Reports the contents and the timing of an optimizer's buckets to codec="auto"."""
 
 import weakref
 from collections.abc import Callable
@@ -23,7 +23,7 @@ class BucketTiming:
             bucket.when_done(note_end)
 
     def note(self, bucket: BucketBase, number: int) -> Callable[[], None]:
-        """As Reducer.note_bucket()."""
+        """Reports a bucket to Reducer.note_bucket(), and returns that method's callback for the collective's end."""
         assert self._reducer.compression
         if bucket not in self._contents:
             self._contents[bucket] = contents_of(self._reducer.compression, [each.parameter for each in bucket.entries])

@@ -1,4 +1,4 @@
-"""Refuses a script that trains the model past its wrapper, so that the ranks never communicate."""
+"""Raises an error if a script trains the model without the wrapper's step(), so that the ranks never communicate."""
 
 import weakref
 from collections.abc import Sequence
@@ -9,7 +9,8 @@ from ...errors import Error
 from ...runtime.torch_internals.ddp import remove_hooks
 from .samples import sample_of
 
-_LOOKS = (4, 8, 16)  # Backward passes since the last step. Looking at each would make accumulation wait for a GPU.
+# These count backward passes since the last step. A check at each pass would make accumulation wait for a GPU.
+_CHECK_AT_PASSES = (4, 8, 16)
 
 
 class BypassWatch:
@@ -34,30 +35,30 @@ class BypassWatch:
         self.close = weakref.finalize(self, remove_hooks, handles)
 
     def begin_step(self) -> None:
-        """A closure may run many passes, between which the optimizer changes the weights."""
+        """Suspends the check, because a closure may run many passes, between which the optimizer changes weights."""
         self._is_stepping = True
 
     def end_step(self) -> None:
-        """The ranks have communicated."""
+        """Restarts the count of passes, since the ranks have communicated."""
         self._passes, self._is_stepping = 0, False
 
     def note_average(self) -> None:
-        """All ranks have the same gradients, with which the script may step the wrapped optimizer itself."""
+        """Restarts the count of passes: with averaged gradients, the script may step the wrapped optimizer itself."""
         self._passes = 0
 
     def _on_pass(self) -> None:
         self._passes += 1
-        if self._is_stepping or self._passes not in _LOOKS:
+        if self._is_stepping or self._passes not in _CHECK_AT_PASSES:
             return
         before, self._samples = self._samples, [sample_of(p) for ref in self._watched if (p := ref()) is not None]
-        if self._passes == _LOOKS[0]:
+        if self._passes == _CHECK_AT_PASSES[0]:
             return
         pairs = list(zip(before, self._samples, strict=False))
-        if not pairs or any(torch.equal(then.to(now), now) for then, now in pairs):
-            self._passes = _LOOKS[-1]
-        elif self._passes == _LOOKS[-1]:
+        if not pairs or any(torch.equal(old.to(new), new) for old, new in pairs):
+            self._passes = _CHECK_AT_PASSES[-1]
+        elif self._passes == _CHECK_AT_PASSES[-1]:
             raise Error(
-                f"{self._caller}: the weights keep changing, but step() was not called in {self._passes} backward passes, "
-                "so each rank trains alone; call its step(), not a method of the optimizer that it wraps, or close() "
-                "it before training with another"
+                f"{self._caller}: the weights keep changing, but step() was not called in {self._passes} backward "
+                "passes, so each rank trains alone; call its step(), not a method of the optimizer that it wraps, or "
+                "close() it before training with another"
             )

@@ -1,4 +1,4 @@
-"""Notices an optimizer's options, learning rates above all, and weights that have come apart between ranks."""
+"""Detects optimizer options, above all learning rates, and weights that have diverged between ranks."""
 
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -14,12 +14,12 @@ from ...training.state.checksums import INTERVAL, Checksums
 
 
 class OptionWatch:
-    """Compares the options of parameter groups over ranks, in 32 bytes that travel beside what travels anyway.
+    """Compares the options of parameter groups over ranks, in 32 bytes that are sent beside the regular traffic.
 
     A scheduler that follows each rank's own loss changes them on one rank alone, and no other collective would tell.
 
-    caller: the optimizer's class, for messages. checksums: of weights, which go into the same hash, and learn of a
-    difference.
+    caller: the optimizer's class, for messages. checksums: those of the weights. They go into the same hash, and are
+    flagged if that differs.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class OptionWatch:
         self._work: Any = None
 
     def count_round(self, own: Collection[str]) -> None:
-        """For optimizers that communicate in every step: calls post() now and then."""
+        """Counts a round of an optimizer that communicates in every step, and calls post() every INTERVAL rounds."""
         self.rounds += 1
         if self.rounds % INTERVAL == 0:
             self.post(own)
@@ -47,7 +47,7 @@ class OptionWatch:
         if self._comm.size == 1:
             return
         self._facts = {
-            f"{name} of parameter group {g}": _text(group[name])
+            f"{name} of parameter group {g}": _format_option(group[name])
             for g, group in enumerate(self._optimizer.param_groups)
             for name in self._optimizer.defaults
             if name in group and name not in own
@@ -58,15 +58,21 @@ class OptionWatch:
         self._work = self._comm.allreduce(message, "max", wait=False)
 
     def _own_flags(self) -> Sequence[bool]:
-        """What a subclass appends to the message. Afterwards, `_flags` has those that any rank has set."""
+        """Returns the flags that a subclass appends to the message.
+
+        Afterwards, `_flags` has those that any rank has set.
+        """
         return ()
 
     def move(self, comm: Communicator) -> None:
-        """Compares over other ranks from now on; a comparison that failed is forgotten."""
+        """Switches to the communicator `comm`, and discards a comparison that has failed."""
         self._comm, self._work = comm, None
 
     def wait(self) -> None:
-        """Ends what post() has started, if anything. Raises MismatchError on all ranks where options differ."""
+        """Waits for the comparison that post() has started, if any.
+
+        Raises MismatchError on all ranks where options differ.
+        """
         if self._work is None:
             return
         work, self._work = self._work, None
@@ -82,10 +88,10 @@ class OptionWatch:
             self._checksums.may_differ = True
 
 
-def _text(option: Any) -> str:
-    """Numbers to six digits: processors differ in the last bits of a schedule's cosine."""
+def _format_option(option: Any) -> str:
+    """Formats an option, with floats to six digits: processors differ in the last bits of a schedule's cosine."""
     if isinstance(option, (list, tuple)):
-        return f"({', '.join(map(_text, option))})"
+        return f"({', '.join(map(_format_option, option))})"
     if isinstance(option, torch.Tensor) and option.numel() == 1:
         option = option.item()
     return f"{option:.6g}" if isinstance(option, float) else fingerprint(option)

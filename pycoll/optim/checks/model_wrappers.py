@@ -37,30 +37,34 @@ class FirstPass:
         _watchers[wrapper] = self
 
     def _await_gradient(self, wrapper: torch.optim.Optimizer) -> None:
-        trained = [parameter for parameter in self._alive() if parameter.requires_grad]
+        trained = [parameter for parameter in self._live_parameters() if parameter.requires_grad]
         self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in trained]
         self._unhook = weakref.finalize(wrapper, remove_hooks, self._handles)
 
     def on_new_wrapper(self, model: torch.nn.Module) -> None:
         wrapper = self._wrapper()
-        if wrapper is not None and not (self._unhook.alive or self._warned) and averages_any(model, self._alive()):
+        if (
+            wrapper is not None
+            and not (self._unhook.alive or self._warned)
+            and averages_any(model, self._live_parameters())
+        ):
             self._await_gradient(wrapper)
 
-    def _alive(self) -> list[torch.Tensor]:
+    def _live_parameters(self) -> list[torch.Tensor]:
         return [parameter for ref in self._parameters if (parameter := ref()) is not None]
 
     def _on_gradient(self, _: torch.Tensor) -> None:
         wrapper = self._wrapper()
         self._unhook()
         if wrapper is not None and _is_distributed():
-            self._warned = _check_ddp(wrapper, self._alive())
+            self._warned = _check_ddp(wrapper, self._live_parameters())
 
     def _on_step(self, *_: Any) -> None:
         if self._stepped:  # The hook cannot be removed here, since torch is iterating over the hooks.
             return
         self._stepped, wrapper = True, self._wrapper()
         if wrapper is not None and _is_distributed():
-            _check_fully_shard(wrapper, self._alive())
+            _check_fully_shard(wrapper, self._live_parameters())
 
 
 _watchers: weakref.WeakKeyDictionary[torch.optim.Optimizer, FirstPass] = weakref.WeakKeyDictionary()
@@ -80,8 +84,8 @@ def _is_distributed() -> bool:
 
 
 def advice_for_trainer() -> str:
-    """The end of a message, if Hugging Face's Trainer runs the loop: its user can change neither that nor the model's
-    wrapper."""
+    """Returns a suffix for error messages if Hugging Face's Trainer runs the loop, since its user can change neither
+    the loop nor the model's wrapper."""
     # Autograd may call this on a thread of its own, so the stacks of all threads count.
     frames = (frame for top in sys._current_frames().values() for frame, _ in traceback.walk_stack(top))
     if not any(frame.f_globals.get("__name__") == "transformers.trainer" for frame in frames):
@@ -90,7 +94,7 @@ def advice_for_trainer() -> str:
 
 
 def _members_of(wrapper: torch.optim.Optimizer) -> list[int]:
-    """The numbers in the job of the ranks that train together; none once the optimizer is closed."""
+    """Returns the member numbers of the ranks that train together; none once the optimizer is closed."""
     if server := vars(wrapper).get("server"):  # A parameter server's optimizer has no communicator of its own.
         return server._settings.workers
     comm = getattr(wrapper, "_comm", None)
@@ -98,7 +102,7 @@ def _members_of(wrapper: torch.optim.Optimizer) -> list[int]:
 
 
 def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> bool:
-    """Raises InvalidArgument if DDP spoils the gradients. True if it has warned that DDP only wastes traffic."""
+    """Raises InvalidArgument if DDP spoils the gradients. Returns whether it has warned of wasted traffic."""
     members = _members_of(wrapper)
     if not members:
         return False
@@ -123,7 +127,10 @@ def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -
 
 
 def _check_fully_shard(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
-    """fully_shard replaces a model's parameters, and remembers only the shapes of the former ones."""
+    """Raises InvalidArgument if fully_shard seems to have replaced the parameters.
+
+    It compares shapes, which are all that fully_shard remembers of the former ones.
+    """
     if not parameters or any(parameter.grad is not None for parameter in parameters):
         return
     if Counter(parameter.shape for parameter in parameters) <= Counter(sharded_shapes()):

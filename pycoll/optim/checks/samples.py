@@ -9,13 +9,13 @@ SAMPLE_SIZE = 128
 
 
 def sample_of(tensor: torch.Tensor) -> torch.Tensor:
-    """A copy of a few elements, which are at the same places in all tensors of this size."""
+    """Returns a copy of a few elements, which are at the same places in all tensors of this size."""
     return tensor.detach().take(sample_indices(tensor.numel(), tensor.device))
 
 
 @functools.cache
 def sample_indices(count: int, device: torch.device) -> torch.Tensor:
-    """The places of a sample among `count` elements; none if there are none. The caller must not change them.
+    """Returns the indices of a sample among `count` elements. The caller must not change them.
 
     They cover rows and columns evenly: their stride is the golden section, and coprime to any row length.
     """

@@ -34,22 +34,22 @@ class SharedRandom:
 
     @staticmethod
     def is_needed(optimizer: torch.optim.Optimizer) -> bool:
-        """torch's own optimizers draw nothing, so they do not pay for it."""
+        """Returns whether the optimizer may draw random numbers, which torch's own optimizers never do."""
         return not type(optimizer).step.__module__.startswith("torch.optim.")
 
     def begin_step(self, *, is_compared: bool) -> None:
-        """Precedes the wrapped optimizer's step."""
+        """Records the generators' states before the wrapped optimizer's step, if the step is to be compared."""
         self.before = self._generators() if is_compared else None
 
     def _generators(self) -> bytes:
-        """The states of the generators that the optimizer may draw from."""
+        """Returns the states of the generators that the optimizer may draw from."""
         devices = {p.device.index for group in self._optimizer.param_groups for p in group["params"][:1] if p.is_cuda}
         cuda = [each for i, each in enumerate(torch.cuda.default_generators) if i in devices]
         states = [each.get_state().numpy().tobytes() for each in (torch.default_generator, *cuda)]
         return pickle.dumps((states, np.random.get_state(legacy=False), hash(random.getstate())))
 
     def end_step(self, comm: Communicator, trained: Sequence[Named]) -> None:
-        """Collective."""
+        """Broadcasts rank 0's weights and state if the step drew random numbers and the ranks differ. Collective."""
         # An optimizer may use what it has drawn in later steps too, so after a divergence every step is compared.
         may_differ = self._has_diverged or self.before != self._generators()
         work = comm.allreduce(on_all := np.array([may_differ], np.int32), "min", wait=False)
@@ -65,10 +65,10 @@ class SharedRandom:
         # A copy arrives whole or not at all. load_state_dict() would cast the state to the parameter's type.
         for _, parameter in trained:
             with torch.cuda.device_of(parameter):
-                weights, its_state = comm.broadcast_object((parameter.detach().clone(), state.get(parameter)), 0)
+                weights, root_state = comm.broadcast_object((parameter.detach().clone(), state.get(parameter)), 0)
             if comm.rank != 0:
                 parameter.detach().copy_(weights)
-                state.update({} if its_state is None else {parameter: its_state})
+                state.update({} if root_state is None else {parameter: root_state})
         if comm.rank == 0 and not self._has_diverged:
             log.warning(
                 "DistributedOptimizer: the replicas differ after a step that drew random numbers, so rank 0 broadcasts "
@@ -78,7 +78,10 @@ class SharedRandom:
 
 
 def _digest(leaf: Any) -> object:
-    """Unlike the sum of the replica check, it notices permutations, and roundings that cancel."""
+    """Returns a digest of a tensor or a number.
+
+    Unlike the sum of the replica check, it notices permutations, and roundings that cancel.
+    """
     if not isinstance(leaf, torch.Tensor) or lacks_storage(leaf):
         return leaf if isinstance(leaf, (int, float)) else None
     data = leaf.detach().resolve_conj().contiguous().as_strided([leaf.numel()], [1]).view(torch.uint8)

@@ -46,7 +46,10 @@ class CopiedParameters(ParameterSet):
 
 
 class BackgroundAveraging(GradientAveraging):
-    """From start() to wait(), the thread alone may use the buckets, the reducer and the group's communicator."""
+    """Gradient averaging that runs on a background thread.
+
+    From start() to wait(), the thread alone may use the buckets, the reducer and the group's communicator.
+    """
 
     def __init__(
         self, group: Group, copies: CopiedParameters, buckets: BucketQueue[Any], builder: BucketBuilder
@@ -66,7 +69,7 @@ class BackgroundAveraging(GradientAveraging):
             self._builder.after_choice()
 
     def describe(self, work: Workload) -> Workload:
-        """The script's hooks are on the parameters, and not on their copies."""
+        """Marks the workload as delayed, and replaces its copies by the parameters, which have the script's hooks."""
         parameter_of = {copy: parameter for parameter, copy in self.copies.copy_of.items()}
         return work._replace(is_delayed=True, matrices=[parameter_of[copy] for copy in work.matrices])
 
@@ -95,7 +98,7 @@ class BackgroundAveraging(GradientAveraging):
         self._future = self._pool.submit(self._run)
 
     def wait(self, *, is_due: bool = False) -> None:
-        """Until the copies have the means for their gradients. Raises once what the exchange has raised.
+        """Waits until the copies' gradients are averaged, and re-raises the exchange's error once.
 
         is_due: the next step needs them. "auto" leaves other waits out, since those hide nothing under any codec.
         """
@@ -125,4 +128,4 @@ class BackgroundAveraging(GradientAveraging):
                 self._stream.synchronize()
 
     def _after_launches(self) -> None:
-        """The group's checks read the model and the optimizer, so the script's thread makes them."""
+        """Does nothing: the group's checks read the model and the optimizer, so the script's thread runs them."""

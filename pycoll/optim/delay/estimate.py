@@ -11,8 +11,8 @@ Copies = Mapping[torch.Tensor, torch.Tensor]  # by parameter, the tensor whose g
 class MeanEstimate:
     """Mixes the rank's own gradient with the last mean.
 
-    Its own is current but noisy. Its share is the last mean's norm over that of its own last gradient, and so 1 if
-    there is no noise.
+    The own gradient is current but noisy. Its weight is the norm of the last mean divided by that of the last own
+    gradient, which is 1 if there is no noise.
     """
 
     def __init__(self, copies: Copies) -> None:
@@ -22,12 +22,12 @@ class MeanEstimate:
         self.share = 1.0
 
     def note_own(self) -> None:
-        """The copies have this rank's gradients."""
+        """Records the norm of this rank's gradients, before the copies are averaged."""
         self._own_norm = self._norm()
 
     @torch.no_grad()
     def note_means(self) -> None:
-        """They have the means now."""
+        """Records the means and the weight of the own gradient, after the copies have been averaged."""
         share = float(self._norm() / self._own_norm)
         self.share = share if 0 < share < 1 else 1.0
         means = {parameter: copy.grad for parameter, copy in self._copies.items() if copy.grad is not None}
@@ -35,7 +35,7 @@ class MeanEstimate:
 
     @torch.no_grad()
     def replace_gradients(self) -> None:
-        """Makes the parameters' gradients the estimate."""
+        """Replaces the parameters' gradients by the estimate."""
         pairs = [(parameter.grad, last) for parameter, last in self._last.items() if parameter.grad is not None]
         if pairs and self.share < 1:
             torch._foreach_lerp_([own for own, _ in pairs], [last for _, last in pairs], 1 - self.share)
@@ -45,7 +45,7 @@ class MeanEstimate:
         return {"share": self.share, "means": means}
 
     def load(self, share: float, means: list[torch.Tensor | None]) -> None:
-        """Takes the means that fit these parameters."""
+        """Loads the saved means whose shapes match the parameters."""
         pairs = zip(self._copies, means, strict=True) if len(means) == len(self._copies) else ()
         self._last = {p: torch.empty_like(p).copy_(x) for p, x in pairs if x is not None and x.shape == p.shape}
         self.share = share

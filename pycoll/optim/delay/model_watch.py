@@ -1,4 +1,4 @@
-"""Tells a delayed update what the script does with the model."""
+"""Hooks that tell a delayed update when the script trains, evaluates or saves the model."""
 
 import weakref
 from collections.abc import Callable
@@ -29,7 +29,7 @@ class ModelWatch(ForwardWatch):
         self._is_first_output = False
 
     def end_passes(self) -> None:
-        """Leaves the shared weights in the model."""
+        """Restores the shared weights in the model, and waits for the next forward pass."""
         for module in self._called:
             remove_hook(module._forward_hooks, self._output_hook)
         self._called.clear()
@@ -46,16 +46,16 @@ class ModelWatch(ForwardWatch):
         super().close()
         self._modules.clear()
 
-    def _adopt(self, module: torch.nn.Module) -> None:
-        super()._adopt(module)
+    def _watch_module(self, module: torch.nn.Module) -> None:
+        super()._watch_module(module)
         if id(module) in self._modules:
             add_state_hook(module, self._state_hook)
 
-    def _look(self, module: torch.nn.Module, *_: Any) -> None:
+    def _on_pre_forward(self, module: torch.nn.Module, *_: Any) -> None:
         if self._is_armed and not (torch.is_grad_enabled() and (module.training or self._trains_in_eval_mode)):
             self._read()
         was_trial = self._weights.is_trial
-        super()._look(module)
+        super()._on_pre_forward(module)
         if self._weights.is_trial and not was_trial:
             self._is_first_output = True
             self._called.add(module)

@@ -11,7 +11,7 @@ from ..modes import has_modes
 def obstacle_to_delay(
     optimizer: torch.optim.Optimizer, compression: Compression | None, *, error_reset: bool, continues: bool
 ) -> str:
-    """Why a DistributedOptimizer with these cannot have one; "" if it can."""
+    """Returns why a DistributedOptimizer with these arguments cannot use a delay, or "" if it can."""
     if error_reset:
         return "error_reset overlaps its exchange with the next step already"
     if continues:

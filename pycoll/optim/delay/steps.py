@@ -12,7 +12,10 @@ Options = list[dict[str, Any]]  # of each parameter group
 
 
 def options_of(optimizer: torch.optim.Optimizer) -> Options:
-    """As they are now. Schedulers overwrite tensors in place, so those are copies."""
+    """Returns a snapshot of each parameter group's options.
+
+    Schedulers overwrite tensors in place, so those are copies.
+    """
     return [
         {key: value.clone() if isinstance(value, torch.Tensor) else value for key, value in group.items()}
         for group in optimizer.param_groups
@@ -21,22 +24,22 @@ def options_of(optimizer: torch.optim.Optimizer) -> Options:
 
 @contextmanager
 def former_options(optimizer: torch.optim.Optimizer, options: Options) -> Iterator[None]:
-    """Inside, what the script has changed since options_of() is undone. The optimizer's own changes last."""
+    """Temporarily undoes the script's changes of options since options_of(). The optimizer's own changes last."""
     present = []
-    for group, then in zip(optimizer.param_groups, options, strict=False):
-        changed = {key: value for key, value in then.items() if key in group and not _is_same(group[key], value)}
+    for group, saved in zip(optimizer.param_groups, options, strict=False):
+        changed = {key: value for key, value in saved.items() if key in group and not _is_same(group[key], value)}
         present.append({key: group[key] for key in changed})
         group.update(changed)
     try:
         yield
     finally:
-        for group, now in zip(optimizer.param_groups, present, strict=False):
-            group.update(now)
+        for group, current in zip(optimizer.param_groups, present, strict=False):
+            group.update(current)
 
 
-def _is_same(now: Any, then: Any) -> bool:
-    are_tensors = isinstance(now, torch.Tensor) and isinstance(then, torch.Tensor)
-    return torch.equal(now, then) if are_tensors else now is then
+def _is_same(current: Any, saved: Any) -> bool:
+    are_tensors = isinstance(current, torch.Tensor) and isinstance(saved, torch.Tensor)
+    return torch.equal(current, saved) if are_tensors else current is saved
 
 
 class TrialStep:
@@ -50,7 +53,7 @@ class TrialStep:
     def __call__(self) -> None:
         optimizer = self._optimizer
         attributes = dict(vars(optimizer))
-        state = {p: {key: self._copy(p, key, x) for key, x in its.items()} for p, its in optimizer.state.items()}
+        state = {p: {key: self._copy(p, key, x) for key, x in values.items()} for p, values in optimizer.state.items()}
         try:
             optimizer.state, optimizer.param_groups = defaultdict(dict, state), options_of(optimizer)
             optimizer.step()

@@ -34,12 +34,15 @@ from .weights import TrialWeights
 
 KEY, VERSION = "delay", 1  # These belong to the entry in a state dict.
 _STEPS_TO_TRIAL = 2  # After so many delayed steps at most, a pass has trial weights.
-_LISTS: dict[str, Any] = {"weights": torch.Tensor, "checksums": int}
-_LISTS |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
+_LIST_ITEM_TYPES: dict[str, Any] = {"weights": torch.Tensor, "checksums": int}
+_LIST_ITEM_TYPES |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
 
 
 class DelayedAveraging(Strategy):
-    """Every rank steps with the mean of all ranks' gradients, one step late. hooks: those of the optimizer."""
+    """The strategy in which every rank steps with the mean of all ranks' gradients, one step late.
+
+    hooks: those of the optimizer.
+    """
 
     def __init__(
         self, group: Group, parameters: ParameterSet, background: BackgroundAveraging, hooks: GradientHooks
@@ -48,11 +51,11 @@ class DelayedAveraging(Strategy):
         self._optimizer = optimizer = parameters.optimizer
         self._weights, self._trial_step = TrialWeights(), TrialStep(optimizer)
         self._watch = ModelWatch(self._weights, self._before_read)
-        self._present = Update()
-        self._delayed: Update | None = None
+        self._current_update = Update()
+        self._delayed_update: Update | None = None
         self._is_first, self._has_warned = True, False
         self._delayed_steps = 0  # since parameters were last added
-        # The script learns these of a mean in the next step.
+        # The script learns a mean's norms, and whether it has overflowed, in the next step.
         self._norms: list[Any] = []
         self._has_overflowed = False
         self._handles = [  # A script may save and load the wrapped optimizer itself.
@@ -76,17 +79,17 @@ class DelayedAveraging(Strategy):
         optimizer.zero_grad(set_to_none=set_to_none)
 
     def on_gradient(self, parameter: torch.Tensor) -> None:
-        """Nothing is sent in a backward pass."""
+        """Ends a skipped step, if there is one. A backward pass sends nothing."""
         self.skip_step()
 
     def skip_step(self) -> None:
-        skipped = self._present
+        skipped = self._current_update
         if skipped.is_scaled or skipped.is_sent:
-            self._present, self._norms = Update(), []
+            self._current_update, self._norms = Update(), []
             self._await_mean(skipped)
 
     def synchronize(self) -> None:
-        update = self._present
+        update = self._current_update
         if not update.is_sent and self._hooks.are_spent():
             self.flush()
         elif not update.is_averaged:
@@ -99,11 +102,11 @@ class DelayedAveraging(Strategy):
             self._group.bypass.note_average()
 
     def is_synchronized(self) -> bool:
-        return self._present.is_averaged
+        return self._current_update.is_averaged
 
     def before_unscaling(self) -> None:
         """Shows the scaler an overflow if the last mean had one, and hides this rank's own until the next step."""
-        update, gradients = self._present, self._parameters.gradients()
+        update, gradients = self._current_update, self._parameters.gradients()
         if update.is_sent and not update.is_averaged:
             raise InvalidArgument(f"{self._group.caller}: with delay=1, call the scaler's unscale_() before clipping")
         self._catch_up()
@@ -122,16 +125,19 @@ class DelayedAveraging(Strategy):
     def clip_later(self, strategies: Sequence[DelayedAveraging], parameters: list[torch.Tensor], clip: Clip) -> Any:
         """Clips this rank's estimate for the trial step, and the means once those are there. Collective.
 
-        strategies: of all these parameters. Returns the norm of the last step's mean, which all ranks have.
+        strategies: those that own the parameters. Returns the norm of the last step's mean, which all ranks have.
         """
         for each in strategies:
             each._send()
-        late, number = LateClip(clip, parameters, [each._background for each in strategies]), len(self._present.clips)
+        late, number = (
+            LateClip(clip, parameters, [each._background for each in strategies]),
+            len(self._current_update.clips),
+        )
         with suppress(RuntimeError):  # error_if_nonfinite is to raise for the mean, and so on all ranks.
             clip(parameters)
         for each in strategies:
-            each._present.clips.append(late)
-            each._present.stamps = Stamps(each._parameters.gradients())
+            each._current_update.clips.append(late)
+            each._current_update.stamps = Stamps(each._parameters.gradients())
         return self._norms[number] if number < len(self._norms) else late.run()
 
     @not_traced
@@ -139,12 +145,12 @@ class DelayedAveraging(Strategy):
         with torch.enable_grad():
             loss = closure() if closure else None
         self._send()
-        update, self._present = self._present, Update()
+        update, self._current_update = self._current_update, Update()
         if update.is_averaged:
             if self._is_usable(update):
                 optimizer.step()
         else:
-            update.options, self._delayed = options_of(optimizer), update
+            update.options, self._delayed_update = options_of(optimizer), update
             self._predict()
             self._delayed_steps += 1
             if self._delayed_steps <= _STEPS_TO_TRIAL:  # A buffer that follows the weights begins to differ there.
@@ -179,12 +185,12 @@ class DelayedAveraging(Strategy):
 
     def _send(self) -> None:
         """Starts to average this step's gradients, unless they are under way. Collective."""
-        update, group = self._present, self._group
+        update, group = self._current_update, self._group
         if update.is_sent:
             if not (update.is_averaged or (update.stamps and update.stamps.match(self._parameters.gradients()))):
                 raise Error(
-                    f"{group.caller}: gradients were changed after they were clipped, but with delay=1 clipping has sent "
-                    "them; change them before it, or after optimizer.synchronize()"
+                    f"{group.caller}: gradients were changed after they were clipped, but with delay=1 clipping has "
+                    "sent them; change them before it, or after optimizer.synchronize()"
                 )
             return
         group.check_open()
@@ -206,14 +212,15 @@ class DelayedAveraging(Strategy):
         if self._watch.lacks_backward:
             self._watch.lacks_backward = False
             raise Error(
-                f"{self._group.caller}: the model was called in training mode without a backward pass, and with delay=1 "
-                "such a call has other weights on each rank; make it under torch.no_grad(), or after model.eval()"
+                f"{self._group.caller}: the model was called in training mode without a backward pass, and with "
+                "delay=1 such a call has other weights on each rank; make it under torch.no_grad(), or after "
+                "model.eval()"
             )
         self._apply(is_due=True)
         self._weights.has_trial = self._weights.refuses_edits = False
 
     def _apply(self, *, is_due: bool = False) -> None:
-        update, self._delayed = self._delayed, None
+        update, self._delayed_update = self._delayed_update, None
         if update is None:
             return
         self._norms = []  # Clipping may raise.
@@ -225,12 +232,15 @@ class DelayedAveraging(Strategy):
                     self._optimizer.step()
 
     def _await_mean(self, update: Update) -> list[Any]:
-        """Clips it, and returns the norms."""
+        """Waits for the update's mean, clips it, and returns the norms."""
         self._background.wait()
         return [clip.run() for clip in update.clips]
 
     def _is_usable(self, update: Update) -> bool:
-        """A script that scales or clips may skip a step whose mean is not finite, but it learns of that too late."""
+        """Returns False for a mean that is not finite, if the script scales or clips.
+
+        Such a script would skip the step, but learns of the overflow too late.
+        """
         if update.is_scaled:
             self._has_overflowed = not all_finite(self._parameters.gradients())
             return not self._has_overflowed
@@ -238,7 +248,7 @@ class DelayedAveraging(Strategy):
 
     @contextmanager
     def _using_means(self) -> Iterator[None]:
-        """Inside, the parameters have the means in place of this rank's gradients."""
+        """Temporarily gives the parameters the means in place of this rank's gradients."""
         copies = self._background.copies.copy_of
         own = [parameter.grad for parameter in copies]
         try:
@@ -257,13 +267,19 @@ class DelayedAveraging(Strategy):
             raise self._weights.edited()
 
     def _before_read(self) -> None:
-        """Weights that the script has swapped in, such as a moving average, are read as they are."""
+        """Applies the delayed update before the model is read.
+
+        Weights that the script has swapped in, such as a moving average, are read as they are.
+        """
         self._try_to_flush()
 
     def _try_to_flush(self) -> bool:
-        """False if the model lacks the weights that the update belongs to. The trial weights stay in use."""
+        """Applies the delayed update, or returns False if the model lacks the weights that it belongs to.
+
+        The trial weights stay in use.
+        """
         self._watch.end_passes()
-        if self._delayed:
+        if self._delayed_update:
             if self._weights.is_edited:
                 return False
             with torch.inference_mode(False), torch.autocast(self._device.type, enabled=False):
@@ -284,10 +300,13 @@ class DelayedAveraging(Strategy):
         return {KEY: {"version": VERSION, **own, **self._common_state()}}
 
     def read(self, saved: Sequence[Entries]) -> list[dict[str, Any]]:
-        """What load() takes of the ranks' entries "pycoll". Any rank's trial weights serve. Raises InvalidArgument."""
+        """Checks the ranks' entries "pycoll", and returns what load() takes.
+
+        Any rank's trial weights serve. Raises InvalidArgument.
+        """
         parts = [each.part(KEY).versioned(VERSION) for each in saved if KEY in each.state]
         for part in parts:
-            for key, kinds in _LISTS.items():
+            for key, kinds in _LIST_ITEM_TYPES.items():
                 if not isinstance(got := part.get(key), list) or not all(isinstance(each, kinds) for each in got):
                     raise part.wrong(key, f"a list of {'numbers' if kinds is int else 'tensors'}")
             part.positive("share")
@@ -302,16 +321,16 @@ class DelayedAveraging(Strategy):
             own = saved[self._group.comm.rank % len(saved)]
             self._weights.load(own["weights"], own["checksums"])
             self._background.estimate.load(own["share"], own["means"])
-            self._take(own)
+            self._load_common_state(own)
 
     def broadcast(self, root: int) -> None:
-        self._take(self._group.comm.broadcast_object(self._common_state(), root))
+        self._load_common_state(self._group.comm.broadcast_object(self._common_state(), root))
 
     def _common_state(self) -> dict[str, Any]:
         norms = [None if norm is None else norm.to("cpu", copy=True) for norm in self._norms]
         return {"is_first": self._is_first, "norms": norms, "has_overflowed": self._has_overflowed}
 
-    def _take(self, common: dict[str, Any]) -> None:
+    def _load_common_state(self, common: dict[str, Any]) -> None:
         self._norms = [None if norm is None else norm.to(self._device) for norm in common["norms"]]
         self._is_first, self._has_overflowed = bool(common["is_first"]), bool(common["has_overflowed"])
 
@@ -322,7 +341,7 @@ class DelayedAveraging(Strategy):
     def cancel(self) -> None:
         """Applies the last mean, unless the script has replaced the weights that it belongs to."""
         if not self._try_to_flush():
-            update, self._delayed = self._delayed, None
+            update, self._delayed_update = self._delayed_update, None
             assert update
             self._await_mean(update)
             self._weights.has_trial = self._weights.refuses_edits = False
@@ -331,7 +350,7 @@ class DelayedAveraging(Strategy):
         try:
             self.cancel()
         finally:
-            self._delayed, self._weights.has_trial = None, False
+            self._delayed_update, self._weights.has_trial = None, False
             self._watch.close()
             for handle in self._handles:
                 handle.remove()

@@ -1,4 +1,4 @@
-"""What the script has asked of a step whose mean is still to come."""
+"""Records of what the script has requested in a step whose mean has not arrived yet."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -19,7 +19,7 @@ class LateClip:
         self._copies = [each.copies.copy_of[p] for p in parameters for each in backgrounds if p in each.copies.copy_of]
 
     def run(self) -> Any:
-        """Returns what the call returns."""
+        """Clips the means on the first call, and returns the result of that clipping."""
         backgrounds, self._backgrounds = self._backgrounds, []
         for background in backgrounds:
             background.wait()
@@ -31,12 +31,12 @@ class LateClip:
 
 @dataclass
 class Update:
-    """What one of the script's steps has asked for."""
+    """The state of one of the script's steps: how it was scaled and clipped, and whether its gradients are sent."""
 
-    is_scaled: bool = False  # A GradScaler has looked at its gradients,
-    has_overflowed: bool = False  # and this rank's were not finite.
+    is_scaled: bool = False  # A GradScaler has checked its gradients.
+    has_overflowed: bool = False  # This rank's gradients were not finite in that check.
     is_sent: bool = False
     is_averaged: bool = False  # synchronize() has given the parameters the means, so this update is not delayed.
     clips: list[LateClip] = field(default_factory=list)
-    stamps: Stamps | None = None  # of the gradients, once they are sent
+    stamps: Stamps | None = None  # They identify the gradients that were sent.
     options: Options = field(default_factory=list)

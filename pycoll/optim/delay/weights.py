@@ -14,14 +14,14 @@ Tensors = list[torch.Tensor]
 
 
 class TrialWeights:
-    """Has a copy of both sets, and gives the model one of them. Checksums show whether the script has edited that.
+    """Keeps the shared and the trial weights, and copies either into the model. Checksums reveal edits to them.
 
     Values are copied, because cuDNN and CUDA graphs keep a parameter's address.
     """
 
     def __init__(self) -> None:
         self.named: list[Named] = []
-        #: These stay as they are while gradients travel, so the buckets take them for their parameters.
+        #: These stay as they are while gradients travel, so the buckets use them as their parameters.
         self.shared: Tensors = []
         self._trial: Tensors = []
         self._shared_sums: list[int] = []
@@ -32,14 +32,14 @@ class TrialWeights:
         self.refuses_edits = False
 
     def add(self, named: Sequence[Named]) -> None:
-        """Takes further parameters, while the model has the shared weights."""
+        """Adds parameters, while the model has the shared weights."""
         self.named += named
         self.shared += [parameter.detach().clone().requires_grad_() for _, parameter in named]
         self._trial += [torch.empty_like(parameter, requires_grad=False) for _, parameter in named]
         self.has_trial = False
 
     def keep_shared(self) -> None:
-        """Takes the model's weights for the shared ones."""
+        """Saves the model's present weights as the shared ones."""
         self._shared_sums = self._sums()
         _copy(self.shared, self._weights())
         self._is_copied = True
@@ -49,7 +49,7 @@ class TrialWeights:
         """Whether the script has changed the shared weights since keep_shared()."""
         if self.is_trial:
             return False
-        # While a moving average is swapped in, each layer's call asks, and the smallest parameter tells.
+        # While a moving average is swapped in, this runs for every layer, so the smallest parameter is checked first.
         self._check_types()
         pairs = sorted(zip(self._weights(), self._shared_sums, strict=False), key=lambda pair: pair[0].numel())
         if any(checksums_of([smallest]) != [wanted] for smallest, wanted in pairs[:1]):
@@ -58,7 +58,7 @@ class TrialWeights:
 
     @contextmanager
     def making_trial(self) -> Iterator[None]:
-        """Inside, the parameters are a copy of the shared weights. What is made of it becomes the trial weights."""
+        """Temporarily points the parameters at a copy of the shared weights, which then becomes the trial weights."""
         weights = self._weights()
         _copy(self._trial, weights)
         self._point_to(self._trial)
@@ -86,7 +86,7 @@ class TrialWeights:
         """Gives the model the shared weights. Raises Error if the script has edited the trial weights."""
         if not self.is_trial:
             return
-        name = self._first_unlike(self._trial_sums)
+        name = self._first_changed(self._trial_sums)
         _copy(self._weights(), self.shared)
         self.is_trial = False
         if name:
@@ -96,20 +96,20 @@ class TrialWeights:
             )
 
     def edited(self) -> Error:
-        """The error for an edit of the shared weights that the delayed update would undo."""
+        """Returns the error for an edit of the shared weights that the delayed update would undo."""
         return Error(
-            f"DistributedOptimizer: parameter '{self._first_unlike(self._shared_sums)}' was changed after step(), but "
+            f"DistributedOptimizer: parameter '{self._first_changed(self._shared_sums)}' was changed after step(), but "
             "with delay=1 that step's update is still to come; clamp or mask weights in a hook of "
             "optimizer.register_step_post_hook(), and call optimizer.synchronize() before any other change"
         )
 
     def state_dict(self) -> dict[str, object]:
-        """The trial weights, and the checksums of the shared weights that they belong to."""
+        """Returns the trial weights, and the checksums of the shared weights that they belong to."""
         trial = [each.to("cpu", copy=True) for each in self._trial] if self.has_trial else []
         return {"weights": trial, "checksums": list(self._shared_sums) if trial else []}
 
     def load(self, trial: Tensors, sums: list[int]) -> None:
-        """The model may be loaded before or after. If it is not the one that was saved, they are never used."""
+        """Loads trial weights. The model may be loaded before or after; if it is not the saved one, they go unused."""
         self.has_trial = [(x.shape, x.dtype) for x in trial] == [(x.shape, x.dtype) for x in self._trial]
         if self.has_trial:
             for own, saved in zip(self._trial, trial, strict=True):
@@ -117,7 +117,7 @@ class TrialWeights:
             self._shared_sums, self._trial_sums, self._is_copied = sums, checksums_of(self._trial), False
 
     def _weights(self) -> Tensors:
-        """The parameters' memory. A write to it does not invalidate what autograd has saved."""
+        """Returns the parameters' memory. A write to it does not invalidate what autograd has saved."""
         return [parameter.data for _, parameter in self.named]
 
     def _point_to(self, tensors: Tensors) -> None:
@@ -133,9 +133,9 @@ class TrialWeights:
         self._check_types()
         return checksums_of(self._weights())
 
-    def _first_unlike(self, sums: list[int]) -> str:
+    def _first_changed(self, sums: list[int]) -> str:
         triples = zip(self.named, self._sums(), sums, strict=False)
-        return next((name for (name, _), now, then in triples if now != then), "")
+        return next((name for (name, _), actual, expected in triples if actual != expected), "")
 
 
 @torch.no_grad()

@@ -20,11 +20,14 @@ from ..checks.samples import SAMPLE_SIZE, sample_indices
 from .flat import Flat
 from .shards import is_dtensor, local
 
-_SHORT_FREEZES = 3  # After so many, a parameter is taken to be trained in turns, as those of a GAN are.
+_MAX_SHORT_FREEZES = 3  # After so many, a parameter is taken to be trained in turns, as those of a GAN are.
 
 
 class EditWatch:
-    """Parameters are named by their index in `flat`. shared: global parameters, if any. round_length: in steps."""
+    """Detects replaced and frozen parameters, which it identifies by their index in `flat`.
+
+    shared: the global parameters, if any. round_length: in steps.
+    """
 
     def __init__(self, flat: Flat, shared: torch.Tensor | None, round_length: int) -> None:
         self._flat, self._shared, self._round_length = flat, shared, round_length
@@ -32,14 +35,15 @@ class EditWatch:
         self._device = flat.parameters[0].device
         self._counts = [shape.numel() for shape in flat.shapes]
         self._is_large = torch.tensor([shape.numel() >= 8 for shape in flat.shapes], device="cpu")
-        self._recorded: list[torch.Tensor] = []  # These samples stay on the device until _look() has to wait anyway.
-        self._seen = self._look()
+        # These samples stay on the device until _read_sample() has to wait anyway.
+        self._recorded: list[torch.Tensor] = []
+        self._seen = self._read_sample()
         self._versions = flat.versions()
         self._written: set[int] = set()  # The counters of these changed before the last step.
         self._dtypes = [parameter.dtype for parameter in flat.parameters]
         count = len(flat.parameters)
-        self._moved = self._seen.new_zeros(count)  # These are norms over the sample: of the last step,
-        self._edits = self._seen.new_zeros(3, count)  # and of the edits before the last three steps.
+        self._moved = self._seen.new_zeros(count)  # The norms of the last step, over the sample.
+        self._edits = self._seen.new_zeros(3, count)  # Those of the edits before the last three steps.
         self._frozen_steps, self._freezes = [0] * count, [0] * count
         self._has_stepped = False
         self._saved_edit: torch.Tensor | None = None  # It is set from load_state_dict() to the next step.
@@ -50,12 +54,12 @@ class EditWatch:
         return bool(self._edits[0].any())
 
     def replaced(self, frozen: set[int]) -> set[int]:
-        """The parameters that were replaced since the last step. For `frozen` ones any change counts."""
-        return self._classify(self._look(), frozen) | self._with_outliers(self._written_now())
+        """Returns the parameters that were replaced since the last step. For `frozen` ones any change counts."""
+        return self._classify(self._read_sample(), frozen) | self._with_outliers(self._written_now())
 
     def accept(self, frozen: set[int], *, is_step: bool) -> set[int]:
-        """Returns replaced(), and takes the parameters as they are from now on."""
-        now, written = self._look(), self._written_now()
+        """Returns replaced(), and makes the present parameters the baseline for later calls."""
+        now, written = self._read_sample(), self._written_now()
         replaced = self._classify(now, frozen) | self._with_outliers(written)
         if is_step and torch.equal(now, self._seen) and not self._edits.any():
             self._moved = torch.zeros_like(self._moved)
@@ -71,24 +75,24 @@ class EditWatch:
         return replaced
 
     def record(self) -> None:
-        """Follows the optimizer's own writes."""
+        """Samples the parameters after the optimizer's own writes, so that those do not count as edits."""
         self._recorded.append(self._sample())
         self._versions = self._flat.versions()
 
     def frozen(self, *, is_step: bool) -> set[int]:
-        """The parameters that are frozen. In a step, this follows the inner optimizer's."""
+        """Returns the frozen parameters. In a step, it is called after the inner optimizer's step."""
         frozen: set[int] = set()
         idle = {i: parameter for i, parameter in enumerate(self._flat.parameters) if not parameter.requires_grad}
         if not idle and not any(self._frozen_steps):
             return frozen
         # A gradient that was left behind lets the inner optimizer go on changing the parameter.
         has_gradients = any(parameter.grad is not None for parameter in idle.values())
-        moves = (self._look() != self._seen).any(1).tolist() if has_gradients else []
+        moves = (self._read_sample() != self._seen).any(1).tolist() if has_gradients else []
         for i in range(len(self._counts)):
             rests = i in idle and (idle[i].grad is None or not moves[i])
             steps = self._frozen_steps[i] + 1 if rests else 0
             freezes = 0 if steps > self._round_length else self._freezes[i] + (steps == 1)
-            if rests and freezes <= _SHORT_FREEZES:
+            if rests and freezes <= _MAX_SHORT_FREEZES:
                 frozen.add(i)
             if is_step:
                 self._frozen_steps[i], self._freezes[i] = steps, freezes
@@ -99,7 +103,7 @@ class EditWatch:
         return self._saved_edit is not None and not torch.allclose(self._saved_edit, self._pending_edit())
 
     def _pending_edit(self) -> torch.Tensor:
-        return _norms(self._look() - self._seen)
+        return _norms(self._read_sample() - self._seen)
 
     def _classify(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
         cast = {i for i, parameter in enumerate(self._flat.parameters) if parameter.dtype != self._dtypes[i]}
@@ -130,18 +134,19 @@ class EditWatch:
         return set() if versions == self._versions else {i for i, v in enumerate(versions) if v != self._versions[i]}
 
     def _with_outliers(self, written: set[int]) -> set[int]:
-        """Those with an element whose distance from its global value far exceeds both the sample's progress and a
-        typical weight. The search reads all elements, so it omits what the script writes in every step."""
-        which = [i for i in written - self._written if self._counts[i] > SAMPLE_SIZE]
-        if not which or self._shared is None:
+        """Returns the written parameters with an element whose distance from its global value far exceeds both the
+        sample's progress and a typical weight. The search reads all elements, so it omits what the script writes in
+        every step."""
+        indices = [i for i in written - self._written if self._counts[i] > SAMPLE_SIZE]
+        if not indices or self._shared is None:
             return set()
         parts = self._flat.split(self._shared)
         shared = _on_host(self._sample(parts))
         limits = torch.maximum(4 * (self._seen - shared).abs().amax(1), 2 * _norms(shared) / math.sqrt(SAMPLE_SIZE))
-        distances = {i: (parts[i] - local(self._flat.parameters[i]).to(parts[i].device)).abs_().max() for i in which}
-        return {i for i in which if 0 < float(limits[i]) < float(distances[i])}
+        distances = {i: (parts[i] - local(self._flat.parameters[i]).to(parts[i].device)).abs_().max() for i in indices}
+        return {i for i in indices if 0 < float(limits[i]) < float(distances[i])}
 
-    def _look(self) -> torch.Tensor:
+    def _read_sample(self) -> torch.Tensor:
         """Returns the present sample, and brings `_seen` and `_moved` up to date. It waits for the device once."""
         *recorded, now = _on_host(torch.stack([*self._recorded, self._sample()])).unbind()
         for sample in recorded:
@@ -152,14 +157,14 @@ class EditWatch:
 
     @torch.no_grad()
     def _sample(self, tensors: Sequence[torch.Tensor] = ()) -> torch.Tensor:
-        """A row for each tensor, by default for each parameter."""
+        """Returns one row of sampled elements for each tensor, by default for each parameter."""
         flat = self._flat
         pairs = zip(tensors or (flat.tensors() if self._is_sharded else flat.parameters), self._counts, strict=True)
         rows = [each.take(sample_indices(n, each.device)) if n else each.new_zeros(SAMPLE_SIZE) for each, n in pairs]
         return torch.cat(rows).view(-1, SAMPLE_SIZE).to(self._device, flat.dtype)
 
     def state_dict(self) -> dict[str, Any]:
-        """What lets a resumed run judge edits as this one does."""
+        """Returns the state that lets a resumed run classify edits as this one does."""
         edit = self._pending_edit()
         return {
             "sample": self._seen.clone(),
@@ -181,7 +186,7 @@ class EditWatch:
         saved.flag("has_stepped")
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """The model may be loaded before or after. None stands for a run without a watch, which any model fits."""
+        """Loads a state, before or after the model. None stands for a run without a watch, which any model fits."""
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
         self._recorded, self._written = [], set(range(len(self._counts)))  # Loading the model is no edit of rows.
         if state is None:
@@ -190,18 +195,19 @@ class EditWatch:
             return
         self._seen, norms = (state[key].to(self._seen, copy=True) for key in ("sample", "norms"))
         self._moved, self._edits = norms[1], norms[2:]
-        self._saved_edit = None if self._moved.isinf().all() else norms[0]  # After an endless step, any model fits.
+        # After a step of infinite norm, any model fits.
+        self._saved_edit = None if self._moved.isinf().all() else norms[0]
         self._frozen_steps, self._freezes = list(state["frozen_steps"]), list(state["freezes"])
         self._has_stepped = state["has_stepped"]
 
 
 def _on_host(samples: torch.Tensor) -> torch.Tensor:
-    """The result is finite, so that a recovery from NaN is an edit as any other."""
+    """Returns the samples on the host and made finite, so that a recovery from NaN is an edit like any other."""
     return samples.cpu().nan_to_num_(0.0).clamp_(-1e15, 1e15)
 
 
 def _tolerance(dtype: torch.dtype) -> float:
-    """The relative error of an edit that was undone by arithmetic, as SAM and schedule-free optimizers do."""
+    """Returns the relative error of an edit that was undone by arithmetic, as SAM and schedule-free optimizers do."""
     return max(torch.finfo(dtype).eps, 1e-6)
 
 

@@ -26,11 +26,11 @@ from .fragment_buffers import FragmentBuffers
 from .step_gain import StepGain
 from .two_weights import TwoWeights
 
-VERSION = 1  # It is that of the entry "error_reset" in a state dict.
+VERSION = 1  # The version of the entry "error_reset" in a state dict.
 
 
 def obstacle(optimizer: torch.optim.Optimizer, named: Sequence[Named]) -> str:
-    """Why error reset cannot train these parameters with this optimizer; "" if it can."""
+    """Returns why error reset cannot train these parameters with this optimizer, or "" if it can."""
     if has_modes(optimizer):
         return f"{type(optimizer).__name__}.eval() would give each rank other weights"
     for name, parameter in named:
@@ -40,8 +40,10 @@ def obstacle(optimizer: torch.optim.Optimizer, named: Sequence[Named]) -> str:
 
 
 class ErrorReset:
-    """Between steps the model has the shared weights. From a forward pass to the end of its step it has this rank's
-    own. A fragment's residuals leave at the end of a step, and their mean is used in the next one.
+    """Exchanges the ranks' parameter changes, and switches the model between the shared and this rank's own weights.
+
+    Between steps the model has the shared weights. From a forward pass to the end of its step it has this rank's
+    own. A fragment's residuals are sent at the end of a step, and their mean is used in the next one.
 
     codec: by default the largest entries of each tile, at a ratio that suits the number of hosts.
     """
@@ -58,12 +60,12 @@ class ErrorReset:
         self._is_prepared = False  # The buffers hold this exchange.
         self._is_due = True  # This exchange has not reached the weights yet.
         self._loaded: set[int] = set()  # These were replaced after the exchange had been prepared.
-        self._loaded_mask: torch.Tensor | None = None  # It marks more of them, of which only the GPU knows.
+        self._loaded_mask: torch.Tensor | None = None  # It marks further replaced parameters, on the GPU.
         self._work: Any = None
-        self._comm: Communicator | None = None  # It is that of the last launch().
+        self._comm: Communicator | None = None  # The communicator of the last launch().
 
     def add(self, named: Sequence[Named]) -> None:
-        """Takes further parameters. All ranks call it at the same step."""
+        """Adds parameters. All ranks call it at the same step."""
         self.cancel()
         self._weights.add(named)
         self._watch.add(parameter for _, parameter in named)
@@ -73,7 +75,7 @@ class ErrorReset:
     # Which weights the model has.
 
     def use_own_weights(self) -> None:
-        """Begins a step, if none has begun."""
+        """Gives the model this rank's own weights, which begins a step, unless it has them already."""
         if self._weights.is_own:
             return
         self._watch.disarm()
@@ -87,7 +89,7 @@ class ErrorReset:
         self._weights.use_own()
 
     def use_shared_weights(self) -> None:
-        """Interrupts a step that has begun, or will not be taken."""
+        """Gives the model the shared weights, which interrupts a step that has begun or will not be taken."""
         self.gain.restore()
         if self._weights.is_own:
             self._loaded |= self._weights.take_loaded()
@@ -95,14 +97,14 @@ class ErrorReset:
             self._watch.arm()
 
     def on_zero_grad(self) -> None:
-        """This call is the only sign of the next step in a script that calls no module."""
+        """Begins a step if the script calls no module, since zero_grad() is then the only sign of one."""
         if self._watch.is_blind:
             self.use_own_weights()
 
     # A step, in the order of the calls.
 
     def begin_step(self, *, has_closure: bool) -> None:
-        """Precedes the wait for the exchange."""
+        """Gives the model this rank's own weights, and detects loaded ones, before the wait for the exchange."""
         self.gain.restore()
         if self._weights.is_own:
             self._loaded |= self._weights.take_loaded()
@@ -122,7 +124,7 @@ class ErrorReset:
         self._work = start_mean(comm, changes, self.codec, Feedback(residual=errors), self.step)
 
     def wait(self) -> None:
-        """Until the mean is there. Collective."""
+        """Waits for the mean. Collective."""
         if self._work is None or self._comm is None:
             return
         self._work.wait()
@@ -142,7 +144,8 @@ class ErrorReset:
     def merge(self) -> None:
         """Adds the mean to the shared weights. This rank's own become those, plus what it has not sent.
 
-        Collective over the host. All survivors of a loss come here or none, so no rank waits for one that recovers.
+        Collective over the host. Either all survivors of a loss call it or none does, so no rank waits for one that
+        recovers.
         """
         changes, errors = self._buffers.arrays(self.step)
         if self._is_due and len(changes):
@@ -152,7 +155,10 @@ class ErrorReset:
         self._work, self._is_due, self._loaded, self._loaded_mask = None, False, set(), None
 
     def end_step(self) -> None:
-        """Follows the wrapped optimizer's step. launch() comes next."""
+        """Restores the shared weights and prepares the next exchange, after the wrapped optimizer's step.
+
+        launch() comes next.
+        """
         self.gain.restore()
         self._weights.use_shared()
         self._watch.end_step()
@@ -190,17 +196,23 @@ class ErrorReset:
     # Residuals and checkpoints.
 
     def residuals(self) -> list[torch.Tensor]:
-        """For each parameter, this rank's own weights minus the shared ones; not copies."""
+        """Returns, for each parameter, this rank's own weights minus the shared ones. They are not copies."""
         self.use_shared_weights()
         return self._weights.spares
 
     def mean_residuals(self, comm: Communicator) -> list[torch.Tensor]:
-        """What the shared weights lack of the mean of all ranks' own. Collective, and uncompressed."""
+        """Returns the mean over ranks of the residuals, which the shared weights still lack.
+
+        Collective, and uncompressed.
+        """
         means = [each.to(torch.float32, copy=True, memory_format=torch.contiguous_format) for each in self.residuals()]
         return comm.allreduce(means, op="avg")
 
     def state_dict(self, comm: Communicator, *, is_common: bool) -> dict[str, Any]:
-        """The exchange in flight is left out, because a resumed run makes the same one from the residuals."""
+        """Returns the step and the residuals.
+
+        The exchange in flight is left out: a resumed run repeats it from them.
+        """
         pairs = [] if is_common else zip(self._weights.named, self.residuals(), strict=True)
         residuals = {name: residual.to("cpu", copy=True) for (name, _), residual in pairs}
         return {**header(comm.rank, comm.size, self.step), "version": VERSION, "residuals": residuals}
@@ -216,7 +228,10 @@ class ErrorReset:
 
 
 def read_states(comm: Communicator, named: Sequence[Named], parts: Sequence[Entries]) -> list[dict[str, Any]]:
-    """The ranks' entries "error_reset" with this model's names. Raises InvalidArgument, and warns of what is lost."""
+    """Returns the ranks' entries "error_reset", matched to this model's parameter names.
+
+    Raises InvalidArgument, and warns of what is lost.
+    """
     states = [dict(part.versioned(VERSION).state) for part in parts]
     if not states:
         return []

@@ -1,4 +1,4 @@
-"""Parameters side by side in one array."""
+"""Copies of parameters in one flat array."""
 
 from collections.abc import Collection, Sequence
 
@@ -23,27 +23,27 @@ class Flat:
         self._own_writes = [0] * len(parameters)
 
     def versions(self) -> list[int]:
-        """The parameters' version counters, without the increments that write() has caused."""
+        """Returns the parameters' version counters, without the increments that write() has caused."""
         return [parameter._version - own for parameter, own in zip(self.parameters, self._own_writes, strict=True)]
 
     def tensors(self) -> list[torch.Tensor]:
-        """The parameters' present memory, which a cast or an assignment to `data` replaces."""
+        """Returns the parameters' present memory, which a cast or an assignment to `data` replaces."""
         return [local(parameter) for parameter in self.parameters]
 
     def read(self) -> torch.Tensor:
-        """A new array of the parameters as they are."""
+        """Returns a new flat array with the parameters' values."""
         values = torch.empty(self.count, dtype=self.dtype, device=self.device)
         self.read_into(values, range(len(self.parameters)))
         return values
 
-    def read_into(self, values: torch.Tensor, which: Collection[int]) -> None:
+    def read_into(self, values: torch.Tensor, indices: Collection[int]) -> None:
         """Copies the parameters with these indices into their parts of an array."""
-        parts = self.split(values) if which else []
-        for i in which:
+        parts = self.split(values) if indices else []
+        for i in indices:
             parts[i].copy_(local(self.parameters[i]))
 
     def subtracted_from(self, start: torch.Tensor) -> torch.Tensor:
-        """A new array of `start` minus the parameters. It is zero after write(start), also where that has rounded."""
+        """Returns `start` minus the parameters as a new array. It is zero after write(start), even if that rounded."""
         values = self.read()
         for part, first, parameter in zip(self.split(values), self.split(start), self.parameters, strict=True):
             torch.sub(first.to(parameter.dtype), part, out=part)
@@ -58,6 +58,6 @@ class Flat:
                 self._own_writes[i] += parameter._version - before
 
     def split(self, values: torch.Tensor) -> list[torch.Tensor]:
-        """A view of an array for each parameter."""
+        """Returns each parameter's view of a flat array."""
         parts = values.detach().split([shape.numel() for shape in self.shapes])
         return [part.view(shape) for part, shape in zip(parts, self.shapes, strict=True)]

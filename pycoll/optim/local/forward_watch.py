@@ -20,62 +20,62 @@ class ForwardWatch:
     def __init__(self, on_forward: Callable[[], None]) -> None:
         self._on_forward = weakref.WeakMethod(on_forward)
         self._parameters: dict[int, torch.Tensor] = {}  # All of these are keyed by id.
-        self._sought: dict[int, torch.Tensor] = {}  # Their modules have not been found yet.
+        self._unlocated: dict[int, torch.Tensor] = {}  # Their modules have not been found yet.
         self._seen: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
         self._modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
-        self._search_hook, self._module_hook = as_hook(self._search), as_hook(self._look)
+        self._search_hook, self._module_hook = as_hook(self._search), as_hook(self._on_pre_forward)
         self._is_armed = self._has_missed = self._saw_eval_mode = self._trains_in_eval_mode = False
         self.is_blind = False  # The last step called no module, or only inside a compiled function.
         weakref.finalize(self, remove_hook, GLOBAL_HOOKS, self._search_hook)
         weakref.finalize(self, _unhook, self._modules, self._module_hook)
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Watches these too."""
+        """Adds parameters to watch."""
         self._parameters |= {id(parameter): parameter for parameter in parameters}
         self._start_search()
 
     def arm(self) -> None:
-        """Waits for the next forward pass."""
+        """Installs the hooks that report the next forward pass."""
         if not self._is_armed:
             self._is_armed, self._saw_eval_mode = True, False
             for module in self._modules.values():
                 add_hook(module._forward_pre_hooks, self._module_hook)
 
     def disarm(self) -> None:
-        """Stops waiting."""
+        """Removes the hooks that arm() has installed."""
         self._is_armed = False
         _unhook(self._modules, self._module_hook)
 
     def close(self) -> None:
         """Removes all hooks."""
         self.disarm()
-        self._stop_seeking(self._parameters.values())
+        self._stop_searching(self._parameters.values())
 
     def end_step(self) -> None:
         """Decides whether the next step needs the search, and waits for its forward pass."""
         if self._has_missed:  # The script may have compiled its model, or have set the gradients by itself.
             self._start_search()
         else:  # A parameter that has got its gradient without a call of a module needs no hook, nor does a frozen one.
-            self._stop_seeking([p for p in self._sought.values() if p.grad is not None or not p.requires_grad])
+            self._stop_searching([p for p in self._unlocated.values() if p.grad is not None or not p.requires_grad])
         self._has_missed = False
         self.arm()
 
     def note_miss(self) -> None:
-        """A step has come whose forward pass was not reported."""
+        """Records a step whose forward pass the hooks have missed."""
         if not any(parameter.requires_grad for parameter in self._parameters.values()):
             return
         self._trains_in_eval_mode |= self._saw_eval_mode
         self._has_missed, self.is_blind = True, not self._saw_eval_mode
 
     def _start_search(self) -> None:
-        self._sought = dict(self._parameters)
+        self._unlocated = dict(self._parameters)
         self._seen.clear()
         add_hook(GLOBAL_HOOKS, self._search_hook)
 
-    def _stop_seeking(self, parameters: Iterable[torch.Tensor]) -> None:
+    def _stop_searching(self, parameters: Iterable[torch.Tensor]) -> None:
         for parameter in parameters:
-            self._sought.pop(id(parameter), None)
-        if not self._sought:
+            self._unlocated.pop(id(parameter), None)
+        if not self._unlocated:
             remove_hook(GLOBAL_HOOKS, self._search_hook)
 
     def _search(self, module: torch.nn.Module, *_: Any) -> None:
@@ -83,24 +83,24 @@ class ForwardWatch:
             return
         if id(module) not in self._seen:
             self._seen.update({id(part): part for part in module.modules()})
-            self._adopt(module)
+            self._watch_module(module)
             self.is_blind &= id(module) not in self._modules
         if id(module) in self._modules:
-            self._look(module)
+            self._on_pre_forward(module)
             if not self._is_armed:
-                self._stop_seeking(module.parameters())
+                self._stop_searching(module.parameters())
 
-    def _adopt(self, module: torch.nn.Module) -> None:
-        """Its parts get the hook too, since a later step may call only one of them."""
+    def _watch_module(self, module: torch.nn.Module) -> None:
+        """Hooks a module with watched parameters, and its submodules, since a later step may call only one of them."""
         if any(id(parameter) in self._parameters for parameter in module.parameters()):
             self._modules[id(module)] = module
             if self._is_armed:
                 add_hook(module._forward_pre_hooks, self._module_hook)
             for child in module.children():
                 if not isinstance(child, torch.nn.TransformerEncoderLayer):  # A hook disables its fast inference.
-                    self._adopt(child)
+                    self._watch_module(child)
 
-    def _look(self, module: torch.nn.Module, *_: Any) -> None:
+    def _on_pre_forward(self, module: torch.nn.Module, *_: Any) -> None:
         if not torch.is_grad_enabled():
             return
         # Some scripts evaluate without no_grad(), and others never call train().
@@ -111,12 +111,15 @@ class ForwardWatch:
             on_forward()
 
     def _trains(self, module: torch.nn.Module) -> bool:
-        """No step follows the call of a frozen module, such as a critic in the loss of its generator."""
+        """Returns whether the module trains a watched parameter.
+
+        No step follows the call of a frozen module, such as a critic in the loss of its generator.
+        """
         return any(parameter.requires_grad and id(parameter) in self._parameters for parameter in module.parameters())
 
 
 def as_hook(method: Callable[..., None]) -> Callable[..., None]:
-    """Holds the bound method weakly, and does nothing inside a compiled function."""
+    """Returns a hook that holds the bound method weakly, and does nothing inside a compiled function."""
     reference = weakref.WeakMethod(method)
 
     @not_compiled

@@ -1,4 +1,4 @@
-"""Parts of a model that ranks agree on together, after training alone."""
+"""Fragments: the parts of a model that ranks synchronize as a unit after their local steps."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -21,14 +21,14 @@ from .resets import Resets
 from .rounds import Rounds
 from .update_rule import UpdateRule
 
-_UNMASKED_VERSION = 1  # It is that of the entry "unmasked" in a state dict.
+_UNMASKED_VERSION = 1  # The version of the entry "unmasked" in a state dict.
 
 #: Makes the outer optimizer of a list of parameters.
 OuterOptimizer = Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]
 
 
 class Fragment:
-    """Parameters that travel together: what ranks agreed on last, and the pseudo-gradient on its way."""
+    """Parameters that are synchronized together, with their global values and the pseudo-gradient in flight."""
 
     def __init__(
         self,
@@ -47,8 +47,8 @@ class Fragment:
         self._feedback = view.feedback
         self.residual = view.residual
         self.resets = Resets(self._flat, self.shared, self._outer_optimizer, self.residual, rounds.sync_every)
-        self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
-        self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
+        self._mean: torch.Tensor | None = None  # The mean pseudo-gradient, once the work is done.
+        self._launched: torch.Tensor | None = None  # This rank's parameters at launch(), if it keeps its progress.
         self._work: Any = None
         # Sign and Int2 cannot encode zero. With them, ranks exchange one bit per weight in the first round, and then
         # one per masked weight. On a GPU, that exchange waits for the device.
@@ -58,10 +58,10 @@ class Fragment:
         self._trained_zeros = CommonFlags()
         self._unmasked: list[int] = []  # All ranks have changed all zeros of these parameters in the mean's round.
         self._rounds = 0
-        self.differs = False  # there may be something in this rank's parameters that is not in the common ones
+        self.differs = False  # This rank's parameters may differ from the global ones.
 
     def facts(self) -> list[tuple[str, str]]:
-        """What must be the same on all ranks: the outer optimizer."""
+        """Returns the outer optimizer's class and options, which must be the same on all ranks."""
         options = [
             (f"{option} of the outer optimizer", fingerprint(value))
             for group in self._outer_optimizer.param_groups
@@ -71,17 +71,17 @@ class Fragment:
         return [("the outer optimizer", type(self._outer_optimizer).__name__), *options]
 
     def shared_values(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Each parameter, with its part of what ranks agreed on last."""
+        """Yields each parameter with its global values."""
         return zip(self._flat.parameters, self._flat.split(self.shared), strict=True)
 
     @property
     def under_way(self) -> bool:
-        """True between launch() and merge()."""
+        """Whether a pseudo-gradient is in flight, as it is between launch() and merge()."""
         return self._mean is not None
 
     @torch.no_grad()
     def launch(self, alpha: float | None) -> None:
-        """Starts to average how far the ranks went since they agreed last. alpha: that merge() will get."""
+        """Starts to average the ranks' changes since the last synchronization. alpha: the one that merge() will get."""
         self.resets.on_launch()
         self._launched = self._flat.read() if alpha is None else None
         self._mean = self._flat.subtracted_from(self.shared)
@@ -101,7 +101,7 @@ class Fragment:
         self._rounds += 1
 
     def forget_masks(self) -> None:
-        """The next round finds out anew which zeros are masked. All ranks call it between the same two rounds."""
+        """Makes the next round detect the masked zeros again. All ranks call it between the same two rounds."""
         self._masked.restart()
         self._trained_zeros.restart()
 
@@ -117,9 +117,9 @@ class Fragment:
 
     @torch.no_grad()
     def merge(self, alpha: float | None) -> None:
-        """Waits for the mean, lets the outer optimizer step, and takes the common parameters.
+        """Waits for the mean, steps the outer optimizer, and writes the new global parameters into the model.
 
-        alpha: the share of its own that the rank keeps; None: it keeps how far it has gone since launch().
+        alpha: the fraction of its own parameters that the rank keeps. With None it keeps its progress since launch().
         """
         self.wait()
         assert self._mean is not None
@@ -137,16 +137,16 @@ class Fragment:
         elif alpha is None and launched is not None:
             self._flat.write(self._flat.read().sub_(launched).add_(self.shared), held)
         else:
-            self.show()
+            self.write_global()
 
     @torch.no_grad()
-    def show(self) -> None:
-        """Takes the common parameters as they are."""
+    def write_global(self) -> None:
+        """Writes the global parameters into the model."""
         self._flat.write(self.shared, self.resets.pinned)
 
     @contextmanager
-    def shown(self) -> Iterator[None]:
-        """Takes the common parameters for a while. Those that the script has just replaced stay."""
+    def using_global(self) -> Iterator[None]:
+        """Temporarily writes the global parameters into the model. Those that the script has just replaced stay."""
         own, resets = self._flat.read(), self.resets
         self._flat.write(self.shared, resets.pinned | resets.watch.replaced(resets.pinned))
         try:
@@ -155,7 +155,7 @@ class Fragment:
             self._flat.write(own)
 
     def state_dict(self) -> dict[str, Any]:
-        """Of this rank; waits for a pseudo-gradient under way."""
+        """Returns this rank's state, after waiting for a pseudo-gradient in flight."""
         self.wait()
         kept = {"shared": self.shared.detach(), "mean": self._mean, "residual": self.residual}
         if self._launched is not None:
@@ -189,7 +189,7 @@ class Fragment:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any], residual: torch.Tensor | None) -> None:
-        """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
+        """Loads a state. residual: replaces the one in `state`, which may be another rank's."""
         self.wait()
         self.forget_masks()
         self._unmasked = [] if state["mean"] is None else list(state["unmasked"]["parameters"])
@@ -206,12 +206,12 @@ class Fragment:
             self.residual.zero_() if residual is None else self.residual.copy_(residual)
 
     def stats(self) -> dict[str, Any]:
-        """Elements, rounds so far, and the norm of what error feedback holds."""
+        """Returns the numbers of elements and of rounds so far, and the residual's norm."""
         norm = 0.0 if self.residual is None else float(torch.linalg.vector_norm(self.residual))
         return {"elements": self._flat.count, "rounds": self._rounds, "residual_norm": norm}
 
     def wait(self) -> None:
-        """Until a pseudo-gradient under way is averaged."""
+        """Waits until the pseudo-gradient in flight, if any, is averaged."""
         if self._work is not None:
             self._work.wait()
             self._work = None
@@ -224,13 +224,15 @@ class Fragment:
                 self.residual.masked_fill_(mask, 0)
 
 
-def deal(parameters: Sequence[torch.Tensor], parts: int) -> list[list[torch.Tensor]]:
-    """Each parameter to the part that has least, the largest first: the same on all ranks. Parts that get none are left
-    out."""
-    dealt: list[list[int]] = [[] for _ in range(parts)]
+def partition(parameters: Sequence[torch.Tensor], parts: int) -> list[list[torch.Tensor]]:
+    """Divides parameters into balanced parts, the same on all ranks, and omits empty parts.
+
+    Each parameter, the largest first, goes to the part with the fewest elements.
+    """
+    assigned: list[list[int]] = [[] for _ in range(parts)]
     counts = [0] * parts
     for i in sorted(range(len(parameters)), key=lambda i: (-parameters[i].numel(), i)):
         least = counts.index(min(counts))
-        dealt[least].append(i)
+        assigned[least].append(i)
         counts[least] += parameters[i].numel()
-    return [[parameters[i] for i in sorted(part)] for part in dealt if part]
+    return [[parameters[i] for i in sorted(part)] for part in assigned if part]

@@ -44,11 +44,11 @@ class FragmentBuffers:
             self._parts.append([_Parts(ids, *([each[i] for i in ids] for each in views)) for ids in used if ids])
 
     def arrays(self, step: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """The changes and the errors."""
+        """Returns the changes and the errors."""
         return self._arrays[step % FRAGMENTS]
 
     def fill(self, step: int) -> None:
-        """The changes become this rank's own weights minus the shared ones, and the errors zero."""
+        """Sets the changes to this rank's own weights minus the shared ones, and the errors to zero."""
         for parts in self._parts[step % FRAGMENTS]:
             if self._weights.is_own:
                 torch._foreach_copy_(parts.changes, self._in_model(parts, step))
@@ -58,7 +58,7 @@ class FragmentBuffers:
         self.arrays(step)[1].zero_()
 
     def read_shared(self, step: int) -> torch.Tensor:
-        """A new array of the fragment's shared weights."""
+        """Returns a new array of the fragment's shared weights."""
         shared = self._weights.spares if self._weights.is_own else self._weights.weights()
         return torch.cat([fragment_of(each, step).flatten() for each in shared])
 
@@ -93,7 +93,7 @@ class FragmentBuffers:
                     torch.add(shared, error, out=weights)
 
     def _in_model(self, parts: _Parts, step: int) -> Tensors:
-        """These views are not kept, since a script may assign to a parameter's `data`."""
+        """Returns views of the fragment in the model. They are not cached, since a script may assign to `data`."""
         return [fragment_of(self._weights.named[i][1].data, step) for i in parts.indices]
 
 

@@ -1,4 +1,4 @@
-"""What optimizers have in common that step on each rank alone, and average parameters over ranks afterwards."""
+"""The base class of optimizers that step on each rank alone, and average parameters over ranks afterwards."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -33,8 +33,10 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     def _take(
         self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None, codec: Codec | None
     ) -> dict[str, object]:
-        """Checks and keeps the arguments that all kinds have; says what must be the same on all ranks. Comes before
-        __init__(). codec: of what travels, for which no trained parameter may be float64."""
+        """Checks and stores the common arguments before __init__(), and returns what must be the same on all ranks.
+
+        codec: compresses the exchange; with one, no trained parameter may be float64.
+        """
         caller = type(self).__name__
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InvalidArgument(f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}")
@@ -52,10 +54,10 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         ]
         check_parameters([(name, local(p) if self._takes_shards and is_dtensor(p) else p) for name, p in named], {})
         own = {id(parameter) for _, parameter in named}
-        self._outside = [parameter for _, parameter in others if id(parameter) not in own]
+        self._unoptimized = [parameter for _, parameter in others if id(parameter) not in own]
         if self._sharded_modules:  # A list that was made after an evaluation has unsharded copies, which are freed now.
-            self._outside = [parameter for parameter in self._outside if not lacks_storage(local(parameter))]
-        self._position = position(self._parameters() + self._outside)
+            self._unoptimized = [parameter for parameter in self._unoptimized if not lacks_storage(local(parameter))]
+        self._position = position(self._parameters() + self._unoptimized)
         self._names = given | {id(parameter): name for name, parameter in named}
         for name, parameter in named:
             if parameter.is_complex():
@@ -74,11 +76,11 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         self._comm = same_shards(type(self).__name__, comm, self._position)
         self._model = SharedModel(type(self).__name__)
         if comm.size > 1:
-            broadcast_model(self._comm, self._parameters() + self._outside, 0, local)
+            broadcast_model(self._comm, self._parameters() + self._unoptimized, 0, local)
             broadcast_state_dict(self._comm, self.optimizer, 0)
             move_state_to_own_mesh(self.optimizer)
         if comm.size > 1 or self.goes_on:
-            self._model.broadcast(self._comm, self._trained, self._parameters() + self._outside)
+            self._model.broadcast(self._comm, self._trained, self._parameters() + self._unoptimized)
         note_first_broadcast(self._comm)
         self._bypass = BypassWatch(type(self).__name__, self._trained if comm.size > 1 and not self._position else [])
 
@@ -86,7 +88,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def _reshard(self) -> None:
-        """After an evaluation FSDP2 keeps the root's gathered parameters, and would not see a change of the shards."""
+        """Frees the root's gathered parameters, which FSDP2 keeps after an evaluation in spite of changed shards."""
         for module in self._sharded_modules:
             module.reshard()
 
@@ -150,7 +152,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
 
     @not_traced
     def _begin_step(self, closure: Callable[[], Any] | None) -> bool:
-        """False if the local step is to be left out."""
+        """Checks the parameters and unscales the gradients. Returns False if the local step is to be skipped."""
         self._bypass.begin_step()
         self._check_parameters()
         self._before_step(closure)
@@ -164,14 +166,14 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         self._bypass.end_step()
 
     def _before_step(self, closure: Callable[[], Any] | None) -> None:
-        """Sees the parameters as the script has left them."""
+        """Lets a subclass inspect the parameters before the local step, as the script has left them."""
 
     def _communicate(self) -> None:
-        """What ranks do together after a step."""
+        """Runs the communication that is due after a step."""
         raise NotImplementedError
 
     def _state_with(self, own: dict[str, Any]) -> dict[str, Any]:
-        """The wrapped optimizer's state, with `own` under the key "pycoll"."""
+        """Returns the wrapped optimizer's state, with `own` under the key "pycoll"."""
         return self._per_rank({**self.optimizer.state_dict(), "pycoll": own}, list(map(local, self._trained)))
 
     def _restore(self, state_dict: Any, load: Callable[[Any], None]) -> bool:
@@ -191,16 +193,16 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         return bool(values)
 
     def _own(self, state_dict: dict[str, Any], part: str) -> dict[str, Any]:
-        """What state_dict() saved besides the wrapped optimizer's. Raises InvalidArgument where that is not there."""
+        """Returns the entry "pycoll" of a state dict. Raises InvalidArgument if that is missing or lacks `part`."""
         own = state_dict.get("pycoll")
         if own is not None:
             entries_of(state_dict, self._comm.rank).part("pycoll").versioned()
         if own is None or part not in own:
-            came = "one without 'pycoll' in it" if own is None else f"one whose 'pycoll' has {', '.join(map(str, own))}"
+            got = "one without 'pycoll' in it" if own is None else f"one whose 'pycoll' has {', '.join(map(str, own))}"
             if own is None and is_in_set_state_dict():
-                came += "; the option flatten_optimizer_state_dict drops that entry"
+                got += "; the option flatten_optimizer_state_dict drops that entry"
             raise InvalidArgument(
-                f"load_state_dict: rank {self._comm.rank} wanted a state of a {type(self).__name__}, got {came}"
+                f"load_state_dict: rank {self._comm.rank} wanted a state of a {type(self).__name__}, got {got}"
             )
         return own
 

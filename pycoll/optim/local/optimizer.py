@@ -1,4 +1,4 @@
-"""What optimizers have in common whose ranks train alone for many steps, and agree on what came of it."""
+"""The base class of optimizers whose ranks take many local steps between synchronizations."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from ...training.state.checkpoint import (
 from ...training.state.checksums import Checksums, equalize
 from ...training.state.state_dicts import VERSION
 from ..buckets import Named
-from .fragment import Fragment, OuterOptimizer, deal
+from .fragment import Fragment, OuterOptimizer, partition
 from .model_averaging import ModelAveragingOptimizer
 from .round_watch import RoundWatch
 from .rounds import Rounds
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 class LocalOptimizer(ModelAveragingOptimizer):
-    """Each rank takes `sync_every` local steps, then an outer optimizer applies the mean parameter change."""
+    """An optimizer that takes `sync_every` local steps, then applies the mean change by an outer optimizer."""
 
     _takes_shards = True
 
@@ -83,7 +83,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._restored_parameters = False
         try:
             with agreement(self._comm, caller) as facts:
-                parts = deal(self._trained, rounds.fragments)
+                parts = partition(self._trained, rounds.fragments)
                 groups = [(i, group) for i, part in enumerate(parts) for group in by_replication(part)]
                 self._first_launches = [rounds.sync_every * (i + 1) // len(parts) for i, _ in groups]
                 self._rule = rule = UpdateRule(rounds, optimizer, ranks_at_start)
@@ -113,7 +113,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for resets in self._resets:
             resets.follow_freezes(is_step=True)
         every, delay = self._rounds.sync_every, self._rounds.delay
-        # Without a delay, ranks would wait for the comparison's way there before their pseudo-gradients could leave.
+        # Without a delay, ranks would wait for the comparison's latency before they could send pseudo-gradients.
         if (self._steps + (0 if delay else every // 2)) % every == 0:
             self._checksums.advance(every, chain(self._global_parameters(), self._model.buffers()))
             self._options.post(self.own_options)
@@ -151,13 +151,16 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 self._checksums.note_repair()
 
     def _equalize(self, comm: Communicator) -> bool:
-        """Weights that a script has replaced since the comparison began may differ until the next one."""
+        """Compares the global parameters, and returns whether it has repaired rounding.
+
+        It skips the comparison if a script has replaced weights meanwhile, since those may differ until the next one.
+        """
         if any(comm.allgather_object(any(resets.changed for resets in self._resets))):
             return False
         return equalize(type(self).__name__, comm, list(self._global_parameters()))
 
     def _repeat(self, work: Callable[[Communicator], Any]) -> Any:
-        """Does collective work, with on_failure="continue" until no rank is lost in it."""
+        """Runs collective work. With on_failure="continue", repeats it until it completes without losing a rank."""
         if not isinstance(self._comm, ContinuingCommunicator):
             return work(self._comm)
         recovery = recovery_of(self._comm)
@@ -187,7 +190,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for fragment in behind:
             fragment.merge(0.0)
         for fragment in self._fragments:
-            fragment.show()
+            fragment.write_global()
             fragment.resets.watch.record()
         self._model.synchronize(self._repeat)
         self._model.keep_buffers()
@@ -208,14 +211,14 @@ class LocalOptimizer(ModelAveragingOptimizer):
             if self._steps and self._steps % self._rounds.sync_every != self._rounds.delay and not is_loaded:
                 stack.enter_context(self._model.kept_buffers())
             for fragment in self._fragments:
-                stack.enter_context(fragment.shown())
+                stack.enter_context(fragment.using_global())
             yield
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`; a newcomer then loads a common_state()."""
         ranks = self._comm
         if not isinstance(ranks, ContinuingCommunicator):
-            return super().move(comm)  # which refuses
+            return super().move(comm)  # It raises InvalidArgument.
         wait_for_fragments(self)
         self._options.wait()
         recovery_of(ranks).follow(lineage_of(ranks).move(comm))
@@ -253,7 +256,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
 
     def _load(self, state_dict: dict[str, Any]) -> None:
         caller, rank, ranks = type(self).__name__, self._comm.rank, self._comm.size
-        states = self._of_own_shard(states_of(state_dict))
+        states = self._states_of_own_shard(states_of(state_dict))
         parts = [self._checked(state) for state in states]
         for part in parts:
             by_number = enumerate(fragment["residual"] for fragment in part["fragments"])
@@ -271,8 +274,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for i, (fragment, saved) in enumerate(zip(self._fragments, own["fragments"], strict=True)):
             fragment.load_state_dict(saved, residuals.get(str(i)))
 
-    def _of_own_shard(self, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """The states of ranks that held what this one holds. Raises InvalidArgument if there is none."""
+    def _states_of_own_shard(self, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Returns the states of the ranks that held this rank's shard. Raises InvalidArgument if there is none."""
         shards = [self._own(state, "fragments").get("shard", "") for state in states]
         if self._position not in shards:
             got, wanted = (f"shard {each}" if each else "whole parameters" for each in (shards[0], self._position))
@@ -280,7 +283,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         return [state for state, shard in zip(states, shards, strict=True) if shard == self._position]
 
     def _checked(self, state: dict[str, Any]) -> dict[str, Any]:
-        """A copy of our part of one rank's state. Raises InvalidArgument unless all of the state can be loaded."""
+        """Returns a copy of one rank's entry "pycoll". Raises InvalidArgument unless the whole state can be loaded."""
         whole = entries_of(state, self._comm.rank)
         check_torch_state(whole)
         watches = [resets.watch.state_dict() for resets in self._resets]

@@ -16,14 +16,14 @@ from ...training.state.state_dicts import Entries
 from .edits import EditWatch
 from .flat import Flat
 
-_SETS = ("replaced", "changed", "deferred", "frozen", "pinned", "stale")
-_OFTEN = 5  # So many uncompressed averages cause a warning.
+_SAVED_SETS = ("replaced", "changed", "deferred", "frozen", "pinned", "stale")
+_WARN_AFTER_AVERAGES = 5  # So many uncompressed averages cause a warning.
 
 
 class Resets:
     """The resets of one fragment, whose parameters are named by their index in `flat`.
 
-    shared: the global parameters. outer_optimizer: theirs.
+    shared: the global parameters. outer_optimizer: the one that steps them.
     """
 
     def __init__(
@@ -66,9 +66,10 @@ class Resets:
             self.frozen = frozen
 
     def on_launch(self) -> None:
-        """From now on the all-reduce owns the residual."""
+        """Records that the all-reduce has started, and now owns the residual."""
         self._in_flight, self.deferred = True, set()
-        if self.replaced:  # Other ranks may still train the former values, which must not move new ones that rest.
+        # Other ranks may still train the former values, whose mean must not move new values that are unchanged.
+        if self.replaced:
             shared, own = self._flat.split(self._shared), self._flat.tensors()
             self.stale = {i for i in self.replaced if torch.equal(own[i], shared[i].to(own[i]))}
 
@@ -86,26 +87,26 @@ class Resets:
         """
         every = comm.allgather_object((sorted(self.changed), sorted(self.replaced), sorted(self.frozen)))
         changed, replaced, frozen = ([set(each) for each in column] for column in zip(*every, strict=True))
-        which, self.pinned = sorted(set.union(*changed)), set.intersection(*frozen)
+        indices, self.pinned = sorted(set.union(*changed)), set.intersection(*frozen)
         parts = [self._flat.split(array) for array in (self._shared, *self._outer_optimizer_state())]
-        hashes = comm.allgather_object([(i in self.stale, [_hash(each[i]) for each in parts]) for i in which])
-        unequal = [i for n, i in enumerate(which) if any(each[n] != hashes[0][n] for each in hashes)]
+        hashes = comm.allgather_object([(i in self.stale, [_hash(each[i]) for each in parts]) for i in indices])
+        unequal = [i for n, i in enumerate(indices) if any(each[n] != hashes[0][n] for each in hashes)]
         if unequal:
             self._average(comm, unequal, set.union(*replaced) - self.replaced)
         self.changed, self.replaced, self.is_due = set(), set(), False
 
-    def _average(self, comm: Communicator, which: list[int], foreign: set[int]) -> None:
-        """foreign: what only other ranks have replaced."""
+    def _average(self, comm: Communicator, indices: list[int], foreign: set[int]) -> None:
+        """Averages these global parameters, uncompressed. foreign: those that only other ranks have replaced."""
         shared, own = self._flat.split(self._shared), self._flat.tensors()
         # The weights travel with the values, so that the mean is right even if a rank is lost meanwhile.
-        weights = self._shared.new_tensor([i not in foreign for i in which])
-        sums = torch.cat([*(shared[i].flatten() for i in which), weights])
-        *parts, weights = sums.split([*(shared[i].numel() for i in which), len(which)])
-        for i, part in zip(which, parts, strict=True):
+        weights = self._shared.new_tensor([i not in foreign for i in indices])
+        sums = torch.cat([*(shared[i].flatten() for i in indices), weights])
+        *parts, weights = sums.split([*(shared[i].numel() for i in indices), len(indices)])
+        for i, part in zip(indices, parts, strict=True):
             if i in foreign:
                 part.zero_()
         comm.allreduce(sums)
-        for i, part, weight in zip(which, parts, weights.tolist(), strict=True):
+        for i, part, weight in zip(indices, parts, weights.tolist(), strict=True):
             if weight:
                 mean = part.div_(weight).view(shared[i].shape)
                 if i in foreign or i in self.pinned:
@@ -113,48 +114,52 @@ class Resets:
                 else:  # The rank keeps its progress since the reset.
                     own[i].sub_(shared[i].to(own[i])).add_(mean.to(own[i]))
                 shared[i].copy_(mean)
-        self._forget(which)
+        self._clear_history(indices)
         self._averages += 1
-        if self._averages == _OFTEN and comm.rank == 0:
+        if self._averages == _WARN_AFTER_AVERAGES and comm.rank == 0:
             log.warning(
                 "parameters were replaced or frozen in %d rounds, and each time averaged without the codec and the "
                 "outer optimizer (see docs/local-sgd.md)",
-                _OFTEN,
+                _WARN_AFTER_AVERAGES,
             )
 
-    def _reset(self, which: set[int]) -> None:
-        self._flat.read_into(self._shared, which)
-        self._forget(which)
-        self.changed |= which
+    def _reset(self, indices: set[int]) -> None:
+        self._flat.read_into(self._shared, indices)
+        self._clear_history(indices)
+        self.changed |= indices
 
-    def _forget(self, which: Collection[int]) -> None:
+    def _clear_history(self, indices: Collection[int]) -> None:
         """Drops what the former values would still cause: outer momentum, residuals and a mean in flight."""
-        self._zero([*self._outer_optimizer_state(), None if self._in_flight else self._residual], which)
+        self._zero([*self._outer_optimizer_state(), None if self._in_flight else self._residual], indices)
         if self._in_flight:
-            self.stale.update(which)
+            self.stale.update(indices)
 
     def _outer_optimizer_state(self) -> list[torch.Tensor]:
         state = self._outer_optimizer.state.get(self._shared, {})
         return [each for each in state.values() if torch.is_tensor(each) and each.shape == self._shared.shape]
 
-    def _zero(self, arrays: list[torch.Tensor | None], which: Collection[int]) -> None:
-        for parts in (self._flat.split(array) for array in arrays if which and array is not None):
-            for i in which:
+    def _zero(self, arrays: list[torch.Tensor | None], indices: Collection[int]) -> None:
+        for parts in (self._flat.split(array) for array in arrays if indices and array is not None):
+            for i in indices:
                 parts[i].zero_()
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's state."""
-        return {**{key: sorted(getattr(self, key)) for key in _SETS}, "is_due": self.is_due, **self.watch.state_dict()}
+        """Returns this rank's state."""
+        return {
+            **{key: sorted(getattr(self, key)) for key in _SAVED_SETS},
+            "is_due": self.is_due,
+            **self.watch.state_dict(),
+        }
 
     def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
-        for key in _SETS:
+        for key in _SAVED_SETS:
             saved.wholes(key, len(self._flat.parameters))
         saved.flag("is_due")
         self.watch.check(saved)
 
     def load_state_dict(self, state: dict[str, Any], *, in_flight: bool) -> None:
-        for key in _SETS:
+        for key in _SAVED_SETS:
             setattr(self, key, set(state[key]))
         self.is_due, self._in_flight = bool(state["is_due"]), in_flight
         self.watch.load_state_dict(state)

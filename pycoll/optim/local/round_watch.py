@@ -30,7 +30,7 @@ class RoundWatch(OptionWatch):
         return [bool(each.changed) for each in self._resets]
 
     def wait(self) -> None:
-        """Also marks the resets that are due."""
+        """Marks the resets that are due, and finishes the comparison of options."""
         self.receive_flags()
         super().wait()
 

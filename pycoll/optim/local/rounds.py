@@ -10,7 +10,8 @@ from ...errors import InvalidArgument
 
 @dataclass(frozen=True)
 class Rounds:
-    """When ranks agree on parameters, and how. DiLoCo and SparseLoCo say what each field means.
+    """The schedule and the compression of a local-step optimizer's synchronizations. DiLoCo and SparseLoCo say what
+    each field means.
 
     keeps_progress: without an alpha, a rank adds its steps during the delay to the global parameters.
     """
@@ -35,7 +36,7 @@ class Rounds:
         return None if self.keeps_progress else 0.5
 
     def facts(self, caller: str) -> dict[str, object]:
-        """What must be the same on all ranks. Raises InvalidArgument for what is wrong."""
+        """Returns what must be the same on all ranks. Raises InvalidArgument for an invalid setting."""
         check_whole(caller, "sync_every", self.sync_every, 1)
         check_whole(caller, "fragments", self.fragments, 1, self.sync_every)
         check_whole(caller, "delay", self.delay, 0, self.sync_every - 1)

@@ -17,18 +17,18 @@ from ...comm import Communicator, init
 from ...errors import InvalidArgument
 
 
-def is_dtensor(thing: Any) -> bool:
-    """Asks without importing torch.distributed.tensor."""
-    return isinstance(thing, torch.Tensor) and hasattr(thing, "device_mesh")
+def is_dtensor(value: Any) -> bool:
+    """Returns whether the value is a DTensor, without importing torch.distributed.tensor."""
+    return isinstance(value, torch.Tensor) and hasattr(value, "device_mesh")
 
 
-def is_mesh(thing: Any) -> bool:
-    """Asks without importing DeviceMesh."""
-    return isinstance(thing, getattr(sys.modules.get("torch.distributed.device_mesh"), "DeviceMesh", ()))
+def is_mesh(value: Any) -> bool:
+    """Returns whether the value is a DeviceMesh, without importing that class."""
+    return isinstance(value, getattr(sys.modules.get("torch.distributed.device_mesh"), "DeviceMesh", ()))
 
 
 def local(tensor: Any) -> torch.Tensor:
-    """This rank's elements, in the tensor's own memory."""
+    """Returns this rank's elements, in the tensor's own memory."""
     return getattr(tensor, "_local_tensor", tensor).detach()
 
 
@@ -40,18 +40,18 @@ def overwrite(tensor: Any, values: torch.Tensor) -> None:
 
 
 def sharding(tensor: Any) -> str:
-    """How a tensor is divided, which is the same on all ranks. It is empty for a plain tensor."""
+    """Describes a DTensor's placements and mesh, which are the same on all ranks. Returns "" for a plain tensor."""
     return f" as {list(tensor.placements)} on a mesh of {list(tensor.device_mesh.shape)}" if is_dtensor(tensor) else ""
 
 
 def position(parameters: Iterable[Any]) -> str:
-    """This rank's coordinates in the parameters' meshes. Ranks with equal positions hold the same shards."""
+    """Returns this rank's coordinates in the parameters' meshes. Ranks with equal positions hold the same shards."""
     meshes = dict.fromkeys(parameter.device_mesh for parameter in parameters if is_dtensor(parameter))
     return ", ".join(f"{list(mesh.get_coordinate() or ())} of {list(mesh.shape)}" for mesh in meshes)
 
 
 def communicator_of(mesh: Any) -> Communicator:
-    """A new communicator of a DeviceMesh's ranks. Collective over the job, in which each rank passes its own mesh."""
+    """Returns a new communicator of a DeviceMesh's ranks. Collective over the job; each rank passes its own mesh."""
     ranks = mesh.mesh.flatten().tolist()
     is_member = dist.get_rank() in ranks
     comm = init().split(min(ranks), ranks.index(dist.get_rank())) if is_member else init().split(None)
@@ -61,7 +61,7 @@ def communicator_of(mesh: Any) -> Communicator:
 
 
 def same_shards(caller: str, comm: Communicator, own: str) -> Communicator:
-    """A new communicator of those ranks of `comm` whose position() is `own`. Collective."""
+    """Returns a new communicator of those ranks of `comm` whose position() is `own`. Collective."""
     if not own or comm.size == 1:
         return comm.dup()
     positions = comm.allgather_object(own)
@@ -91,7 +91,7 @@ def by_replication(parameters: Sequence[Any]) -> list[list[torch.Tensor]]:
 
 
 def move_state_to_own_mesh(optimizer: torch.optim.Optimizer) -> None:
-    """Follows the loading of a state that may be another site's, whose DTensors name that site's ranks."""
+    """Moves loaded state to the parameters' meshes, since another site's DTensors name that site's ranks."""
     for parameter, state in optimizer.state.items():
         if mesh := getattr(parameter, "device_mesh", None):
             for key, value in state.items():
@@ -100,7 +100,9 @@ def move_state_to_own_mesh(optimizer: torch.optim.Optimizer) -> None:
                     state[key] = value.from_local(local(value), mesh, value.placements, **layout)
 
 
-def clip_sharded_(parameters: Sequence[Any], most: float, norm_type: float, error_if_nonfinite: bool) -> torch.Tensor:
+def clip_sharded_(
+    parameters: Sequence[Any], max_norm: float, norm_type: float, error_if_nonfinite: bool
+) -> torch.Tensor:
     """Clips by the norm over the whole site. Unlike torch's function, it takes plain tensors beside DTensors."""
     by_mesh: dict[object, list[Any]] = {}
     for parameter in parameters:
@@ -109,5 +111,5 @@ def clip_sharded_(parameters: Sequence[Any], most: float, norm_type: float, erro
     norms = [total_norm([p.grad for p in group if p.grad is not None], norm_type) for group in by_mesh.values()]
     total = total_norm([n.full_tensor() if is_dtensor(n) else n for n in norms], norm_type, error_if_nonfinite)
     for group in by_mesh.values():
-        torch.nn.utils.clip_grads_with_norm_(group, most, total)
+        torch.nn.utils.clip_grads_with_norm_(group, max_norm, total)
     return total

@@ -1,6 +1,6 @@
 """Lengthens the local steps of an optimizer that normalizes its gradients.
 
-Adam and its kin divide by a rank's own gradient noise, which is larger than that of the mean gradient. The mean of the
+Adam-like methods divide by a rank's own gradient noise, which is larger than that of the mean gradient. The mean of the
 ranks' steps is therefore shorter than a dense step at the same learning rate, by up to the root of their number. SGD is
 linear in the gradient, and needs no correction.
 """
@@ -21,10 +21,10 @@ class StepGain:
     """Multiplies the learning rates for the length of one step, so that schedulers and checkpoints never see it."""
 
     def __init__(self) -> None:
-        self._changed: list[tuple[dict[str, Any], str, Any, Any]] = []  # These are group, option, before and now.
+        self._changed: list[tuple[dict[str, Any], str, Any, Any]] = []  # Group, option, old value and new value.
 
     def apply(self, optimizer: torch.optim.Optimizer) -> None:
-        """Precedes the optimizer's step."""
+        """Scales the learning rates before the optimizer's step."""
         self.restore()  # The last step may have raised.
         names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)
         for group in optimizer.param_groups:
@@ -36,7 +36,7 @@ class StepGain:
                 self._scale(group, "weight_decay", 1 / GAIN)
 
     def restore(self) -> None:
-        """Follows the optimizer's step. An option that the optimizer has set itself stays."""
+        """Restores the options after the optimizer's step. An option that the optimizer has set itself stays."""
         for group, option, before, now in self._changed:
             if group[option] is now:
                 group[option] = before

@@ -26,7 +26,7 @@ class Segments:
 
 
 class TensorGroup:
-    """Zeros in one flat array, with the shapes and strides of the parameters that have these indices."""
+    """Zeroed tensors in one flat array, with the shapes and strides of the parameters that have these indices."""
 
     def __init__(self, indices: list[int], like: Sequence[torch.Tensor]) -> None:
         counts = [each.numel() for each in like]
@@ -39,7 +39,7 @@ class TensorGroup:
 
 
 def groups_of(tensors: Sequence[torch.Tensor], first: int) -> list[TensorGroup]:
-    """first: the index of the first tensor.
+    """Returns a TensorGroup for each dtype and memory layout. first: the index of the first tensor.
 
     A foreach operation takes a kernel for each tensor unless all have one type, and the strides of their operands.
     """
@@ -64,7 +64,7 @@ class Sampler:
         self._zero = self._places.new_zeros(1, dtype=torch.float32)
 
     def sample(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-        """A float32 row for each tensor."""
+        """Returns one float32 row of sampled elements for each tensor."""
         parts = [torch.cat([self._view(i, tensors[i]) for i in indices]).float() for indices in self._groups]
         return torch.cat([self._zero, *parts]).take(self._places)
 
@@ -75,5 +75,5 @@ class Sampler:
 
 
 def _stride_of(count: int) -> int:
-    """It is coprime to any row length, so that a sample has many columns."""
+    """Returns a sampling stride that is coprime to any row length, so that a sample has many columns."""
     return next(s for s in itertools.count(max(math.ceil(count / SAMPLE_SIZE), 1)) if math.gcd(s, count) == 1)

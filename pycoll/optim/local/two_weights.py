@@ -10,14 +10,17 @@ from .tensor_groups import Sampler, TensorGroup, groups_of
 
 # A swap takes so many elements at a time. On the CPU they stay in the cache, and on a GPU they bound the memory.
 _CHUNK, _GPU_CHUNK = 1 << 15, 1 << 25
-_LOAD = 0.1  # An edit by more than this share of a parameter's norm is a load, unlike a clamp or a normalization.
+# An edit by more than this share of a parameter's norm is a load, unlike a clamp or a normalization.
+_LOAD_THRESHOLD = 0.1
 
 Tensors = list[torch.Tensor]
 
 
 class TwoWeights:
-    """This rank's own weights are the shared ones plus its residuals. One spare tensor for each parameter holds the
-    residual while the model has the shared weights, and the shared weights while the model has its own.
+    """Swaps a model between the shared weights and this rank's own, which are the shared ones plus its residuals.
+
+    One spare tensor for each parameter holds the residual while the model has the shared weights, and the shared
+    weights while the model has its own.
 
     Values are swapped, not pointers, because cuDNN, CUDA graphs and some optimizers keep a parameter's address.
     """
@@ -28,11 +31,11 @@ class TwoWeights:
         self.groups: list[TensorGroup] = []  # They hold the spares.
         self.is_own = False
         self._sampler = Sampler([], [])
-        self._sample: torch.Tensor | None = None  # It is of the shared weights, as the last step has left them.
+        self._sample: torch.Tensor | None = None  # A sample of the shared weights after the last step.
         self._versions: list[int] = []
 
     def add(self, named: Sequence[Named]) -> None:
-        """Takes further parameters, while the model has the shared weights."""
+        """Adds parameters, while the model has the shared weights."""
         groups = groups_of([parameter.data for _, parameter in named], first=len(self.named))
         spares = {i: spare for group in groups for i, spare in zip(group.indices, group.tensors, strict=True)}
         self.named += named
@@ -42,11 +45,11 @@ class TwoWeights:
         self._sample = None
 
     def weights(self) -> list[torch.Tensor]:
-        """The parameters' memory. A write to it does not invalidate what autograd has saved."""
+        """Returns the parameters' memory. A write to it does not invalidate what autograd has saved."""
         return [parameter.data for _, parameter in self.named]
 
     def forget_sample(self) -> None:
-        """The next weights count as fitting the residuals, because both come from a checkpoint."""
+        """Skips the next check for loaded weights, because weights and residuals both come from a checkpoint."""
         self._sample = None
 
     def drop_loaded(self) -> set[int] | torch.Tensor:
@@ -62,7 +65,7 @@ class TwoWeights:
         now = self._sampler.sample(self.weights())
         if not now.is_cuda and torch.equal(before, now):
             return set()
-        is_kept = (now - before).norm(dim=1) <= _LOAD * before.norm(dim=1)  # NaN counts as replaced.
+        is_kept = (now - before).norm(dim=1) <= _LOAD_THRESHOLD * before.norm(dim=1)  # NaN counts as replaced.
         if now.is_cuda:
             mask = ~is_kept & (before != now).any()
             for group in self.groups:
@@ -79,30 +82,32 @@ class TwoWeights:
         self.is_own, self._versions = True, [parameter._version for _, parameter in self.named]
 
     def take_loaded(self) -> set[int]:
-        """Before a step or use_shared(): makes a model that was loaded over this rank's own weights the shared one.
-        Returns the indices of the loaded parameters."""
+        """Makes weights that were loaded over this rank's own the shared ones, before a step or use_shared().
+
+        Returns the indices of the loaded parameters.
+        """
         written = [i for i, (_, p) in enumerate(self.named) if p._version != self._versions[i]]
         if not written:
             return set()
         self._check_types()
         weights = self.weights()
         now, shared = self._sampler.sample(weights), self._sampler.sample(self.spares)
-        # The ranks' weights differ, so only a change far beyond that is the same finding on all of them.
-        if (now - shared).norm() <= 3 * _LOAD * shared.norm():
+        # The ranks' weights differ, so all ranks detect only a change that is far larger than that difference.
+        if (now - shared).norm() <= 3 * _LOAD_THRESHOLD * shared.norm():
             return set()
         for i in written:
             self.spares[i].copy_(weights[i])
         return set(written)
 
     def use_shared(self) -> None:
-        """Gives the model the shared weights. A frozen parameter loses its residual, so that it comes to rest."""
+        """Gives the model the shared weights. A frozen parameter loses its residual, so that it stops changing."""
         self._swap(self.spares, self.weights(), sign=-1)
         if frozen := [spare for (_, p), spare in zip(self.named, self.spares, strict=True) if is_frozen(p)]:
             torch._foreach_zero_(frozen)
         self.is_own, self._sample = False, self._sampler.sample(self.weights())
 
     def _swap(self, shared: Tensors, other: Tensors, sign: int) -> None:
-        """The shared weights move to `other`, and leave in their place what that has held, plus `sign` times them."""
+        """Sets `shared, other = other + sign * shared, shared`, in place and in batches of bounded size."""
         for group in self.groups:
             size = _GPU_CHUNK if group.flat.is_cuda else _CHUNK * torch.get_num_threads()
             batch: list[tuple[torch.Tensor, torch.Tensor]] = []

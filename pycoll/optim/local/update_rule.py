@@ -36,13 +36,16 @@ from ..orthogonal import add_orthogonalized_, is_matrix
 from .flat import Flat
 from .rounds import Rounds
 
-_RULE = 3  # It is the version of the entry "update_rule" in a state dict.
+_RULE_VERSION = 3  # The version of the entry "update_rule" in a state dict.
 _FEW_RANKS, _MANY_RANKS = 4, 16  # Between these the gain grows with the root, which is the range that was measured.
-_LEAST_LENGTH, _LEAST_ENTRIES = 32, 3  # In a shorter or emptier row, all signs may agree by chance.
+_MIN_ROW_LENGTH, _MIN_ROW_ENTRIES = 32, 3  # In a shorter or emptier row, all signs may agree by chance.
 
 
 class _Gains(NamedTuple):
-    """mean, orthogonal: fractions of `orthogonal_gain`. decay_steps: the residual shrinks by `decay` in so many."""
+    """The gains of an outer step.
+
+    mean, orthogonal: fractions of `orthogonal_gain`. decay_steps: the steps in which the residual shrinks by `decay`.
+    """
 
     mean: float
     orthogonal: float
@@ -51,34 +54,34 @@ class _Gains(NamedTuple):
 
 
 class UpdateRule:
-    """inner: the wrapped optimizer.
+    """Scales and orthogonalizes the mean pseudo-gradient. inner: the wrapped optimizer.
 
     ranks: the number at the start of the run. It is saved and never updated, because all ranks must use the same one,
     and they learn of a membership change at different times.
     """
 
     def __init__(self, rounds: Rounds, inner: torch.optim.Optimizer, ranks: int) -> None:
-        self._how, self._is_sgd = rounds, isinstance(inner, torch.optim.SGD)
+        self._rounds, self._is_sgd = rounds, isinstance(inner, torch.optim.SGD)
         self.ranks = ranks
 
     @property
     def fills_zeros(self) -> bool:
         """Whether the update can be nonzero where the mean is zero."""
-        return self._how.orthogonal_gain is not None
+        return self._rounds.orthogonal_gain is not None
 
     @property
     def decay(self) -> float:
         """The fraction of the residual that is left in the next round."""
-        if self._how.orthogonal_gain is None:
-            return self._how.decay
-        return self._how.decay ** min(1, self._how.sync_every / self._gains().decay_steps)
+        if self._rounds.orthogonal_gain is None:
+            return self._rounds.decay
+        return self._rounds.decay ** min(1, self._rounds.sync_every / self._gains().decay_steps)
 
     def scale_(self, mean: torch.Tensor, shared: torch.Tensor, flat: Flat, unmasked: Collection[int]) -> None:
         """Turns the mean pseudo-gradient of these global parameters into the outer optimizer's gradient.
 
         unmasked: the indices of the parameters whose zeros are known to be trained.
         """
-        gain, gains = self._how.orthogonal_gain, self._gains()
+        gain, gains = self._rounds.orthogonal_gain, self._gains()
         if gain is None:
             return
         batch_elements = max(1 << 20, flat.count // 32)
@@ -94,21 +97,21 @@ class UpdateRule:
         # SGD is linear in the gradient, so the mean of its steps is already as long as a dense step.
         if self._is_sgd:
             return _Gains(mean=0.125, orthogonal=0.25, vectors=1.0, decay_steps=128)
-        # Adam and its kin divide by a rank's own noise, so their mean shrinks with the root of the number of ranks.
+        # Adam-like methods divide by a rank's own noise, so their mean shrinks with the root of the number of ranks.
         total = math.sqrt(min(max(self.ranks, _FEW_RANKS), _MANY_RANKS) / _FEW_RANKS)
         # On two ranks the whole gain overshoots at a tuned learning rate, while half of it is too short to fine-tune.
         share = 1 - 0.1 * max(_FEW_RANKS - self.ranks, 0)
         return _Gains(mean=0.25, orthogonal=share * (total - 0.25), vectors=1.5, decay_steps=16)
 
     def state_dict(self) -> dict[str, int]:
-        """What lets a resumed run continue with the same gains."""
-        return {"rule": _RULE, "ranks": self.ranks}
+        """Returns the state that lets a resumed run continue with the same gains."""
+        return {"rule": _RULE_VERSION, "ranks": self.ranks}
 
     def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
         saved.whole("ranks")
-        if saved.whole("rule") != _RULE:
-            raise saved.wrong("rule", f"1 to {_RULE}")
+        if saved.whole("rule") != _RULE_VERSION:
+            raise saved.wrong("rule", f"1 to {_RULE_VERSION}")
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.ranks = state["ranks"]
@@ -116,7 +119,7 @@ class UpdateRule:
 
 @contextmanager
 def _keeping_zeros(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
-    """Orthogonalization fills a matrix. A weight that is zero and that no rank has moved may be masked, so it stays."""
+    """Undoes the fill-in of orthogonalization for zero weights that no rank has moved, since they may be masked."""
     is_masked = None if weights.count_nonzero() == weights.numel() else weights.logical_or(change).logical_not_()
     yield
     if is_masked is not None:
@@ -125,7 +128,7 @@ def _keeping_zeros(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None
 
 @contextmanager
 def _without_decay(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
-    """Inside, the rows and columns of a pseudo-gradient that hold only weight decay are zero, so that they get no gain.
+    """Temporarily zeroes the rows and columns of a pseudo-gradient that hold only weight decay: they get no gain.
 
     An idle expert and the embedding of an unseen token are such rows: all their entries have their weights' signs.
     """
@@ -134,9 +137,9 @@ def _without_decay(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None
     is_learned = (matrix.signbit() != weights.signbit()).logical_or_(weights == 0).logical_and_(is_entry)
     kept = []
     for dim in (0, 1):
-        if matrix.shape[1 - dim] >= _LEAST_LENGTH:
+        if matrix.shape[1 - dim] >= _MIN_ROW_LENGTH:
             lines = (~is_learned.any(1 - dim)).nonzero().flatten()
-            lines = lines[is_entry.index_select(dim, lines).count_nonzero(1 - dim) >= _LEAST_ENTRIES]
+            lines = lines[is_entry.index_select(dim, lines).count_nonzero(1 - dim) >= _MIN_ROW_ENTRIES]
             kept.append((dim, lines, matrix.index_select(dim, lines)))
             matrix.index_fill_(dim, lines, 0)
     del is_entry, is_learned

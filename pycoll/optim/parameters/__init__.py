@@ -1,4 +1,4 @@
-"""What an optimizer's parameters must be, and how errors call them."""
+"""Checks of an optimizer and its parameters, and descriptions of parameters for error messages."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -24,7 +24,7 @@ def check_optimizer(optimizer: Any, wrapper: type) -> None:
 
 
 def check_parameters(named: list[Named], owners: Mapping[int, Callable[[], object]]) -> None:
-    """Raises InvalidArgument for what cannot be averaged, or is averaged already, by its id, by one of `owners`."""
+    """Raises InvalidArgument for a parameter that cannot be averaged, or whose id is in `owners` already."""
     for name, parameter in named:
         if parameter.device.type not in ("cpu", "cuda"):
             raise InvalidArgument(f"parameter '{name}' is on {parameter.device}, wanted the CPU or a CUDA device")
@@ -52,17 +52,17 @@ def check_all_known(caller: str, rank: int, optimizer: torch.optim.Optimizer, kn
         for parameter in group["params"]:
             if id(parameter) not in known and parameter.grad is not None:
                 raise InvalidArgument(
-                    f"{caller}: on rank {rank}, a parameter of group {g}, {describe(parameter)}, was frozen or not in the "
-                    "optimizer at construction, so the ranks cannot train it together; wrap the optimizer while it has "
-                    "all parameters unfrozen, and freeze them afterwards, or give a rank's own parameters to a second, "
-                    "plain optimizer"
+                    f"{caller}: on rank {rank}, a parameter of group {g}, {describe(parameter)}, was frozen or not in "
+                    "the optimizer at construction, so the ranks cannot train it together; wrap the optimizer while it "
+                    "has all parameters unfrozen, and freeze them afterwards, or give a rank's own parameters to a "
+                    "second, plain optimizer"
                 )
 
 
 def check_none_added(caller: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int], groups: int) -> None:
-    """For wrappers that step shards or copies of the parameters in the `groups` groups that they know.
+    """Raises InvalidArgument for a group beyond the first `groups`, and for parameters as check_all_known() does.
 
-    Raises InvalidArgument for a further group, and for further parameters as check_all_known() does.
+    It serves wrappers that step shards or copies of the parameters.
     """
     if len(optimizer.param_groups) > groups:
         raise InvalidArgument(
@@ -83,7 +83,10 @@ def check_no_momentum(optimizer: torch.optim.Optimizer) -> None:
 
 
 def describe(parameter: torch.Tensor) -> str:
-    """ "float32[3, 4]": what must be the same on all ranks. CUDA devices may have other numbers there."""
+    """Describes a parameter, as in "float32[3, 4]", for comparison between ranks.
+
+    It omits the CUDA device's number, which may differ.
+    """
     text = f"{str(parameter.dtype).removeprefix('torch.')}{list(parameter.shape)}"
     if parameter.is_cuda:
         text += " on a CUDA device"
@@ -93,7 +96,7 @@ def describe(parameter: torch.Tensor) -> str:
 
 
 def check_named(named_parameters: Iterable[Named] | None) -> list[Named]:
-    """The pairs, each name once. Raises InvalidArgument."""
+    """Returns the (name, parameter) pairs as a list. Raises InvalidArgument for a bad pair or an ambiguous name."""
     if named_parameters is None:
         return []
     if isinstance(named_parameters, dict):

@@ -11,13 +11,13 @@ from ...errors import InvalidArgument
 from ...runtime.monitor.torch_hooks import uncounted
 
 optim = torch.optim
-# What they do to an element depends on it, its gradient and its state alone. Of a subclass that is not known.
+# These update an element from its own value, gradient and state alone. A subclass might not.
 _ELEMENTWISE = {
     *(optim.SGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.Adamax, optim.SparseAdam),
     *(optim.Adagrad, optim.Adadelta, optim.RMSprop, optim.Rprop, optim.ASGD),
 }
 _GROUPS, _TENSORS, _LENGTH, _STEPS = 4, 3, 6, 12  # A trial has so many groups, tensors in each, and so on.
-# Vector kernels round otherwise than the rest. These limits are of the change of a tensor, and of each weight.
+# Vector kernels round differently from scalar ones. The tolerances apply to a tensor's change, and to each weight.
 _RELATIVE, _ABSOLUTE = 1e-5, 1e-7
 
 #: Takes the number of a tensor and the tensor. Returns what one rank steps of it, if anything.
@@ -25,7 +25,7 @@ Part = Callable[[int, torch.Tensor], "torch.Tensor | None"]
 
 
 def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
-    """True for those of torch's optimizers whose parameters may be cut anywhere."""
+    """Returns whether the optimizer is one of torch's elementwise ones, whose parameters may be cut anywhere."""
     return type(optimizer) in _ELEMENTWISE
 
 
@@ -43,11 +43,11 @@ def check_separable(caller: str, optimizer: torch.optim.Optimizer, remedy: str, 
         cause = "estimates one step size from all parameters"
     elif any(group.get("max_grad_norm") for group in groups):
         cause = "clips by the norm of all gradients (max_grad_norm)"
-    elif isinstance(whole := _whole_trial(optimizer), str):
+    elif isinstance(whole := _reference_trial(optimizer), str):
         if if_unknown is None:
             return
         cause, remedy = f"{whole}, so its step of a parameter may depend on the others", remedy + if_unknown
-    elif _differs(optimizer, whole, [lambda i, x: x if i % 2 else None, lambda i, x: None if i % 2 else x]):
+    elif _differs_when_split(optimizer, whole, [lambda i, x: x if i % 2 else None, lambda i, x: None if i % 2 else x]):
         cause = "steps a parameter depending on the others"
     else:
         return
@@ -57,16 +57,16 @@ def check_separable(caller: str, optimizer: torch.optim.Optimizer, remedy: str, 
 def check_elementwise(caller: str, optimizer: torch.optim.Optimizer) -> None:
     """Raises InvalidArgument if a trial shows that the step of one element depends on the others of its parameter."""
     halves: list[Part] = [lambda _, x: x.flatten().chunk(2)[0], lambda _, x: x.flatten().chunk(2)[-1]]
-    if is_elementwise(optimizer) or isinstance(whole := _whole_trial(optimizer), str):
+    if is_elementwise(optimizer) or isinstance(whole := _reference_trial(optimizer), str):
         return
-    if _differs(optimizer, whole, halves):
+    if _differs_when_split(optimizer, whole, halves):
         raise InvalidArgument(
             f'{caller}: {type(optimizer).__name__} needs whole parameters, which split="elements" cuts; leave split out'
         )
 
 
 def rebuild(optimizer: torch.optim.Optimizer, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
-    """An optimizer like this one over other groups, with no state. Raises what the class's constructor raises."""
+    """Returns an optimizer like this one over other groups, with no state. Raises what its constructor raises."""
     kind = type(optimizer)
     attributes = {name: value for name, value in vars(optimizer).items() if _is_plain(value)}
     known = attributes | optimizer.defaults
@@ -80,7 +80,7 @@ def rebuild(optimizer: torch.optim.Optimizer, groups: list[dict[str, Any]]) -> t
 
 
 def options_of(group: dict[str, Any]) -> dict[str, Any]:
-    """What an optimizer's group says but for its parameters."""
+    """Returns a parameter group's options, without its parameters."""
     return {key: value for key, value in group.items() if key not in ("params", "param_names")}
 
 
@@ -90,8 +90,8 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, (int, float, str))
 
 
-def _whole_trial(optimizer: torch.optim.Optimizer) -> list[torch.Tensor] | str:
-    """The result of a trial with all tensors, or why there is none to compare with."""
+def _reference_trial(optimizer: torch.optim.Optimizer) -> list[torch.Tensor] | str:
+    """Returns the result of a trial with all tensors, or a text that says why there is none to compare with."""
     try:
         first, second = (_trial(optimizer, lambda _, x: x) for _ in range(2))
     except Exception as error:
@@ -99,13 +99,13 @@ def _whole_trial(optimizer: torch.optim.Optimizer) -> list[torch.Tensor] | str:
     return first if _are_close(second, first) else "ends each trial otherwise, as with random numbers"
 
 
-def _differs(optimizer: torch.optim.Optimizer, whole: list[torch.Tensor], parts: list[Part]) -> bool:
-    """Whether a trial ends otherwise than `whole` if each part has an optimizer of its own."""
+def _differs_when_split(optimizer: torch.optim.Optimizer, whole: list[torch.Tensor], parts: list[Part]) -> bool:
+    """Returns whether a trial's result differs from `whole` if each part has an optimizer of its own."""
     try:
         return not all(
             _are_close(_trial(optimizer, part), [part(*each) for each in enumerate(whole)]) for part in parts
         )
-    except Exception:  # It runs only on the whole.
+    except Exception:  # The optimizer runs only with all tensors.
         return True
 
 
@@ -141,7 +141,7 @@ def _trial(optimizer: torch.optim.Optimizer, part: Part) -> list[torch.Tensor]:
     other = rebuild(optimizer, groups)
     getattr(other, "train", lambda: None)()  # Schedule-free optimizers step only then.
     for step in range(_STEPS):
-        for tensor, _, its in stepped:
-            tensor.grad = its[step]
+        for tensor, _, own_gradients in stepped:
+            tensor.grad = own_gradients[step]
         other.step()
     return [tensor.detach() - own for tensor, own, _ in stepped]

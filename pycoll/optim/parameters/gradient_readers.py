@@ -17,7 +17,7 @@ from ...runtime.torch_internals.grad_scaler import watch_unscaling
 
 @once
 def watch_readers(clip: Around, clip_by_norm: Around, before_unscaling: Callable[[list[torch.Tensor]], None]) -> None:
-    """From now on these are called with the parameters whose gradients are about to be read."""
+    """Patches torch, so that these callbacks get the parameters whose gradients are about to be read."""
     watch_clipping(clip)
     watch_clipping_by_norm(clip_by_norm)
     # If a scaler saw each rank's own gradients, some ranks would skip a step that others make.

@@ -14,7 +14,7 @@ from .gradient_readers import watch_readers
 
 
 class Delay(Protocol):
-    """What averages an optimizer's gradients during its next step."""
+    """A strategy that averages an optimizer's gradients during its next step."""
 
     def clip_later(self, strategies: Sequence[Any], parameters: list[torch.Tensor], clip: Clip, /) -> Any:
         """Takes over a call that clips the gradients of these delays. Collective."""
@@ -27,7 +27,7 @@ class Owner(Protocol):
     _hooks: GradientHooks
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
-        """Makes at least the gradients of these those that the step will use. Collective."""
+        """Makes the gradients of at least these parameters final for the step. Collective."""
 
     def _before_unscaling(self) -> None:
         """Makes a GradScaler decide alike on all ranks. Collective."""
@@ -41,7 +41,7 @@ owners: dict[int, weakref.ref[Owner]] = {}
 
 
 def patch_torch() -> None:
-    """Precedes an owner's GradientHooks. Raises Error if torch's functions that read gradients cannot be patched."""
+    """Patches torch's functions that read gradients, before GradientHooks are made. Raises Error if it cannot."""
     watch_readers(_clip, _clip_by_norm, _before_unscaling)
 
 
@@ -62,9 +62,11 @@ class Stamps:
 
 
 class GradientHooks:
-    """Holds neither the optimizer nor the parameters, which must not keep themselves alive through their hooks.
+    """The gradient hooks of one optimizer's parameters.
 
-    on_gradient: is called with the owner and a parameter when a backward pass has added to that one's gradient.
+    It holds neither the optimizer nor the parameters, which must not keep themselves alive through their hooks.
+
+    on_gradient: called with the owner and a parameter when a backward pass has added to that one's gradient.
     """
 
     def __init__(self, owner: Owner, on_gradient: Callable[[Any, torch.Tensor], None] | None = None) -> None:
@@ -91,7 +93,7 @@ class GradientHooks:
         self._handles, self._spent, self.delay = {}, Stamps([]), None
 
     def note_step(self) -> None:
-        """A step has used the gradients as they are now."""
+        """Records that a step has used the present gradients."""
         if self._handles:
             self._spent = Stamps(self._gradients())
 
@@ -115,7 +117,7 @@ def _hook(owner: weakref.ref[Owner], call: Callable[[Any, torch.Tensor], None]) 
 
 
 def owners_of(parameters: list[torch.Tensor]) -> dict[Owner, list[torch.Tensor]]:
-    """With their parameters among these, in the order of the first ones, which is the same on all ranks."""
+    """Groups parameters by the optimizer that owns them, in order of first appearance, which all ranks share."""
     found: dict[Owner, list[torch.Tensor]] = {}
     for parameter in parameters:
         if (ref := owners.get(id(parameter))) and (owner := ref()) is not None:

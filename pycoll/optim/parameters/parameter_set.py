@@ -11,7 +11,7 @@ from .hooks import owners
 
 
 class ParameterSet:
-    """Those of `optimizer`. named_parameters: their names, and further parameters that are only broadcast."""
+    """An optimizer's parameters. named_parameters: their names, and further parameters that are only broadcast."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None) -> None:
         self.optimizer = optimizer
@@ -21,7 +21,10 @@ class ParameterSet:
         self.known: set[int] = set()  # These are the ids of both kinds.
 
     def named(self, *, is_strict: bool = False) -> list[Named]:
-        """The optimizer's parameters in order. is_strict: named_parameters must have them all, if it was given."""
+        """Returns the optimizer's parameters in order, with their names.
+
+        is_strict: named_parameters must have them all, if it was given.
+        """
         names = {id(parameter): name for name, parameter in self._given}
         named: list[Named] = []
         for g, group in enumerate(self.optimizer.param_groups):
@@ -37,7 +40,10 @@ class ParameterSet:
         return named
 
     def facts(self, named: list[Named]) -> dict[str, str]:
-        """What must be the same on all ranks. Raises InvalidArgument for a parameter that cannot be averaged."""
+        """Returns what must be the same on all ranks.
+
+        Raises InvalidArgument for a parameter that cannot be averaged.
+        """
         check_parameters(named, owners)
         groups = self.optimizer.param_groups
         places = {id(p): f" in group {g}" for g, group in enumerate(groups) for p in group["params"] if g}
@@ -47,7 +53,7 @@ class ParameterSet:
         }
 
     def add(self, named: list[Named]) -> list[Named]:
-        """Takes parameters in, and returns those that are trained."""
+        """Adds parameters, and returns those that are trained."""
         trained = [entry for entry in named if entry[1].requires_grad]
         self.known.update(id(parameter) for _, parameter in named)
         self.frozen += [entry for entry in named if not entry[1].requires_grad]
@@ -55,17 +61,17 @@ class ParameterSet:
         return trained
 
     def to_broadcast(self) -> list[torch.Tensor]:
-        """The optimizer's parameters, and then the others."""
+        """Returns the optimizer's parameters, followed by the other named ones."""
         own = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
         ids = {id(parameter) for parameter in own}
         return own + [parameter for _, parameter in self._given if id(parameter) not in ids]
 
     def gradients(self) -> list[torch.Tensor]:
-        """Of the optimizer's parameters that have one."""
+        """Returns the gradients of the optimizer's parameters that have one."""
         return [p.grad for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
 
     def check_frozen(self, caller: str) -> None:
-        """Raises InvalidArgument if a parameter has a gradient, but no place to be averaged in."""
+        """Raises InvalidArgument if a parameter has a gradient, but has no bucket because it was frozen."""
         for name, parameter in self.frozen:
             if parameter.grad is not None:
                 raise InvalidArgument(

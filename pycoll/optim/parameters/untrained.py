@@ -1,4 +1,4 @@
-"""What a model has besides the parameters that its optimizer trains: buffers and frozen layers."""
+"""Finds a model's tensors that its optimizer does not train: buffers and frozen layers."""
 
 import weakref
 from collections import Counter
@@ -49,7 +49,7 @@ class Entry:
 
 
 class Layer(NamedTuple):
-    """A module of those that the ranks train together. known: its buffers when it was found, and ignored names."""
+    """A module that the ranks train together. known: its buffers when it was found, and the ignored names."""
 
     path: str
     module: weakref.ref[torch.nn.Module]
@@ -57,7 +57,7 @@ class Layer(NamedTuple):
 
 
 def late_buffers(layers: dict[str, Layer]) -> dict[str, Entry]:
-    """Those that have been registered since the layers were found, for example in a forward pass."""
+    """Returns the buffers that have been registered since the layers were found, for example in a forward pass."""
     return {
         key + attribute: Entry(_join(path, attribute), ref, attribute, True, frozenset())
         for key, (path, ref, known) in layers.items()
@@ -70,10 +70,10 @@ def late_buffers(layers: dict[str, Layer]) -> dict[str, Entry]:
 def find_untrained(
     trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor]
 ) -> tuple[dict[str, Entry], dict[str, Layer]]:
-    """The entries of the modules around the `given` parameters, without those of given parameters that are trained,
-    and the layers among these modules.
+    """Returns the buffers and untrained parameters of the modules around the `given` parameters, and the layers among
+    these modules.
 
-    A key is the way from a given parameter to the entry. So it is the same on a rank that has a further module around
+    A key is the path from a given parameter to the entry. So it is the same on a rank that has a further module around
     its model, as torch.compile makes one.
     """
     numbers = {id(parameter): i for i, parameter in enumerate(given)}
@@ -116,7 +116,7 @@ def find_untrained(
 
 
 def _by_key[Value](found: list[tuple[str, str, Value]]) -> dict[str, Value]:
-    """found: keys, each with a name in the model and a value."""
+    """Returns the values by unique keys, and drops ambiguous ones. found: (key, name in the model, value)."""
     counts = Counter(key for key, _, _ in found)  # Layers with a tied weight differ only in their paths.
     keyed = [(key if counts[key] == 1 else f"{key} {name}", value) for key, name, value in found]
     counts = Counter(key for key, _ in keyed)  # Ranks could not tell two like modules around one layer apart.

@@ -1,4 +1,4 @@
-"""Parameters side by side in symmetric memory, of which every rank updates its own chunk."""
+"""Buckets of parameters in symmetric memory, of which every rank updates its own chunk."""
 
 import itertools
 import math
@@ -15,14 +15,14 @@ from ...training.gradients.reducer import Reducer
 from ..buckets import Named
 from ..buckets.base import BucketBase, Entry, recast_error
 
-# Bytes: two vectors of AVX-512. Torch's elementwise loops take so much at once, and the rest of an array one by one,
+# Two AVX-512 vectors, in bytes. Torch's elementwise loops process so much at once, and an array's tail one by one,
 # which may round differently. Parameters, and the parts of them that ranks have, begin at multiples of it.
 LINE = 128
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where parameters begin in a flat array, in elements, and how many elements of it each rank has."""
+    """The layout of a flat array: each parameter's offset and each rank's count, in elements."""
 
     begins: list[int]
     counts: list[int]
@@ -33,15 +33,18 @@ class Layout:
 
 
 def by_elements(parameters: Sequence[torch.Tensor], ranks: int, block: int = 1) -> Layout:
-    """Even chunks, wherever they cut parameters. Both begin at multiples of `block` elements."""
+    """Returns a layout of equal chunks, which may cut parameters. Both begin at multiples of `block` elements."""
     line = math.lcm(LINE // parameters[0].dtype.itemsize, block)
-    ends = list(itertools.accumulate(_lines(p, line) for p in parameters))
+    ends = list(itertools.accumulate(_count_lines(p, line) for p in parameters))
     chunk = -(-ends[-1] // ranks) * line
     return Layout([0] + [end * line for end in ends[:-1]], [chunk] * ranks)
 
 
 def by_parameters(parameters: Sequence[torch.Tensor], loads: list[int], block: int = 1) -> Layout:
-    """Whole parameters: each, the largest first, to the rank that has the least. `loads`: the ranks' bytes so far."""
+    """Returns a layout of whole parameters, in which each, the largest first, goes to the least loaded rank.
+
+    loads: the ranks' bytes so far.
+    """
     itemsize = parameters[0].dtype.itemsize
     line = math.lcm(LINE // itemsize, block)
     members: list[list[int]] = [[] for _ in loads]
@@ -54,19 +57,21 @@ def by_parameters(parameters: Sequence[torch.Tensor], loads: list[int], block: i
         first = at
         for i in own:
             begins[i] = at
-            at += _lines(parameters[i], line) * line
-        at = max(at, first + line)  # nobody's chunk is empty: empty arrays are not symmetric
+            at += _count_lines(parameters[i], line) * line
+        at = max(at, first + line)  # No chunk may be empty, since empty arrays are not symmetric.
         counts.append(at - first)
     return Layout(begins, counts)
 
 
-def _lines(parameter: torch.Tensor, line: int) -> int:
+def _count_lines(parameter: torch.Tensor, line: int) -> int:
     return max(1, -(-parameter.numel() // line))
 
 
 def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
-    """The same memory in a storage that has nothing else. Of a part of a storage, torch.save would write the whole,
-    and safetensors refuses it."""
+    """Returns the same memory as a tensor with a storage of its own.
+
+    For a view into a larger storage, torch.save would write the whole storage, and safetensors refuses it.
+    """
     first = view.storage_offset() * view.itemsize
     return view.new_empty(0).set_(view.untyped_storage()[first : first + view.nbytes], 0, view.shape, view.stride())
 
@@ -79,8 +84,8 @@ class Piece:
     entry: Entry
     begin: int
     end: int
-    own: torch.Tensor  # what the wrapped optimizer steps: of the parameter's shape if it is all of it, else flat
-    mean: torch.Tensor  # of its gradient
+    own: torch.Tensor  # The wrapped optimizer steps this. It is flat unless it is the whole parameter.
+    mean: torch.Tensor  # The mean of its gradient.
 
 
 class BounceBuffers:
@@ -92,13 +97,13 @@ class BounceBuffers:
         self._next = 0
 
     def take(self) -> torch.Tensor:
-        """The array that was used longest ago; waits until it can be written."""
+        """Returns the least recently used array, after waiting until it can be written."""
         if self._works[self._next] is not None:
             self._works[self._next].wait()
         return self.arrays[self._next]
 
     def use(self, work: Any) -> None:
-        """Says which operation reads the array that was taken."""
+        """Records the operation that reads the array from take()."""
         self._works[self._next] = work
         self._next = (self._next + 1) % len(self.arrays)
 
@@ -106,7 +111,7 @@ class BounceBuffers:
 def bounce_buffers_of(
     comm: Communicator, planned: Sequence[Sequence[Named]], layouts: Sequence[Layout]
 ) -> dict[torch.dtype, BounceBuffers]:
-    """For all buckets of a dtype two arrays: one is filled while the other is on its way."""
+    """Returns two arrays for each dtype, which its buckets share: one is filled while the other is in flight."""
     largest: dict[torch.dtype, tuple[int, torch.Tensor]] = {}
     for members, layout in zip(planned, layouts, strict=True):
         parameter = members[0][1]
@@ -116,14 +121,13 @@ def bounce_buffers_of(
 
 
 class ShardedBucket(BucketBase):
-    """Parameters of one group and dtype: means of gradients are scattered over ranks, updated parameters gathered.
+    """A bucket of one group and dtype, which reduce-scatters its gradients and all-gathers its updated parameters.
 
     Parameters become views of the bucket's memory, in which this rank updates its chunk and the others' arrive.
 
-    keeps: the buffers are this bucket's alone, and gradients are reduced where they are; else they leave it, and the
-    rank has memory for the means of its chunk only.
-
-    keepers: for each rank the one that updates its chunk as well, so that its state is there twice; empty: nobody does.
+    keeps: the bucket has its own buffers, and reduces the gradients in place. Otherwise they pass through shared
+    buffers, and the rank stores only the means of its chunk.
+    keepers: for each rank, the rank that updates a replica of its chunk and state. Empty without replicas.
     """
 
     def __init__(
@@ -142,22 +146,22 @@ class ShardedBucket(BucketBase):
         self._chunk = self._chunks[comm.rank]
         self._gradients = buffers.arrays[0][: layout.count].split(self._counts)
         self._means = self._gradients[comm.rank] if keeps else torch.zeros_like(self._chunk)
-        self.entries, self._homes = [], []
+        self.entries, self._slots = [], []
         for (name, parameter), begin in zip(named, self._begins, strict=True):
-            home = _with_own_storage(view_of(self._memory, begin, parameter))
-            home.copy_(parameter.detach())
-            parameter.data = home
-            self._homes.append(home)
+            slot = _with_own_storage(view_of(self._memory, begin, parameter))
+            slot.copy_(parameter.detach())
+            parameter.data = slot
+            self._slots.append(slot)
             self.entries.append(Entry(name, parameter, view_of(buffers.arrays[0], begin, parameter)))
         self.pieces = self._pieces_of(comm.rank, self._means)
         self._keeper = keepers[comm.rank] if keepers else None
         self._kept_for = [rank for rank, keeper in enumerate(keepers) if keeper == comm.rank]
         self.copies = [piece for rank in self._kept_for for piece in self._pieces_of(rank, self._gradients[rank])]
-        self._before: list[torch.Tensor | None] = []  # gradients as they came, where a round may be repeated
+        self._saved_gradients: list[torch.Tensor | None] = []  # The original gradients, if a round may be repeated.
         self.waiting = len(named)
 
     def _pieces_of(self, rank: int, means: torch.Tensor) -> list[Piece]:
-        """What lies in the chunk of a rank, whose gradients' means come to be in `means`."""
+        """Returns the pieces in a rank's chunk. means: the memory that receives the means of their gradients."""
         first, chunk = sum(self._counts[:rank]), self._chunks[rank]
         pieces = []
         for entry, place in zip(self.entries, self._begins, strict=True):
@@ -180,7 +184,7 @@ class ShardedBucket(BucketBase):
         entry.version = entry.parameter.grad._version  # type: ignore[union-attr]
 
     def note(self) -> None:
-        pass  # each entry has its version
+        pass  # Each entry records its own version.
 
     def check_untouched(self) -> None:
         for entry in self.entries:
@@ -194,9 +198,9 @@ class ShardedBucket(BucketBase):
     def launch(self, reducer: Reducer) -> None:
         """Starts to scatter means over the ranks. Gradients that have not come are taken as they are now."""
         memory = self._buffers.take()[: self._memory.numel()]
-        for entry, begin, home in zip(self.entries, self._begins, self._homes, strict=True):
+        for entry, begin, slot in zip(self.entries, self._begins, self._slots, strict=True):
             if entry.view.untyped_storage().data_ptr() != memory.untyped_storage().data_ptr():
-                entry.place(memory.as_strided(home.shape, home.stride(), memory.storage_offset() + begin))
+                entry.place(memory.as_strided(slot.shape, slot.stride(), memory.storage_offset() + begin))
             entry.present = entry.fill()
             entry.parameter.grad = None
         self._work = self._scatter(reducer, Bucket(memory, out=self._means, is_scattered=True, counts=self._counts))
@@ -212,7 +216,7 @@ class ShardedBucket(BucketBase):
             piece.own.grad = piece.mean if piece.entry.present else None
 
     def copy_means(self) -> list[Any]:
-        """Starts to bring the means of this rank's pieces to its keeper, and to take those that it keeps itself."""
+        """Starts to send this rank's means to its keeper, and to receive those of the ranks that it replicates."""
         return self._to_keeper(dict(enumerate(self._gradients)))
 
     def _to_keeper(self, chunks: Mapping[int, torch.Tensor]) -> list[Any]:
@@ -222,61 +226,63 @@ class ShardedBucket(BucketBase):
         return works
 
     def hold(self, entry: Entry) -> None:
-        pass  # gradients stay where they came until launch()
+        pass  # Gradients stay in their original tensors until launch().
 
     def keep(self) -> None:
-        """Holds on to the gradients that launch() takes."""
+        """Backs up the gradients that launch() consumes."""
         grads = [(entry, entry.parameter.grad) for entry in self.entries]
-        self._before = [grad.clone() if grad is not None and grad is entry.view else grad for entry, grad in grads]
+        self._saved_gradients = [
+            grad.clone() if grad is not None and grad is entry.view else grad for entry, grad in grads
+        ]
 
     def restore(self) -> None:
-        """Gives them back."""
-        for entry, grad in zip(self.entries, self._before, strict=True):
+        """Gives the parameters the gradients that keep() has backed up."""
+        for entry, grad in zip(self.entries, self._saved_gradients, strict=True):
             entry.parameter.grad = grad
 
-    def let_go(self) -> None:
-        """They are not needed any more."""
-        self._before = []
+    def drop_backup(self) -> None:
+        """Drops the backup of the gradients."""
+        self._saved_gradients = []
 
     def replicas(self, *, means: bool) -> list[torch.Tensor]:
-        """The chunks of parameters, or of their gradients' means, that this rank has for others in case they die."""
+        """Returns the chunks of parameters, or of gradient means, that this rank replicates in case others fail."""
         return [(self._gradients if means else self._chunks)[rank] for rank in self._kept_for]
 
     def gather_gradients(self) -> None:
-        """Gives every rank all means. Only where the bucket keeps them."""
+        """All-gathers the means of the gradients. It needs a bucket that was built with `keeps`."""
         self._comm.allgather(self._means, self._buffers.arrays[0], counts=self._counts)
         for entry in self.entries:
             entry.parameter.grad = entry.view if entry.present else None
 
-    def take_back(self) -> None:
-        """Of gradients that everybody has seen, and may have replaced, takes this rank's pieces."""
+    def reload_gradients(self) -> None:
+        """Gives this rank's pieces their parts of the gathered gradients, which the script may have replaced."""
         for piece in (*self.pieces, *self.copies):
             piece.own.grad = piece.mean if piece.entry.fill() else None
 
     # Parameters.
 
-    def bring_home(self) -> None:
-        """Takes the values of parameters that were given other memory: ``parameter.data = ...``."""
-        for entry, home in zip(self.entries, self._homes, strict=True):
-            if entry.parameter.data_ptr() == home.data_ptr():
+    def reattach_parameters(self) -> None:
+        """Moves parameters back into the bucket that were given other memory by ``parameter.data = ...``."""
+        for entry, slot in zip(self.entries, self._slots, strict=True):
+            if entry.parameter.data_ptr() == slot.data_ptr():
                 continue
-            if (entry.parameter.dtype, entry.parameter.shape) != (home.dtype, home.shape):
+            if (entry.parameter.dtype, entry.parameter.shape) != (slot.dtype, slot.shape):
                 raise recast_error(entry.name)
-            home.copy_(entry.parameter.detach())
-            entry.parameter.data = home
+            slot.copy_(entry.parameter.detach())
+            entry.parameter.data = slot
 
     def begin_update(self) -> None:
-        """Comes before the optimizer steps the pieces."""
+        """Prepares the pieces for the optimizer's step."""
 
     def make_exact(self) -> None:
         """Gives the pieces their exact values, if all ranks hold rounded ones."""
 
     def copy_lags(self) -> list[Any]:
-        """Starts to bring to the keepers what rounded values lack of exact ones."""
+        """Starts to send the lags, which are exact minus rounded values, to the keepers."""
         return []
 
     def gather(self) -> Any:
-        """Starts to give every rank all parameters; returns the Work, or None if it is done."""
+        """Starts to all-gather the parameters. Returns the Work, or None if it is done."""
         torch.autograd.graph.increment_version([entry.parameter for entry in self.entries])
         return self._comm.allgather(self._chunk, self._memory, counts=self._counts, wait=False)
 

@@ -19,7 +19,7 @@ from .bucket import BounceBuffers, Layout, Piece, ShardedBucket
 
 
 class Codecs:
-    """Of a ShardedOptimizer; its buckets share them."""
+    """The compression of a ShardedOptimizer's gradients and weights, which its buckets share."""
 
     def __init__(self, gradients: Compression | None, weights: Compression | None) -> None:
         self.gradients, self.weights = gradients, weights
@@ -30,24 +30,33 @@ class Codecs:
         return bool(self.gradients or self.weights)
 
     def of(self, parameter: torch.Tensor) -> tuple[Compression | None, Compression | None]:
-        """Those that take the parameter: for its gradient, and for its values."""
-        gradients, weights = (how if how and how.takes(parameter) else None for how in (self.gradients, self.weights))
+        """Returns the compressions that apply to the parameter's gradient and to its values, or None for either."""
+        gradients, weights = (
+            compression if compression and compression.takes(parameter) else None
+            for compression in (self.gradients, self.weights)
+        )
         return gradients, weights
 
     def block(self, parameter: torch.Tensor) -> int:
-        """Elements, at a multiple of which the parameter is to begin."""
+        """Returns the alignment, in elements, that the codecs need for the parameter."""
         return math.lcm(*map(block_of, self.of(parameter)))
 
-    def options(self, how: Compression) -> dict[str, Any]:
-        """Of this step's gather."""
-        return {"codec": how.codec.at(self.store.step), "step": self.store.step, "intra_node": how.intra_node}
+    def options(self, compression: Compression) -> dict[str, Any]:
+        """Returns the codec's arguments for this step's all-gather."""
+        return {
+            "codec": compression.codec.at(self.store.step),
+            "step": self.store.step,
+            "intra_node": compression.intra_node,
+        }
 
 
 class CompressedShardedBucket(ShardedBucket):
-    """Gradients are scattered with error feedback. Of parameters, the difference to what all ranks hold is gathered
-    (SDP4Bit, Jia et al., arXiv 2410.15526): it is far smaller than they are, and so is its rounding error.
+    """A sharded bucket that compresses its reduce-scatter, with error feedback, or its all-gather.
 
-    All ranks hold the same parameters. What these lack of the exact ones is their owner's lag, which it adds before an
+    The all-gather sends the difference to the parameters that all ranks hold (SDP4Bit, Jia et al., arXiv 2410.15526).
+    That is far smaller than the parameters, and so is its rounding error.
+
+    All ranks hold the same parameters. Their owner keeps the lag, exact minus held values, and adds it before an
     update. So the optimizer steps exact values, and yet a change that the user makes to the model stands.
     The lag of a parameter without a gradient waits, and that of one which was overwritten is dropped.
     """
@@ -65,27 +74,30 @@ class CompressedShardedBucket(ShardedBucket):
     ) -> None:
         super().__init__(comm, named, layout, buffers, keeps, keepers)
         self._codecs = codecs
-        self._for_gradients, self._for_weights = codecs.of(named[0][1])
+        self._gradient_compression, self._weight_compression = codecs.of(named[0][1])
         self._gaps = _gaps_of(layout, named).to(self._memory.device)
         offsets = {parameter: begin for (_, parameter), begin in zip(named, layout.begins, strict=True)}
         # After resharding, the new view takes over the residuals of the old one.
-        self._state = codecs.store.view(FlatLayout(offsets, layout.count)) if self._for_gradients else None
-        self._aside: list[tuple[torch.Tensor, torch.Tensor]] = []  # residuals that sit this round out, and their values
-        updated = [comm.rank, *self._kept_for] if self._for_weights else []
+        self._state = codecs.store.view(FlatLayout(offsets, layout.count)) if self._gradient_compression else None
+        # Views of the residuals that are not sent in this round, with their values.
+        self._withheld_residuals: list[tuple[torch.Tensor, torch.Tensor]] = []
+        updated = [comm.rank, *self._kept_for] if self._weight_compression else []
         self._lags = {rank: torch.zeros_like(self._chunks[rank], dtype=torch.float32) for rank in updated}
-        self._shared: dict[int, torch.Tensor] = {}  # from an update to its gather: chunks as the other ranks hold them
-        self._waiting_lags: list[tuple[torch.Tensor, torch.Tensor]] = []  # likewise: views of lags, and their values
+        # From an update to its gather, these are the chunks as the other ranks hold them.
+        self._shared: dict[int, torch.Tensor] = {}
+        # In the same span, these are views of the lags that are not applied, with their values.
+        self._waiting_lags: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._updated = [*self.pieces, *self.copies] if self._lags else []
         self._sampled = [self._sample_places(piece) for piece in self._updated]
         self._places = torch.cat([self._gaps[:0], *self._sampled])
-        self._samples: torch.Tensor | None = None  # of the memory at these places, after the last update
+        self._samples: torch.Tensor | None = None  # The values at these places after the last update.
 
     @property
     def has_lags(self) -> bool:
         return bool(self._lags)
 
     def lags(self) -> Iterator[tuple[Piece, torch.Tensor]]:
-        """This rank's pieces, each with a flat view of its lag."""
+        """Yields this rank's pieces, each with a flat view of its lag."""
         for piece in self.pieces if self._lags else ():
             yield piece, self._lag_of(piece)
 
@@ -98,11 +110,11 @@ class CompressedShardedBucket(ShardedBucket):
         return first + sample_indices(piece.own.numel(), self._memory.device)
 
     def forget_samples(self) -> None:
-        """Loaded lags belong to the weights of the next update, whether those are loaded earlier or later."""
+        """Skips the next check for overwritten weights, since loaded lags belong to the weights of the next update."""
         self._samples = None
 
     def stats(self) -> dict[str, Any] | None:
-        """Of the last reduce-scatter; None if that has no codec."""
+        """Returns the statistics of the last reduce-scatter, or None if that has no codec."""
         if not self._state:
             return None
         report = self._state.feedback.report
@@ -118,7 +130,7 @@ class CompressedShardedBucket(ShardedBucket):
     def _scatter(self, reducer: Reducer, bucket: Bucket) -> Any:
         if not self._state:
             return super()._scatter(reducer, bucket)
-        # What lies between parameters has a say in their scales, and is in no checkpoint.
+        # The padding between parameters would affect their scales, and no checkpoint has it.
         bucket.gradients.index_fill_(0, self._gaps, 0)
         bucket.view, residual = self._state, self._state.residual
         if residual is not None:
@@ -126,16 +138,16 @@ class CompressedShardedBucket(ShardedBucket):
         if residual is not None and reducer.holds_gradients:
             # A parameter that no rank has a gradient for is skipped, and what was sent for it would be lost.
             absent = [self._state.layout.read(residual, entry.parameter) for entry in self.entries if not entry.present]
-            self._aside = [(view, view.clone()) for view in absent]
-            for view, _ in self._aside:
+            self._withheld_residuals = [(view, view.clone()) for view in absent]
+            for view, _ in self._withheld_residuals:
                 view.zero_()
         return reducer.start(bucket)
 
     def finish(self) -> None:
         super().finish()
-        for view, values in self._aside:
+        for view, values in self._withheld_residuals:
             view.add_(values)
-        self._aside = []
+        self._withheld_residuals = []
 
     def keep(self) -> None:
         super().keep()
@@ -146,10 +158,10 @@ class CompressedShardedBucket(ShardedBucket):
         super().restore()
         if self._state:
             self._state.restore()
-        self._aside = []
+        self._withheld_residuals = []
 
-    def let_go(self) -> None:
-        super().let_go()
+    def drop_backup(self) -> None:
+        super().drop_backup()
         if self._state:
             self._state.free_backup()
 
@@ -167,7 +179,10 @@ class CompressedShardedBucket(ShardedBucket):
         self._waiting_lags = waiting
 
     def _drop_stale_lags(self) -> None:
-        """A piece was overwritten if most elements moved by more than any lag. A clamp or a shift does not count."""
+        """Zeroes the lags of overwritten pieces, in which most elements have moved by more than any lag.
+
+        A clamp or a shift does not count.
+        """
         before, self._samples = self._samples, None
         if before is None or (now := self._memory.take(self._places)).equal(before):
             return
@@ -195,7 +210,8 @@ class CompressedShardedBucket(ShardedBucket):
         return super().replicas(means=means) if means or not self._shared else []  # Differences land elsewhere.
 
     def gather(self) -> Any:
-        if not self._shared or not self._for_weights:  # also where all was divided anew since the update
+        # `_shared` is also empty after resharding since the update.
+        if not self._shared or not self._weight_compression:
             return super().gather()
         torch.autograd.graph.increment_version([entry.parameter for entry in self.entries])
         differences = self._buffers.take()[: self._memory.numel()]  # Gradients have been applied.
@@ -203,7 +219,7 @@ class CompressedShardedBucket(ShardedBucket):
             self._chunk, self._shared[self._comm.rank], out=differences.split(self._counts)[self._comm.rank]
         )
         differences.index_fill_(0, self._gaps, 0)
-        self._comm.allgather(own, differences, counts=self._counts, **self._codecs.options(self._for_weights))
+        self._comm.allgather(own, differences, counts=self._counts, **self._codecs.options(self._weight_compression))
         await_devices(self._comm)  # Nothing of an operation that fails may be added.
         for rank, lag in self._lags.items():
             lag.copy_(self._chunks[rank])
@@ -217,7 +233,7 @@ class CompressedShardedBucket(ShardedBucket):
 
 
 def _gaps_of(layout: Layout, named: Sequence[Named]) -> torch.Tensor:
-    """The indices of the elements that belong to no parameter."""
+    """Returns the indices of the elements that belong to no parameter."""
     places = sorted((begin, begin + p.numel()) for begin, (_, p) in zip(layout.begins, named, strict=True))
     ends, begins = [0, *(end for _, end in places)], [*(begin for begin, _ in places), layout.count]
     return torch.cat([torch.arange(end, begin) for end, begin in zip(ends, begins, strict=True)])

@@ -1,4 +1,4 @@
-"""What ShardedOptimizer divides over ranks: parameters, means of gradients, and state. Anew when ranks are lost."""
+"""Shards a ShardedOptimizer's parameters, gradient means and state over ranks, and reshards when ranks are lost."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -34,26 +34,29 @@ from .norm import invariant_norm
 from .state import Shards
 from .state_parts import Elements, Part, State, assemble, missing
 
-VALUES, MEANS = "pycoll.values", "pycoll.means"  # of a piece; they travel with its state
+VALUES, MEANS = "pycoll.values", "pycoll.means"  # The keys under which these travel in a piece's state.
 
 
 @dataclass
 class Division:
-    """Of everything over the ranks of `comm`."""
+    """One sharding of the buckets and the optimizer's state over the ranks of `comm`."""
 
     comm: Communicator
     buckets: list[ShardedBucket]
     shards: Shards
-    states: dict[torch.Tensor, State]  # by what is stepped
+    states: dict[torch.Tensor, State]  # The keys are the tensors that the optimizer steps.
 
 
-class _Behind(Exception):
-    """Other survivors have taken a step that this rank has yet to take."""
+class _StepPending(Exception):
+    """Raised when other survivors have taken a step that this rank has yet to take."""
 
 
 class DividedOptimizer(DataParallelOptimizer):
-    """Each rank updates its own shard. To survive failures, it can also update a replica of another rank's shard from
-    the same averaged gradients, so that all state is replicated without being sent."""
+    """An optimizer in which each rank updates its own shard.
+
+    To survive failures, it can also update a replica of another rank's shard from the same averaged gradients, so that
+    all state is replicated without being sent.
+    """
 
     _buckets: BucketQueue[ShardedBucket]
     _split: str
@@ -62,16 +65,16 @@ class DividedOptimizer(DataParallelOptimizer):
     _codecs: Codecs
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None) -> None:
-        self._loads: list[int] = []  # bytes of each rank, where whole parameters are divided
-        self._members: list[int] = []  # that all is divided over
-        self._whole = False  # gradients are averages on every rank, not only this rank's pieces
-        self._unapplied = False  # pieces have means that they were not updated with
-        self._used: set[int] = set()  # ids of the parameters that would still have a gradient in one process
-        self._zeroed: set[int] = set()  # of those that zero_grad() has left zeros, which an optimizer steps with
-        self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
+        self._rank_bytes: list[int] = []  # Each rank's bytes so far, if whole parameters are assigned.
+        self._members: list[int] = []  # The members that hold the present shards.
+        self._has_full_gradients = False  # This rank has the whole averaged gradients, not only its pieces.
+        self._unapplied = False  # The pieces have means that no step has applied yet.
+        self._used: set[int] = set()  # The ids of the parameters that would still have a gradient in one process.
+        self._zeroed: set[int] = set()  # Those of them whose gradient zero_grad() has zeroed. An optimizer steps them.
+        self._overflowed = False  # Some rank's last means of scaled gradients are not finite.
         self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
-        self._versions = 0  # of the parameters, as the last step has left them
-        self._edits_differ = False  # since then, the script has written to parameters on some ranks only
+        self._versions = 0  # The sum of the parameters' version counters after the last step.
+        self._edits_differ = False  # Since then, the script has written to parameters on some ranks only.
         super().__init__(comm, self._codecs.reducer, on_members)
         self._order = BucketOrder(self._parameters)
         self._start()
@@ -80,9 +83,9 @@ class DividedOptimizer(DataParallelOptimizer):
 
     # Buckets.
 
-    def _adopt(self, trained: list[Named]) -> None:
-        self._divided_on, self._members = self._comm, self._comm.members
-        self._loads = self._loads or [0] * self._comm.size
+    def _add_trained(self, trained: list[Named]) -> None:
+        self._sharded_over, self._members = self._comm, self._comm.members
+        self._rank_bytes = self._rank_bytes or [0] * self._comm.size
         group_of = {id(p): g for g, group in enumerate(self.param_groups) for p in group["params"]}
         planned = plan(
             trained, self._bucket_bytes, lambda p: (group_of[id(p)], p.dtype, *map(bool, self._codecs.of(p)))
@@ -99,18 +102,18 @@ class DividedOptimizer(DataParallelOptimizer):
         self._hooks.add(parameter for _, parameter in trained)
 
     def _follow_order(self) -> None:
-        """Shards stay where they are, so only the launches follow the gradients. No result depends on their order."""
-        self._buckets.launch_in_order(_turns(self._order.named()))
+        """Sorts the launches by the order of the gradients. The shards stay in place, so no result changes."""
+        self._buckets.launch_in_order(_launch_key(self._order.named()))
 
     def _plan_launches(self, named: list[Named]) -> list[list[Named]]:
-        buckets = sorted(self._buckets, key=_turns(named))
+        buckets = sorted(self._buckets, key=_launch_key(named))
         return [[(entry.name, entry.parameter) for entry in bucket.entries] for bucket in buckets]
 
     def _layout_of(self, parameters: list[torch.Tensor]) -> Layout:
         block = self._codecs.block(parameters[0])
         if self._split == "elements":
             return by_elements(parameters, self._comm.size, block)
-        return by_parameters(parameters, self._loads, block)
+        return by_parameters(parameters, self._rank_bytes, block)
 
     def _make_bucket(self, members: list[Named], layout: Layout, buffers: BounceBuffers | None = None) -> ShardedBucket:
         buffers = buffers or BounceBuffers(self._comm, layout.count, members[0][1], 1)
@@ -130,13 +133,13 @@ class DividedOptimizer(DataParallelOptimizer):
     # A step.
 
     def _note_zero_grad(self, ids: set[int], *, set_to_none: bool) -> None:
-        """zero_grad() of the optimizer or of a module has found no gradients here, since they are None once sent."""
+        """Records a zero_grad() of the optimizer or of a module, which finds no gradients: they are None once sent."""
         if set_to_none:
             self._used -= ids
         self._zeroed = (self._zeroed | ids) & self._used
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
-        if self._buckets.is_averaged and not self._whole:
+        if self._buckets.is_averaged and not self._has_full_gradients:
             raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
         if self._group.recovery:
             self._group.recovery.note_gradient()
@@ -167,7 +170,7 @@ class DividedOptimizer(DataParallelOptimizer):
     @torch.no_grad()
     def _finish_buckets(self) -> None:
         self._reducer.begin_pass()
-        self._overflowed = True  # unless the round comes to its end
+        self._overflowed = True  # It stays so unless the round completes.
         try:
             self._group.run_round(self._scatter, self._rewind)
         finally:
@@ -175,10 +178,10 @@ class DividedOptimizer(DataParallelOptimizer):
 
     def _rewind(self) -> None:
         self._buckets.rewind()
-        self._forget()
+        self._clear_gradients()
 
     def _scatter(self) -> None:
-        """Every rank gets the means of its pieces, and of those that it updates for another."""
+        """Reduce-scatters the gradients, so that every rank gets the means of its own and its replicated pieces."""
         self._buckets.launch_rest()
         self._group.after_launches()
         self._order.post(self._comm, self._buckets.arrived)
@@ -206,13 +209,14 @@ class DividedOptimizer(DataParallelOptimizer):
             work.wait()
         if stale and self.goes_on:
             self._refresh_copies()
-        self._whole, self._unapplied = False, True
+        self._has_full_gradients, self._unapplied = False, True
 
     def _sum_of_versions(self) -> int:
         return sum([parameter._version for _, parameter in self._parameters.trained])
 
     def _overflows(self) -> bool:
-        """True if a GradScaler will skip this step for what is in this rank's means, and residuals must forget it."""
+        """Returns whether a GradScaler will skip this step because of this rank's means, so that the residuals must be
+        rolled back."""
         if not self._reducer.checks_overflow:
             return False
         for bucket in self._buckets:
@@ -221,18 +225,18 @@ class DividedOptimizer(DataParallelOptimizer):
 
     @torch.no_grad()
     def _step(self, closure: Callable[[], Any] | None) -> Any:
-        self._bring_home()
+        self._reattach_parameters()
         if self._edits_differ:
             self._group.doubt_weights()
         self._group.check_weights(self._parameters.trained)  # The gather would make one model of the ranks' shards.
-        if self._whole:
-            self._take_back()
+        if self._has_full_gradients:
+            self._reload_gradients()
         for bucket in self._buckets:
             bucket.begin_update()
         with self._shards.as_parameters():
             result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
         self._unapplied = False
-        self._reshard()  # Others may have waited for this rank's step, to divide all anew.
+        self._reshard()  # Others may have waited for this rank's step, before they reshard.
         self._repeat_gather(self._gather, means=False)
         for bucket in self._buckets:
             for entry in bucket.entries:
@@ -240,7 +244,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._buckets.is_averaged = False
         self._group.end_step(self._parameters.trained)
         self._versions = self._sum_of_versions()
-        self._forget()
+        self._clear_gradients()
         reducer = self._reducer
         reducer.count_step()
         reducer.end_step()
@@ -253,7 +257,7 @@ class DividedOptimizer(DataParallelOptimizer):
         """Applies eval() or train() to the shards, which have the state. Collective if the mode changes."""
         if not self._buckets:
             return switch()
-        self._bring_home()
+        self._reattach_parameters()
         with self._shards.as_parameters():
             result = switch()
         if mode != self._mode:  # Trainers call train() before every step.
@@ -262,8 +266,11 @@ class DividedOptimizer(DataParallelOptimizer):
         return result
 
     def _repeat_gather(self, gather: Callable[[], None], *, means: bool) -> None:
-        """A gather overwrites replicas with the values that they have. But a kernel that gives up on a lost rank leaves
-        others there, in all that remains of that rank's chunk."""
+        """Runs a gather with recovery, and backs up the replicas on a GPU for it.
+
+        A gather normally overwrites them with equal values, but a kernel that gives up on a lost rank corrupts the only
+        copy of that rank's chunk.
+        """
         kept = Kept()
 
         def work() -> None:
@@ -273,7 +280,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._group.repeat(work, lambda _: kept.restore())
 
     def _gather(self) -> None:
-        """Every rank gets all parameters."""
+        """All-gathers the parameters, and waits."""
         for work in [bucket.gather() for bucket in self._buckets]:
             if work is not None:
                 work.wait()
@@ -283,7 +290,7 @@ class DividedOptimizer(DataParallelOptimizer):
             bucket.gather_gradients()
 
     def _norm(self, kind: float) -> torch.Tensor:
-        """Of the means of all gradients; the same on every rank."""
+        """Returns the norm of all averaged gradients, which is the same on every rank."""
         if is_invariant(self._comm) and self._buckets:
             shards = [(piece.entry.name, piece.own.grad) for piece in self._shards if piece.own.grad is not None]
             # The type must not depend on which parameters this rank has pieces of.
@@ -291,18 +298,19 @@ class DividedOptimizer(DataParallelOptimizer):
             dtype = reduce(torch.promote_types, (first.real.dtype for first in firsts))
             return firsts[0].new_tensor(invariant_norm(self._comm, shards, float(kind)), dtype=torch.float64).to(dtype)
         means = [piece.own.grad for piece in self._shards if piece.own.grad is not None]
-        means = means or [bucket.entries[0].parameter.new_zeros(1) for bucket in self._buckets][:1]  # of that type
+        # A zero of the right type.
+        means = means or [bucket.entries[0].parameter.new_zeros(1) for bucket in self._buckets][:1]
         norm = torch.nn.utils.get_total_norm(means, kind)
         norms = self._comm.allgather(norm.to(torch.float64).reshape(1))
         return torch.linalg.vector_norm(norms, kind).to(norm.dtype)
 
-    def _take_back(self) -> None:
+    def _reload_gradients(self) -> None:
         for bucket in self._buckets:
-            bucket.take_back()
+            bucket.reload_gradients()
 
-    def _forget(self) -> None:
-        """Pieces have no gradients."""
-        self._whole = self._unapplied = False
+    def _clear_gradients(self) -> None:
+        """Clears the pieces' gradients."""
+        self._has_full_gradients = self._unapplied = False
         for piece in self._shards.all():
             piece.own.grad = None
 
@@ -313,16 +321,16 @@ class DividedOptimizer(DataParallelOptimizer):
         single-rank communicator. After a PeerFailed, the survivors call this again."""
         before = self._comm.members[self._comm.rank]
         if self._comm.size == 1 and comm.members[comm.rank] != before:
-            self._members = []  # nobody needs what a newcomer has
-        self._bring_home()
+            self._members = []  # No rank needs a newcomer's shards.
+        self._reattach_parameters()
         super().move(comm)
         if auto := self._reducer.auto:
             auto.restart()
         self._mode = None  # Newcomers do not know it, and all ranks must gather alike.
         self._order.state = self._comm.broadcast_object(self._order.state, 0)
         division = self._divide()
-        confirm(self._comm)  # else survivors of a loss might have parts of two divisions
-        self._take_division(division)
+        confirm(self._comm)  # Otherwise the survivors of a loss might have parts of two divisions.
+        self._apply_division(division)
 
     def common_state(self) -> Any:
         """Returns the parameter group options, and with a codec the step; move() transfers all other state."""
@@ -349,38 +357,42 @@ class DividedOptimizer(DataParallelOptimizer):
         self._reshard()
 
     def _reshard(self) -> None:
-        """Divides all anew, if the communicator has changed. Where others have stepped and this rank has not, it does
-        so first, and comes here again."""
-        with suppress(_Behind):
-            while self._divided_on is not self._comm:
+        """Reshards if the communicator has changed.
+
+        If other ranks have stepped and this one has not, it returns, and is called again after the step.
+        """
+        with suppress(_StepPending):
+            while self._sharded_over is not self._comm:
                 recovery = self._group.recovery
                 assert recovery  # Nothing else changes the communicator.
-                self._take_division(recovery.run(self._divide_in_step, lambda _: self._bring_home(), self._group.use))
+                self._apply_division(
+                    recovery.run(self._divide_in_step, lambda _: self._reattach_parameters(), self._group.use)
+                )
 
-    def _take_division(self, division: Division) -> None:
+    def _apply_division(self, division: Division) -> None:
         self._reducer.connect(division.comm)
         self._buckets.replace(division.buckets)
         self._follow_order()
         self._shards = division.shards
-        self._divided_on, self._members = division.comm, division.comm.members
+        self._sharded_over, self._members = division.comm, division.comm.members
         self._shards.give(self._shards.groups(), division.states, copies=True)
 
     def _divide_in_step(self) -> Division:
-        """Divides once all ranks are at the same step. Raises _Behind if others wait for this rank's."""
+        """Divides once all ranks are at the same step. Raises _StepPending if others wait for this rank's."""
         while True:
             unapplied = self._comm.allgather(np.array([self._unapplied]))
             if unapplied.all() or not unapplied.any():
                 return self._divide()
             if self._unapplied:
-                raise _Behind
+                raise _StepPending
 
-    def _bring_home(self) -> None:
+    def _reattach_parameters(self) -> None:
         for bucket in self._buckets:
-            bucket.bring_home()
+            bucket.reattach_parameters()
 
     def _divide(self) -> Division:
-        """All pieces go to those that are left: of ranks that are lost, their copies do. Collective."""
-        self._loads = [0] * self._comm.size
+        """Returns a new sharding over the present ranks, with the pieces of lost ranks from replicas. Collective."""
+        self._rank_bytes = [0] * self._comm.size
         lost = {rank for rank, member in enumerate(self._members) if member not in self._comm.members}
         division = Division(self._comm, [], Shards(self.optimizer), {})
         number = self._shards.numbers()
@@ -389,23 +401,23 @@ class DividedOptimizer(DataParallelOptimizer):
             mine = [*bucket.pieces, *(piece for piece in bucket.copies if piece.rank in lost)]
             parts = self._collect(mine if self._members else [])
             for entry in bucket.entries:
-                parameter, its = entry.parameter, parts.get(number[id(entry.parameter)], [])
-                if missing(its, 0, parameter.numel()):
+                parameter, own_parts = entry.parameter, parts.get(number[id(entry.parameter)], [])
+                if missing(own_parts, 0, parameter.numel()):
                     ranks = ", ".join(str(self._members[rank]) for rank in sorted(lost))
                     raise Error(
                         f"{type(self).__name__}: ranks {ranks} are lost, and with them every replica of the state "
                         f"of parameter '{entry.name}'; restart from a snapshot"
                     )
-                values = [(begin, end, {VALUES: state[VALUES]}) for begin, end, state in its]
+                values = [(begin, end, {VALUES: state[VALUES]}) for begin, end, state in own_parts]
                 whole = assemble(values, Elements(parameter), 0, parameter.numel())
                 parameter.detach().copy_(whole[VALUES])
             division.buckets.append(self._divide_bucket(bucket))
-            division.states.update(_states(division.buckets[-1], parts, number))
+            division.states.update(_assemble_states(division.buckets[-1], parts, number))
         division.shards.add(division.buckets)
         return division
 
     def _divide_bucket(self, old: ShardedBucket) -> ShardedBucket:
-        """The same parameters in memory of those that are left, with gradients that all ranks have."""
+        """Returns a bucket of the same parameters for the present ranks, with the gradients that were gathered."""
         members = [(entry.name, entry.parameter) for entry in old.entries]
         bucket = self._make_bucket(members, self._layout_of([parameter for _, parameter in members]))
         for entry, before in zip(bucket.entries, old.entries, strict=True):
@@ -415,8 +427,7 @@ class DividedOptimizer(DataParallelOptimizer):
         return bucket
 
     def _collect(self, pieces: Iterable[Piece]) -> dict[int, list[Part]]:
-        """What all ranks have of such pieces, by the number of the parameter: values, state, and means that were not
-        applied. Collective."""
+        """All-gathers the values, state and unapplied means of pieces, by their parameters' numbers. Collective."""
         number, mine = self._shards.numbers(), []
         for piece in pieces:
             state = {VALUES: piece.own.detach(), **self.optimizer.state.get(piece.own, {})}
@@ -424,20 +435,20 @@ class DividedOptimizer(DataParallelOptimizer):
                 state[MEANS] = piece.own.grad
             mine.append((number[id(piece.entry.parameter)], (piece.begin, piece.end, on_host(state))))
         parts: dict[int, list[Part]] = {}
-        for index, part in (each for its in self._comm.allgather_object(mine) for each in its):
+        for index, part in (each for of_rank in self._comm.allgather_object(mine) for each in of_rank):
             parts.setdefault(index, []).append(part)
         return parts
 
     def _refresh_copies(self) -> None:
-        """Copies get the state that their owners have, some of whom have loaded theirs. Collective."""
+        """Gives the replicas their owners' state, after some owners have loaded a checkpoint. Collective."""
         number = self._shards.numbers()
         states = {piece.own: self.optimizer.state.get(piece.own, {}) for piece in self._shards}
         for bucket in self._buckets:
             for work in bucket.copy_lags():
                 work.wait()
             parts = self._collect(bucket.pieces)
-            its = _states(bucket, parts, number)
-            states.update({piece.own: its[piece.own] for piece in bucket.copies})
+            assembled = _assemble_states(bucket, parts, number)
+            states.update({piece.own: assembled[piece.own] for piece in bucket.copies})
         self._shards.give(self._shards.groups(), states, copies=True)
 
 
@@ -447,14 +458,16 @@ def _note_zero_grad(module: torch.nn.Module, set_to_none: bool) -> None:
             owner._note_zero_grad(set(map(id, own)), set_to_none=set_to_none)
 
 
-def _turns(named: list[Named]) -> Callable[[ShardedBucket], int]:
-    """Sorts buckets by when they are full, if the last of these parameters gets its gradient first."""
+def _launch_key(named: list[Named]) -> Callable[[ShardedBucket], int]:
+    """Returns a key that sorts buckets by when they fill, if the last parameter gets its gradient first."""
     places = {id(parameter): -i for i, (_, parameter) in enumerate(named)}
     return lambda bucket: max(places[id(entry.parameter)] for entry in bucket.entries)
 
 
-def _states(bucket: ShardedBucket, parts: dict[int, list[Part]], number: dict[int, int]) -> dict[torch.Tensor, State]:
-    """Of all pieces in a bucket; they get their means as well, where there are any."""
+def _assemble_states(
+    bucket: ShardedBucket, parts: dict[int, list[Part]], number: dict[int, int]
+) -> dict[torch.Tensor, State]:
+    """Returns the states of all pieces in a bucket, and gives the pieces their means if `parts` has any."""
     states = {}
     for piece in (*bucket.pieces, *bucket.copies):
         parameter = piece.entry.parameter

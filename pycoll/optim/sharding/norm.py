@@ -13,7 +13,7 @@ _BLOCK = 1 << 18  # So many elements are widened at a time.
 
 
 def invariant_norm(comm: Communicator, shards: Sequence[tuple[str, torch.Tensor]], order: float) -> float:
-    """Collective. shards: this rank's, each with the name of its parameter.
+    """Returns the norm over all ranks' shards. Collective. shards: this rank's, each with its parameter's name.
 
     The terms are scaled by the largest one and added in fixed point, because sums of integers are exact in any order.
     """

@@ -1,4 +1,4 @@
-"""What the codecs of a ShardedOptimizer carry from step to step, saved and loaded.
+"""Saves and loads the state that a ShardedOptimizer's codecs carry from step to step.
 
 The entry has the layout of a DistributedOptimizer's, so that each loads the other's residuals, and the lags beside it.
 """
@@ -19,15 +19,16 @@ from ...training.state.checkpoint import entries_of, warn_of_loss
 from ...training.state.state_dicts import Entries
 from .compressed_bucket import CompressedShardedBucket
 
-_WHO = "ShardedOptimizer"
+_CALLER = "ShardedOptimizer"
 
-Lag = tuple[int, torch.Tensor]  # of a parameter's elements from that one on, in the order of memory
+Lag = tuple[int, torch.Tensor]  # An offset into a parameter, in the order of memory, and the lag from there on.
 
 
 def save_carried(
     comm: Communicator, reducer: Reducer, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
 ) -> dict[str, Any]:
-    """Copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters' ids."""
+    """Returns copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters'
+    ids."""
     residuals = by_name(reducer.store.save_unscaled(), _names(buckets))
     lags = {
         numbers[id(piece.entry.parameter)]: (piece.begin, lag.to("cpu", copy=True))
@@ -41,7 +42,7 @@ def save_carried(
 
 @dataclass
 class Carried:
-    """What a rank takes over of saved states."""
+    """This rank's share of the codecs' saved state."""
 
     step: int
     residuals: dict[str, torch.Tensor]
@@ -50,7 +51,7 @@ class Carried:
     choice: Choice | None = None
 
     def give(self, reducer: Reducer, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]) -> None:
-        """Overwrites what the buckets carry; with zeros where nothing was saved."""
+        """Loads this state into the reducer and the buckets, with zeros where nothing was saved."""
         reducer.store.load("residuals", by_key(self.residuals, _names(buckets)))
         reducer.store.step = self.step
         reducer.load_state_dict(self.feedback)
@@ -72,7 +73,10 @@ def read_carried(
     buckets: Sequence[CompressedShardedBucket],
     states: Sequence[dict[str, Any]],
 ) -> Carried:
-    """Changes nothing. Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over."""
+    """Returns this rank's share of the saved states, and changes nothing.
+
+    Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over.
+    """
     wholes = [entries_of(state, comm.rank) for state in states]
     parts = [whole.part("pycoll") for whole in wholes if "pycoll" in whole.state]
     parts = [part for part in parts if "residuals" in part.state]  # Optimizers of other kinds have other entries.
@@ -82,14 +86,18 @@ def read_carried(
         for number, lag in _lags_in(part).items():
             lags.setdefault(number, []).append(lag)
     if lags and not any(bucket.has_lags for bucket in buckets):
-        warn_of_loss(_WHO, comm.rank, "drops the saved rounding errors of the weights, because it has no weight_codec")
+        warn_of_loss(
+            _CALLER, comm.rank, "drops the saved rounding errors of the weights, because it has no weight_codec"
+        )
     if not buckets and any(part.get("residuals") for part in parts):
-        warn_of_loss(_WHO, comm.rank, "drops the saved residuals, because it has no codec")
+        warn_of_loss(_CALLER, comm.rank, "drops the saved residuals, because it has no codec")
     if kept and not parts:
-        warn_of_loss(_WHO, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
+        warn_of_loss(
+            _CALLER, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero"
+        )
     if not buckets or not parts:
         return Carried(0, {}, {}, {})
-    saved = read_residuals(comm.rank, comm.size, kept, [part.state for part in parts], kept, _WHO)
+    saved = read_residuals(comm.rank, comm.size, kept, [part.state for part in parts], kept, _CALLER)
     residuals = inherited(comm.rank, comm.size, saved, "residuals")
     return Carried(max(state["step"] for state in saved), residuals, lags, saved[0]["feedback"], read_choice(parts[0]))
 

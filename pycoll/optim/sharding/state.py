@@ -1,4 +1,4 @@
-"""An optimizer over pieces of parameters: its state of them, cut, saved and loaded."""
+"""Cuts, saves and loads the state of an optimizer that steps pieces of parameters."""
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,23 +15,23 @@ from .state_parts import Elements, Part, State, assemble, missing
 
 
 class Shards:
-    """The pieces of parameters that this rank updates, and a torch optimizer that has state of them alone."""
+    """The pieces of parameters that this rank updates, and a torch optimizer that has state only for them."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
         self.of_groups: list[list[Piece]] = []
-        self.copies: list[list[Piece]] = []  # by group: other ranks' pieces, which are updated here as well
-        self.stale = False  # the state of copies is not what their owners have
+        self.copies: list[list[Piece]] = []  # By group, the other ranks' pieces that this rank also updates.
+        self.stale = False  # The state of the copies differs from their owners'.
 
     def __iter__(self) -> Iterator[Piece]:
         return (piece for pieces in self.of_groups for piece in pieces)
 
     def all(self) -> Iterator[Piece]:
-        """The copies, too."""
+        """Yields this rank's own pieces, and its copies of other ranks'."""
         return (piece for pieces in (*self.of_groups, *self.copies) for piece in pieces)
 
     def add(self, buckets: Iterable[ShardedBucket]) -> None:
-        """Takes the pieces of new buckets, and knows all groups that the optimizer has now."""
+        """Adds the pieces of new buckets, and any groups that the optimizer has gained."""
         groups = self._optimizer.param_groups
         for known in (self.of_groups, self.copies):
             known += [[] for _ in groups[len(known) :]]
@@ -43,7 +43,7 @@ class Shards:
 
     @contextmanager
     def as_parameters(self, copies: bool = True) -> Iterator[None]:
-        """Within, the optimizer has these pieces for parameters."""
+        """Temporarily replaces the optimizer's parameters by the pieces."""
         whole = [group["params"] for group in self._optimizer.param_groups]
         for g, group in enumerate(self._optimizer.param_groups):
             group["params"] = [piece.own for piece in [*self.of_groups[g], *(self.copies[g] if copies else [])]]
@@ -54,7 +54,7 @@ class Shards:
                 group["params"] = params
 
     def cut_state(self) -> None:
-        """State that the optimizer has of whole parameters becomes that of the pieces."""
+        """Replaces the optimizer's state for whole parameters by state for the pieces."""
         state = self._optimizer.state
         for piece in self.all():
             parameter = piece.entry.parameter
@@ -66,17 +66,17 @@ class Shards:
                 state.pop(parameter, None)
 
     def numbers(self) -> dict[int, int]:
-        """What state_dict() calls a parameter, by its id."""
+        """Returns each parameter's number in state_dict(), by its id."""
         parameters = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
         return {id(parameter): i for i, parameter in enumerate(parameters)}
 
     def groups(self) -> list[dict[str, Any]]:
-        """The optimizer's groups as torch's state_dict() has them: parameters are numbered."""
+        """Returns the optimizer's groups as torch's state_dict() has them: parameters are numbered."""
         number = self.numbers()
         return [{**group, "params": [number[id(p)] for p in group["params"]]} for group in self._optimizer.param_groups]
 
     def parts(self, pieces: Iterable[Piece]) -> dict[int, Part]:
-        """State of some pieces, by the number of their parameter."""
+        """Returns the state of these pieces, by the number of their parameter."""
         number, state = self.numbers(), self._optimizer.state
         return {
             number[id(piece.entry.parameter)]: (piece.begin, piece.end, dict(state.get(piece.own, {})))
@@ -84,7 +84,7 @@ class Shards:
         }
 
     def load(self, states: Sequence[dict[str, Any]], rank: int) -> None:
-        """Takes what belongs to the pieces: from what ranks saved, or from one full state_dict()."""
+        """Loads the pieces' state from the ranks' saved shards, or from one full state_dict()."""
         if "shards" in states[0]:
             parts = by_parameter([state["shards"] for state in states])
         else:
@@ -104,18 +104,20 @@ class Shards:
         self.give(states[0]["param_groups"], own_states, copies=False)
 
     def give(self, options: Sequence[dict[str, Any]], states: Mapping[torch.Tensor, State], copies: bool) -> None:
-        """To the optimizer: the options of its groups, and states by what is stepped: of pieces, and of `copies`."""
+        """Loads group options and the pieces' states into the optimizer. copies: `states` includes the copies'."""
         self.stale = not copies
         with self.as_parameters(copies):
             own = [group["params"] for group in self._optimizer.param_groups]
             number = {parameter: i for i, parameter in enumerate(itertools.chain(*own))}
-            groups = [{**group, "params": [number[p] for p in its]} for group, its in zip(options, own, strict=True)]
+            groups = [
+                {**group, "params": [number[p] for p in params]} for group, params in zip(options, own, strict=True)
+            ]
             state = {number[parameter]: state for parameter, state in states.items() if state}
             self._optimizer.load_state_dict({"state": state, "param_groups": groups})
 
 
 def by_parameter(ranks: Sequence[dict[int, Part]]) -> dict[int, list[Part]]:
-    """What ranks have of each parameter, where they have state at all."""
+    """Groups the ranks' parts by parameter, and omits those without state."""
     parts: dict[int, list[Part]] = {}
     for own in ranks:
         for index, part in own.items():

@@ -1,4 +1,4 @@
-"""Optimizer state of whole parameters and of parts of them, each made from the other."""
+"""Converts between the optimizer state of whole parameters and that of their parts."""
 
 import copy
 from collections.abc import Sequence
@@ -9,30 +9,30 @@ import torch
 from ...errors import InvalidArgument
 from ...training.gradients.layout import view_of
 
-State = dict[str, Any]  # of one parameter, as in torch's state_dict()["state"]
-Part = tuple[int, int, State]  # state of units begin to end of a parameter
+State = dict[str, Any]  # The state of one parameter, as in torch's state_dict()["state"]
+Part = tuple[int, int, State]  # (begin, end, the state of these units of a parameter)
 
 
 class Cut(Protocol):
-    """How a parameter is cut: it counts as `length` units of the shape `unit`, of which each part has a range."""
+    """A way to cut a parameter: it counts as `length` units of the shape `unit`, of which each part has a range."""
 
     parameter: torch.Tensor
     length: int
     unit: torch.Size
-    owner: str  # who cuts, for the error
-    remedy: str  # what keeps a parameter whole
+    owner: str  # The class that cuts, for error messages.
+    remedy: str  # The option that keeps a parameter whole.
 
     def unfold(self, tensor: torch.Tensor) -> torch.Tensor:
-        """The units of a tensor of the parameter's shape."""
+        """Returns the units of a tensor of the parameter's shape."""
         ...
 
     def fold(self, units: torch.Tensor) -> torch.Tensor:
-        """A tensor of the parameter's shape from all its units."""
+        """Returns a tensor of the parameter's shape from all its units."""
         ...
 
 
 class Elements(Cut):
-    """Between any two elements, in the order of memory; state of a part is flat."""
+    """A cut between any two elements, in the order of memory. The state of a part is flat."""
 
     unit = torch.Size([])
     owner, remedy = "ShardedOptimizer", 'split="parameters"'
@@ -50,7 +50,7 @@ class Elements(Cut):
 
 
 class Rows(Cut):
-    """Between rows of the first dimension; a scalar is one row."""
+    """A cut between rows of the first dimension. A scalar is one row."""
 
     owner, remedy = "ParameterServer", "piece_bytes as large as the parameter"
 
@@ -66,15 +66,15 @@ class Rows(Cut):
 
 
 def assemble(parts: Sequence[Part], cut: Cut, begin: int, end: int) -> State:
-    """State of units `begin` to `end`, copied from the parts that have them; {} if there are no parts.
+    """Returns the state of units `begin` to `end`, copied from the parts that have them; {} without parts.
 
-    Tensors with a number for each of the parameter's are cut and joined, with zeros where no part has them. Anything
+    Tensors with one value per parameter element are cut and joined, with zeros where no part has them. Anything
     else, a number of steps for example, is the same in every part. Raises what check_parts raises.
     """
     check_parts(parts, cut, begin, end)
     state: State = {}
     for key, value in parts[0][2].items() if parts else ():
-        if not _follows(value, parts[0], cut):
+        if not _is_per_element(value, parts[0], cut):
             state[key] = copy.deepcopy(value)
             continue
         units = value.new_zeros((end - begin, *cut.unit))
@@ -88,11 +88,11 @@ def assemble(parts: Sequence[Part], cut: Cut, begin: int, end: int) -> State:
 
 
 def check_parts(parts: Sequence[Part], cut: Cut, begin: int, end: int) -> None:
-    """Raises InvalidArgument for numbers of which some belong to units `begin` to `end`, and nobody knows which."""
+    """Raises InvalidArgument if the parameter is cut and a state tensor is neither per element nor a scalar."""
     if not parts or (_is_whole(begin, end, cut) and _is_whole(parts[0][0], parts[0][1], cut)):
         return
     for key, value in parts[0][2].items():
-        if isinstance(value, torch.Tensor) and value.numel() > 1 and not _follows(value, parts[0], cut):
+        if isinstance(value, torch.Tensor) and value.numel() > 1 and not _is_per_element(value, parts[0], cut):
             shape = list(_shape(parts[0], cut))
             raise InvalidArgument(
                 f"{cut.owner}: '{key}' of the optimizer's state is {list(value.shape)}, wanted {shape} or one number, "
@@ -101,7 +101,7 @@ def check_parts(parts: Sequence[Part], cut: Cut, begin: int, end: int) -> None:
 
 
 def missing(parts: Sequence[Part], begin: int, end: int) -> int:
-    """How many of the units `begin` to `end` no part has; parts do not overlap."""
+    """Returns how many of the units `begin` to `end` are in no part. Parts do not overlap."""
     return end - begin - sum(max(0, min(end, last) - max(begin, first)) for first, last, _ in parts)
 
 
@@ -110,10 +110,10 @@ def _is_whole(begin: int, end: int, cut: Cut) -> bool:
 
 
 def _shape(part: Part, cut: Cut) -> torch.Size:
-    """Of what has a number for each of the part's."""
+    """Returns the shape of a state tensor that has one value for each element of the part."""
     begin, end, _ = part
     return cut.parameter.shape if _is_whole(begin, end, cut) else torch.Size([end - begin, *cut.unit])
 
 
-def _follows(value: Any, part: Part, cut: Cut) -> bool:
+def _is_per_element(value: Any, part: Part, cut: Cut) -> bool:
     return isinstance(value, torch.Tensor) and value.shape == _shape(part, cut)
