@@ -148,8 +148,10 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._group.move(comm)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's statistics for the gradient communicator, including wire bytes since construction. See
-        ``comm.stats``."""
+        """Returns this rank's statistics for the gradient communicator, including wire bytes since construction.
+
+        See ``comm.stats``.
+        """
         return training_stats(self._comm)
 
     def close(self) -> None:

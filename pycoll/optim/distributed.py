@@ -377,7 +377,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._move_buckets()
 
     def residuals(self) -> list[torch.Tensor]:
-        """This rank's error feedback residuals and their momentum, or those of error reset (not copies).
+        """Returns this rank's error feedback residuals and their momentum, or those of error reset (not copies).
 
         A quantizer's are multiplied by the scale of a GradScaler."""
         return self._strategy.residuals()
@@ -395,7 +395,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             self._codec.move(self._comm)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
+        """Returns this rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
 
         With a codec, ``"buckets"`` describes each compressed bucket's last operation: ``parameters`` (names),
         ``elements``, ``density`` (fraction of the elements present in the result), ``residual_norm``, ``wire_bytes``

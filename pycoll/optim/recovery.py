@@ -1,4 +1,4 @@
-"""What on_failure="continue" adds to a data-parallel optimizer: survivors repeat the work that a loss interrupted."""
+"""Recovery for a data-parallel optimizer with on_failure="continue": survivors repeat the interrupted work."""
 
 import time
 from collections.abc import Callable

@@ -232,7 +232,7 @@ class ShardedOptimizer(DividedOptimizer):
         carried.give(self._reducer, self._compressed(), self._shards.numbers())
 
     def stats(self) -> dict[str, Any]:
-        """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
+        """Returns this rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
 
         With a codec, ``"buckets"`` describes each compressed bucket's last reduce-scatter: ``parameters`` (names),
         ``elements``, ``residual_norm``, ``wire_bytes``, ``encode_seconds``, ``wire_seconds`` and ``decode_seconds``.

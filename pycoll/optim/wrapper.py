@@ -109,7 +109,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
         self.load_state_dict(state)
 
     def residuals(self) -> list[torch.Tensor]:
-        """This rank's error feedback residuals and their momentum, as flat tensors (not copies)."""
+        """Returns this rank's error feedback residuals and their momentum, as flat tensors (not copies)."""
         return []
 
     # The wrapped optimizer's attributes.

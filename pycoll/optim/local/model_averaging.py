@@ -212,7 +212,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         return gather_states(self._comm, state, state, root)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's statistics for the parameter communicator, including wire bytes. See ``comm.stats``."""
+        """Returns this rank's statistics for the parameter communicator, including wire bytes. See ``comm.stats``."""
         return training_stats(self._comm)
 
     def close(self) -> None:

@@ -198,7 +198,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:
-        """Inside, the model has the parameters that ranks agreed on last, to be evaluated or saved. Do not step there.
+        """Temporarily gives the model the parameters that ranks agreed on last, to evaluate or save it. Do not step
+        there.
 
         Unlike synchronize(), it sends nothing and does not change the course of training. It waits for fragments in
         flight, and keeps a copy of this rank's own parameters meanwhile. The buffers are this rank's of that time.
@@ -229,7 +230,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         return None
 
     def residuals(self) -> list[torch.Tensor]:
-        """This rank's error feedback residuals, as one flat tensor per fragment (not copies)."""
+        """Returns this rank's error feedback residuals, as one flat tensor per fragment (not copies)."""
         return [fragment.residual for fragment in self._fragments if fragment.residual is not None]
 
     def common_state(self) -> Any:
@@ -305,8 +306,10 @@ class LocalOptimizer(ModelAveragingOptimizer):
         return dict(own.state)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's statistics for the pseudo-gradient communicator, including wire bytes (see ``comm.stats``).
-        ``"fragments"`` lists each fragment's ``elements``, ``rounds`` and ``residual_norm``."""
+        """Returns this rank's ``comm.stats`` for the pseudo-gradient communicator, including wire bytes.
+
+        ``"fragments"`` lists each fragment's ``elements``, ``rounds`` and ``residual_norm``.
+        """
         return {**super().stats(), "fragments": [fragment.stats() for fragment in self._fragments]}
 
 

@@ -1,4 +1,4 @@
-"""torch's functions that read gradients between backward() and step(), made to wait for the averages.
+"""Makes torch's functions that read gradients between backward() and step() wait for the averages.
 
 DistributedDataParallel waits at the end of backward(). An optimizer cannot: a rank that lacks a gradient learns only in
 step() that none will come, and the program may have other collectives before that. So clip_grad_norm_,

@@ -127,7 +127,10 @@ class DividedOptimizer(DataParallelOptimizer):
         return [bucket for bucket in self._buckets if isinstance(bucket, CompressedShardedBucket)]
 
     def residuals(self) -> list[torch.Tensor]:
-        """This rank's error feedback residuals, as flat tensors (not copies). A quantizer's have the loss scale."""
+        """Returns this rank's error feedback residuals, as flat tensors (not copies).
+
+        A quantizer's have the loss scale.
+        """
         return self._codecs.store.tensors()
 
     # A step.
