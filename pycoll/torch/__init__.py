@@ -15,7 +15,7 @@ from _pycoll_startup.torch import register
 from ..base import lazy
 
 with lazy.collector_paused():
-    from . import functional  # noqa: F401  gives torch's operators what they ask of a group
+    from . import functional  # noqa: F401  It registers kernels for torch's functional operators.
     from .group import ProcessGroup
 
     if TYPE_CHECKING or lazy.is_eager():
@@ -25,12 +25,12 @@ with lazy.collector_paused():
 
 register()
 
-_LATER = {
+_LAZY_EXPORTS = {
     "ddp.compression_hook": ("HookState", "compress_hook", "state"),
     "fsdp": ("FSDPState", "compress_fsdp"),
     "ddp.symmetric_hook": ("SharedBuckets", "allreduce_hook"),
 }
-__getattr__ = lazy.attributes(__name__, _LATER)
+__getattr__ = lazy.attributes(__name__, _LAZY_EXPORTS)
 
 
 def __dir__() -> list[str]:

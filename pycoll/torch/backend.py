@@ -1,6 +1,6 @@
-"""What torch calls for init_process_group() and new_group(): a group over pycoll.
+"""Creates the process group when torch calls init_process_group() or new_group() with the pycoll backend.
 
-It has tensors on all kinds of devices, or on those that the user gave it: "cuda:nccl,cpu:pycoll".
+The group serves all device types, or those that the user has assigned to pycoll: "cuda:nccl,cpu:pycoll".
 """
 
 from collections.abc import Callable, Mapping
@@ -24,7 +24,7 @@ from ..runtime.torch_internals.held_by_cpp import keep_work_of_join
 from .forms import FORMS
 from .gloo_ranks import GlooRanks
 from .group import ProcessGroup, make_group
-from .members import Lists, session_of, store_of
+from .members import MemberLists, session_of, store_of
 from .reconfigurable import ReconfigurableGroup
 from .reduce_op import NAMES
 
@@ -40,9 +40,9 @@ def _patch_torch() -> None:
 
 
 def create(options: Any, backend_options: Any = None) -> ProcessGroup:
-    """Collective over the group's ranks."""
-    if not torch.cuda.device_count():  # unlike is_available(), it leaves CUDA usable in forks of this process
-        dist.Backend.backend_capability["pycoll"] = ["cpu"]  # torch makes tensors on the last of them
+    """Creates a process group from torch's options. Collective over the group's ranks."""
+    if not torch.cuda.device_count():  # Unlike is_available(), it leaves CUDA usable in forks of this process.
+        dist.Backend.backend_capability["pycoll"] = ["cpu"]  # torch makes tensors on the last device of this list.
     _patch_torch()
     timeout = options.timeout.total_seconds()
     if getattr(options, "enable_reconfigure", False):
@@ -50,31 +50,31 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
             raise InvalidArgument(f"init_process_group: enable_reconfigure cannot be combined with {more.pop()}")
         return ReconfigurableGroup(options.store, options.group_rank, options.group_size, timeout, options.group_id)
     world, members = dist.group.WORLD, list(options.global_ranks_in_group)
-    store, look, session = options.store, None, ""
+    store, check_peers, session = options.store, None, ""
     if members:
         store = store_of(store, members)
-        if isinstance(world, ProcessGroup):  # another backend's has no session, by which to tell old lists from new
-            look = Lists(options.store, world.session, world.rank(), members).compare
+        if isinstance(world, ProcessGroup):  # Another backend's has no session to tell old lists from new.
+            check_peers = MemberLists(options.store, world.session, world.rank(), members).compare
             session = session_of(world.session, options.group_id, members)
     rank, size, replaces_gloo = options.group_rank, options.group_size, backend_options is IN_PLACE_OF_GLOO
     if replaces_gloo and not members:
-        look = GlooRanks(store, rank, size).refuse
+        check_peers = GlooRanks(store, rank, size).refuse
     group = make_group(
-        store, rank, size, timeout, options.group_id, members, look, session=session, replaces_gloo=replaces_gloo
+        store, rank, size, timeout, options.group_id, members, check_peers, session=session, replaces_gloo=replaces_gloo
     )
     if rank == 0 and not (members or replaces_gloo) and any(node_of(group.communicator)):  # Gloo's users expect TCP.
         from ..runtime.environment.mpi_fallback import warn_of_slow_network  # Other ranks start without it.
 
         warn_of_slow_network(Settings.from_environment(timeout), group.communicator.transport)
-    others = _others(options)
+    others = _create_other_groups(options)
     return RoutedGroup(store, group, others) if others else group
 
 
 @on_methods(not_compiled)
 class RoutedGroup(ProcessGroup):
-    """One that passes calls on to another backend where tensors are on a device that the user gave to that.
+    """A process group that forwards a call to another backend if the user has assigned the tensors' device to it.
 
-    others: by kind of device.
+    others: the other backends' groups, by device type.
     """
 
     def __init__(self, store: Any, group: ProcessGroup, others: Mapping[str, dist.ProcessGroup]) -> None:
@@ -83,23 +83,24 @@ class RoutedGroup(ProcessGroup):
         self._is_coalescing = False  # The caller has opened a batch itself.
         self._unposted = 0  # So many messages of a batch_isend_irecv() are still to come.
 
-    def _pass_on(self, other: Any, name: str, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Older torch batches messages only in its own class of groups, and NCCL's single ones would deadlock.
+    def _forward(self, other: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Forwards a call to another backend's group.
 
-        So the first message of a batch_isend_irecv() opens a batch, and the last one returns the Work of all.
+        Older torch batches messages only in its own class of groups, and NCCL's single ones would deadlock. So the
+        first message of a batch_isend_irecv() opens a batch, and the last one returns the Work of all.
         """
         if name.endswith("_coalescing"):
             self._is_coalescing = name == "_start_coalescing"
         if name not in _MESSAGES or self._is_coalescing or not (count := messages_in_batch()):
-            return getattr(other, name)(*given, **named)
-        device = given[0][0].device
+            return getattr(other, name)(*args, **kwargs)
+        device = args[0][0].device
         if not other._get_backend(device).supports_coalescing:
-            return getattr(other, name)(*given, **named)
+            return getattr(other, name)(*args, **kwargs)
         if not self._unposted:
             other._start_coalescing(device)
         remaining, self._unposted = (self._unposted or count) - 1, 0
         try:
-            getattr(other, name)(*given, **named)
+            getattr(other, name)(*args, **kwargs)
             self._unposted = remaining
         finally:
             work = None if self._unposted else other._end_coalescing(device)
@@ -113,7 +114,7 @@ class RoutedGroup(ProcessGroup):
         return self._get_backend(device) if torch.device(device).type in self.others else self
 
     def _kernel_of(self, name: str, arguments: list[Any]) -> Callable[..., Any]:
-        other = self.others.get(_kind_of(arguments))
+        other = self.others.get(_device_type_of(arguments))
         return getattr(other, name) if other else super()._kernel_of(name, arguments)
 
     def shutdown(self) -> None:
@@ -127,9 +128,9 @@ def _routed(name: str) -> Callable[..., Any]:
 
     @not_traced
     @wraps(ours)
-    def call(self: RoutedGroup, *given: Any, **named: Any) -> Any:
-        other = self.others.get(_kind_of((*given, *named.values())))
-        return self._pass_on(other, name, given, named) if other else ours(self, *given, **named)
+    def call(self: RoutedGroup, *args: Any, **kwargs: Any) -> Any:
+        other = self.others.get(_device_type_of((*args, *kwargs.values())))
+        return self._forward(other, name, args, kwargs) if other else ours(self, *args, **kwargs)
 
     return call
 
@@ -138,17 +139,17 @@ for _name in _ROUTED:
     setattr(RoutedGroup, _name, _routed(_name))
 
 
-def _kind_of(thing: Any) -> str:
-    """Of the first device among arguments; "" where there is none."""
-    if isinstance(thing, torch.device):
-        return thing.type
-    if isinstance(thing, torch.Tensor):
-        return thing.device.type
-    return next(filter(None, map(_kind_of, thing)), "") if isinstance(thing, (list, tuple)) else ""
+def _device_type_of(value: Any) -> str:
+    """Returns the type of the first device among nested arguments, or "" if there is none."""
+    if isinstance(value, torch.device):
+        return value.type
+    if isinstance(value, torch.Tensor):
+        return value.device.type
+    return next(filter(None, map(_device_type_of, value)), "") if isinstance(value, (list, tuple)) else ""
 
 
-def _others(options: Any) -> dict[str, dist.ProcessGroup]:
-    """Groups of the same ranks over the backends that the user named beside pycoll."""
+def _create_other_groups(options: Any) -> dict[str, dist.ProcessGroup]:
+    """Returns, by device type, groups of the same ranks over the backends that the user named beside pycoll."""
     devices: dict[str, list[str]] = {}
     for device, name in named_backends().items():
         if name != "pycoll":

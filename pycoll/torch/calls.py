@@ -1,4 +1,4 @@
-"""Operations of torch as calls of the core: mostly one, sometimes several."""
+"""Runs each of torch's operations as one call of the core, or sometimes several."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,20 +17,20 @@ from .staging import Staging
 from .work import Done, Work, seconds_of
 
 Tensors = list[torch.Tensor]
-Call = Callable[..., Any]  # of the core; takes timeout and wait
+Call = Callable[..., Any]  # A call of the core, which takes `timeout` and `wait`.
 
 
 @on_methods(not_traced)
 class Calls:
-    """Makes calls on `self._comm`. Those with opts.asyncOp unset have ended when they return.
+    """A mixin that makes calls on `self._comm`. Those with opts.asyncOp unset have ended when they return.
 
-    What one rank refuses is raised on all, as by the communicator. Where an operation is several calls, each rank makes
-    them all, whatever comes of the first: so ranks stay in step.
+    An argument that one rank refuses raises on all, as in the communicator. If an operation is several calls, each
+    rank makes them all even after a failure, so that ranks stay in step.
     """
 
     _comm: Communicator
     _order: CallOrder
-    _coalesced: list[Work] | None = None  # since _start_coalescing
+    _coalesced: list[Work] | None = None  # The Works since _start_coalescing().
 
     def _run(
         self, name: str, opts: Any, calls: Sequence[Call], result: Tensors, staging: Staging | None = None
@@ -40,11 +40,11 @@ class Calls:
         mark = profile.enter(name, staging.inputs if staging else []) if profile.watched() else None
         # Several calls are all queued first, so that those of a signal handler do not come between them.
         if not opts.asyncOp and mark is None and len(calls) == 1:
-            _make(calls, timeout=timeout)
+            _make_calls(calls, timeout=timeout)
             if staging:
                 staging.copy_back()
             return Done(result)
-        work = Work(_make(calls, timeout=timeout, wait=False), result, staging)
+        work = Work(_make_calls(calls, timeout=timeout, wait=False), result, staging)
         if mark is not None:
             profile.leave_with(work, mark)
         if not opts.asyncOp:
@@ -59,13 +59,13 @@ class Calls:
     def _share(self, error: InvalidArgument) -> None:
         share(self._comm, error)
 
-    def _refuse(self, error: InvalidArgument, **how: Any) -> None:
-        """In the place of a call that has a wrong argument."""
+    def _refuse(self, error: InvalidArgument, **options: Any) -> None:
+        """Raises the error on all ranks, in place of a call that has an invalid argument."""
         self._share(error)
         raise error
 
     def _each(self, staging: Staging, prepare: Callable[[Any, Any], Call], outputs: Any, inputs: Any) -> list[Call]:
-        """A call for each output and its input."""
+        """Returns one call for each pair of an output and an input."""
         if not outputs and not inputs:
             return [partial(self._refuse, InvalidArgument(f"{staging.operation}: got no tensors, wanted at least one"))]
         calls: list[Call] = []
@@ -89,7 +89,7 @@ class Calls:
 
 
 class Works(Work):
-    """Several operations as one."""
+    """A Work that combines several operations."""
 
     def __init__(self, works: Sequence[Work]) -> None:
         super().__init__(
@@ -103,12 +103,12 @@ class Works(Work):
             work._copy_back()
 
 
-def _make(calls: Sequence[Call], **how: Any) -> list[Any]:
-    """Makes the calls, also those behind one that failed, since other ranks do. Raises the first error."""
+def _make_calls(calls: Sequence[Call], **options: Any) -> list[Any]:
+    """Makes the calls, even after one has failed, since other ranks do. Raises the first error."""
     done, failed = [], None
     for call in calls:
         try:
-            done.append(call(**how))
+            done.append(call(**options))
         except Error as error:
             failed = failed or error
     if failed:

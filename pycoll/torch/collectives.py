@@ -1,4 +1,4 @@
-"""The collectives of a process group, in the long form that forms.py makes of every call."""
+"""The collectives of a process group. They take the long form of arguments, to which forms.py converts every call."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -15,7 +15,7 @@ from .work import Work
 
 
 class Collectives(Calls):
-    """Each checks its tensors, and prepares what is called."""
+    """A mixin with torch's collectives, each of which checks its tensors and prepares the calls of the core."""
 
     _backend_name = "pycoll"  # It is "gloo" in a group that has taken Gloo's place.
 
@@ -167,7 +167,7 @@ class Collectives(Calls):
         return self._allgather_singles("_all_gather_base", [output], [input], opts)
 
     def _gathered(self, output: torch.Tensor) -> Tensors:
-        """The result of all_gather_single, which Gloo gives as one part a rank."""
+        """Returns the result of all_gather_single, which Gloo gives as one tensor for each rank."""
         return (
             list(output.detach().chunk(self._comm.size)) if self._backend_name == "gloo" and output.dim() else [output]
         )

@@ -1,4 +1,4 @@
-"""Takes each call in all its forms, and sends it through torch's dispatcher if a mode or a tensor is to see it."""
+"""Accepts each call in all its forms, and sends it through torch's dispatcher if a mode or a subclass must see it."""
 
 from collections.abc import Callable
 from functools import partial, wraps
@@ -19,11 +19,11 @@ BY_OPERATOR = {form.operator: form for form in FORMS}
 
 
 class Dispatching(Messages, operators.Dispatchable):
-    """Has a method for each name in FORMS. Its bases get the long form, and tensors that have their own memory."""
+    """A mixin with a method for each name in FORMS. Its bases get the long form, and tensors with their own memory."""
 
     @not_compiled
     def boxed(self) -> Any:
-        """The group as an argument of torch.ops.c10d."""
+        """Returns the group as an argument of torch.ops.c10d."""
         operators.register_kernels(list(BY_OPERATOR))
         boxed = dist.ProcessGroup.boxed(self)
         keep(cast("dist.ProcessGroup", self))
@@ -49,7 +49,10 @@ class Dispatching(Messages, operators.Dispatchable):
         return work
 
     def _increment_versions(self, tensors: Any) -> None:
-        """Only in Gloo's place, since other programs may make such calls between a forward and its backward pass."""
+        """Increments the tensors' version counters, but only in a group that replaces Gloo.
+
+        Other programs may make such calls between a forward and its backward pass.
+        """
         if self._backend_name == "gloo":
             modes.increment_versions(tensors)
 
@@ -77,8 +80,8 @@ def _method(form: Form) -> Callable[..., Any]:
 
     @not_traced
     @wraps(direct)
-    def call(self: Dispatching, *given: Any, **named: Any) -> Any:
-        values = form.bind(given, named)
+    def call(self: Dispatching, *args: Any, **named: Any) -> Any:
+        values = form.bind(args, named)
         if modes.is_ordinary(form.tensors(values)):
             work = self._run_form(form, partial(direct, self), values, modes.counts_writes())
         else:

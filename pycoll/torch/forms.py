@@ -1,4 +1,4 @@
-"""The forms in which torch's process groups take each call, and the one form that the backend works with."""
+"""The signatures with which torch's process groups accept each call, and their conversion to one long form."""
 
 from collections.abc import Sequence
 from itertools import chain
@@ -12,7 +12,7 @@ _WRITTEN_IN_PLACE = {"reduce_", "scatter_", "alltoall_base_", "barrier", "send",
 
 
 class Parameter(NamedTuple):
-    """keywords: all that it goes by. depth: of the lists around its tensors, or None if it has no tensors."""
+    """A parameter of a call. keywords: all its names. depth: how many lists enclose its tensors; None without any."""
 
     keywords: str
     depth: int | None
@@ -20,7 +20,11 @@ class Parameter(NamedTuple):
 
 
 class Form(NamedTuple):
-    """names: of the method. operator: in torch.ops.c10d. short: what a short form takes in place of the options."""
+    """The signature of one collective.
+
+    names: those of the method. operator: its name in torch.ops.c10d. short: what a short form takes in place of the
+    options.
+    """
 
     names: tuple[str, ...]
     operator: str
@@ -29,7 +33,10 @@ class Form(NamedTuple):
     short: tuple[str, ...] = ()
 
     def bind(self, given: Sequence[Any], named: dict[str, Any]) -> list[Any]:
-        """The arguments of the long form, the options last. None stands for what is not given. Raises TypeError."""
+        """Returns the arguments of the long form, with the options last.
+
+        None stands for what is not given. Raises TypeError.
+        """
         count = len(self.parameters)
         values, rest = [*given[:count], *[None] * (count - len(given))], given[count:]
         is_short = False
@@ -48,7 +55,7 @@ class Form(NamedTuple):
         return values
 
     def tensors(self, values: list[Any]) -> list[torch.Tensor]:
-        """All in the arguments, whose sequences of tensors become lists of their own. Raises TypeError."""
+        """Returns all tensors in the arguments, and turns their sequences into new lists. Raises TypeError."""
         found = []
         for index, (_, depth, _) in enumerate(self.parameters):
             if depth == 0:
@@ -60,13 +67,13 @@ class Form(NamedTuple):
                 values[index] = list(map(list, values[index]))
                 for each in values[index]:
                     found += each
-        for thing in found:
-            if not isinstance(thing, torch.Tensor):
-                raise TypeError(f"{self.names[0]}: got a {type(thing).__name__}, wanted a tensor")
+        for value in found:
+            if not isinstance(value, torch.Tensor):
+                raise TypeError(f"{self.names[0]}: got a {type(value).__name__}, wanted a tensor")
         return found
 
     def versioned(self, values: list[Any]) -> list[torch.Tensor]:
-        """The CPU tensors whose versions Gloo increments, because it copies into them, or divides them for a mean."""
+        """Returns the CPU tensors whose versions Gloo increments, as it copies into them or divides them for a mean."""
         if self.operator in ("allreduce_", "reduce_") and values[-1].reduceOp == c10d.ReduceOp.AVG:
             tensors = values[0][:1]
         elif self.operator == "allreduce_":

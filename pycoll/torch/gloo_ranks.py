@@ -9,7 +9,7 @@ from _pycoll_startup.state import gloo_replaced_by
 
 from ..errors import MismatchError
 
-_INTERVAL = 1.0  # seconds between two looks at the store
+_INTERVAL = 1.0  # Seconds between two polls of the store.
 
 
 class GlooRanks:
@@ -36,7 +36,8 @@ class GlooRanks:
         return bool(self._store.check([f"0/{rank}"]))
 
     def _may_be_stale(self) -> bool:
-        """A file outlives its job, and this rank has an address only from an earlier group."""
+        """Returns whether the addresses may be left over: a file store outlives its job, and only an earlier group can
+        have published this rank's."""
         inner = self._store
         while hasattr(inner, "underlying_store"):
             inner = inner.underlying_store

@@ -1,4 +1,4 @@
-"""The process group: one communicator, with what torch asks of a group besides its collectives."""
+"""The process group: one communicator, with the methods that torch needs besides the collectives."""
 
 import _thread
 import threading
@@ -35,7 +35,8 @@ from .order import CallOrder
 from .plain import PlainCalls
 from .work import as_seconds
 
-_GRACE = 0.25  # seconds that destroying a group gives its operations, since the process may end without exit handlers
+# Destroying a group gives its operations this long, since the process may end without exit handlers.
+_DESTROY_GRACE_SECONDS = 0.25
 
 
 @on_methods(not_compiled)
@@ -98,7 +99,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         return self
 
     def get_error(self) -> Any:
-        """torch's ErrorType: whether an operation has failed so that the group cannot continue."""
+        """Returns torch's ErrorType, which says whether an operation has failed so that the group cannot continue."""
         kinds = torch._C._distributed_c10d.ErrorType
         return kinds.COMM_ERROR if self._comm.failed else kinds.SUCCESS
 
@@ -115,12 +116,12 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     )
 
     def _set_sequence_number_for_group(self) -> None:
-        """Nothing: the core counts operations itself."""
+        """Does nothing, since the core counts operations itself."""
 
     def _get_sequence_number_for_group(self) -> int:
         return self._comm.stats()["operations"]
 
-    # ---- Parts of it
+    # ---- Subgroups
 
     def split_group(
         self,
@@ -148,7 +149,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         part.setGroupDesc(group_desc or "undefined")
         return part
 
-    # ---- Time
+    # ---- Timeouts
 
     def set_timeout(self, timeout: timedelta | float) -> None:
         """Sets the timeout of all later operations that do not specify their own."""
@@ -160,7 +161,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         seconds = min(self._comm.timeout, 1e8) if timeout is None else as_seconds(timeout)
         monitored_barrier(self._comm, self._barriers, seconds, wait_all_ranks)
 
-    # ---- End
+    # ---- Shutdown
 
     def shutdown(self) -> None:
         """Waits for pending operations, then leaves the group. Idempotent.
@@ -176,10 +177,10 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
             keep(self)
         if destroy_interrupts_call():  # Over Gloo, the signal's handler would have run after the collective.
             await_collectives(self._comm)
-        await_idle(self._comm, _GRACE)
+        await_idle(self._comm, _DESTROY_GRACE_SECONDS)
 
     def __del__(self) -> None:
-        """As Gloo's destructor, it waits for collectives. Other threads do not, because one of them runs those."""
+        """Waits for collectives, as Gloo's destructor does. It skips that on other threads, since one runs them."""
         if self._is_destroyed and not self._comm.closed and threading.get_ident() == threading.main_thread().ident:
             try:
                 await_collectives(self._comm)
@@ -199,17 +200,18 @@ def make_group(
     timeout: float,
     name: str,
     world_ranks: Sequence[int] = (),
-    look: Callable[[], None] | None = None,
+    check_peers: Callable[[], None] | None = None,
     *,
     session: str = "",
     replaces_gloo: bool = False,
 ) -> ProcessGroup:
-    """A group of `size` ranks that share `store`, and nobody else does. Collective over them.
+    """Creates a group of the `size` ranks that share `store`, which no others may use. Collective over them.
 
-    timeout: seconds, of meeting and of every operation. world_ranks, look, session: see StoreRendezvous.
+    timeout: seconds, for the rendezvous and for every operation. world_ranks, session: see StoreRendezvous.
+    check_peers: called while the rendezvous waits; it raises if waiting is of no use.
     replaces_gloo: the group has Gloo's name, settings and rules.
     """
-    rendezvous = rendezvous_for(store)(store, rank, size, timeout, world_ranks, look, session)
+    rendezvous = rendezvous_for(store)(store, rank, size, timeout, world_ranks, check_peers, session)
     settings = Settings.from_environment(
         timeout, interface=variables.items("GLOO_SOCKET_IFNAME") if replaces_gloo else ()
     )
@@ -233,5 +235,5 @@ def make_group(
 
 
 def without_variable(error: Timeout, variable: str) -> Timeout:
-    """The error of a rendezvous that only ranks with this variable come to."""
+    """Returns the timeout of a rendezvous, with the advice to set this variable on all ranks."""
     return Timeout(f"{error}; check that {variable} is in effect on all ranks")

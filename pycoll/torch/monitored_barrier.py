@@ -1,4 +1,4 @@
-"""A barrier that names the ranks that did not come. It uses messages, so the group stays usable after it has failed."""
+"""A barrier that names the missing ranks. It uses messages, so the group stays usable after it has failed."""
 
 import time
 from typing import Any
@@ -9,16 +9,17 @@ from ..comm import Communicator
 from ..comm.internal import call, is_gone
 from ..errors import Error, Timeout
 
-_LONGEST_PAUSE = 0.05  # seconds between two polls
-_TELLING = 1.0  # seconds that rank 0 gives its messages to leave after a failure
+_MAX_POLL_SECONDS = 0.05  # The longest pause between two polls.
+_NOTIFY_SECONDS = 1.0  # After a failure, rank 0 waits this long for its messages to be sent.
 _FIRST_TAG = 1 << 62  # torch's tags have 32 bits. Each barrier has its own, so no late message is taken for the next's.
-_NAMED = 32  # missing ranks that rank 0 tells the others
+_MAX_REPORTED_RANKS = 32  # Rank 0 tells the others of at most so many missing ranks.
 
 
 def monitored_barrier(comm: Communicator, number: int, seconds: float, wait_all_ranks: bool) -> None:
-    """Rank 0 waits for all others, and tells them. Raises Timeout, on rank 0 with the ranks that are missing.
+    """Runs a barrier in which rank 0 waits for all others, and sends them the result. Raises Timeout, on rank 0 with
+    the missing ranks.
 
-    number: of this barrier in its group. wait_all_ranks: look for all that are missing, not only the first.
+    number: counts the group's barriers. wait_all_ranks: find all missing ranks, not only the first.
     """
     barrier = _Barrier(comm, _FIRST_TAG + number, seconds)
     if comm.rank == 0:
@@ -31,7 +32,7 @@ class _Barrier:
     def __init__(self, comm: Communicator, tag: int, seconds: float) -> None:
         self._comm, self._tag, self._seconds = comm, tag, seconds
         self._end = time.monotonic() + seconds
-        self._cause: BaseException | None = None  # the first error of a message
+        self._cause: BaseException | None = None  # The first error of a message.
 
     def lead(self, wait_all_ranks: bool) -> None:
         others, milliseconds = range(1, self._comm.size), round(self._seconds * 1000)
@@ -44,9 +45,9 @@ class _Barrier:
                 missing.append(other)
                 if not wait_all_ranks:
                     break
-        verdict = np.array((missing + [0] * _NAMED)[:_NAMED], np.int32)
+        verdict = np.array((missing + [0] * _MAX_REPORTED_RANKS)[:_MAX_REPORTED_RANKS], np.int32)
         sends = [self._send(verdict, other) for other in others if not (missing and is_gone(self._comm, other))]
-        end = time.monotonic() + (_TELLING if missing else self._seconds)
+        end = time.monotonic() + (_NOTIFY_SECONDS if missing else self._seconds)
         for work in sends:  # The process may end next.
             self._succeeds(work, end)
         if missing:
@@ -54,7 +55,7 @@ class _Barrier:
             raise Timeout(f"[Rank 0]: {which} failed to pass monitoredBarrier in {milliseconds} ms") from self._cause
 
     def follow(self) -> None:
-        verdict = np.zeros(_NAMED, np.int32)
+        verdict = np.zeros(_MAX_REPORTED_RANKS, np.int32)
         answer = self._receive(verdict, 0)
         self._send(np.zeros(1, np.int32), 0)
         reached = (
@@ -73,7 +74,7 @@ class _Barrier:
         return self._start("recv", None, out, rank)
 
     def _start(self, operation: str, x: Any, out: Any, rank: int) -> Any:
-        """The message's Work, or None if the group has failed."""
+        """Starts a message, and returns its Work, or None if the group has failed."""
         try:
             return call(self._comm, operation, x, out, None, False, root=rank, tag=self._tag, lenient=True)
         except Error as error:
@@ -87,9 +88,10 @@ class _Barrier:
         begin = time.monotonic()
         while not work.done():
             now = time.monotonic()
-            if now > end and now - begin > _LONGEST_PAUSE / self._comm.size:  # What has come takes a moment to show.
+            # A message that has arrived takes a moment to show.
+            if now > end and now - begin > _MAX_POLL_SECONDS / self._comm.size:
                 return False
-            time.sleep(min((now - begin) / 8, _LONGEST_PAUSE))
+            time.sleep(min((now - begin) / 8, _MAX_POLL_SECONDS))
         error = work.exception()
         self._cause = self._cause or error
         return error is None

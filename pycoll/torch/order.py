@@ -17,7 +17,7 @@ from ..comm.earlier import await_users, span_of
 from ..errors import Error
 from ..runtime.torch_internals.modes import handles_operators
 
-_MOST_WORK = 10_000  # candidates that NumPy may try for an element that two tensors share
+_MAX_OVERLAP_WORK = 10_000  # NumPy may try so many candidates for an element that two tensors share.
 
 
 class CallOrder:
@@ -31,7 +31,7 @@ class CallOrder:
         self.pending: dict[int, tuple[weakref.ref[Any], dict[int, list[torch.Tensor]]]] = {}
 
     def add(self, key: int, work: Any, targets: list[torch.Tensor]) -> None:
-        """The Work's copies use these tensors, until the key is discarded or the Work is gone."""
+        """Records that the Work's copies use these tensors, until the key is discarded or the Work is freed."""
         pending, by_storage = self.pending, defaultdict(list)
         for tensor in targets:
             by_storage[_storage_of(tensor)].append(tensor)
@@ -66,20 +66,20 @@ def _has_address(tensor: torch.Tensor) -> bool:
 
 
 def _share_memory(x: torch.Tensor, y: torch.Tensor) -> bool:
-    """Two columns of a matrix do not, though their spans overlap."""
+    """Returns whether two tensors share an element. Two columns of a matrix do not, though their spans overlap."""
     if not (_has_address(x) and _has_address(y)):
         return x is y
     (x_begin, x_end), (y_begin, y_end) = span_of(x), span_of(y)
     if max(x_begin, y_begin) >= min(x_end, y_end):
         return False
     try:
-        return bool(np.shares_memory(_addresses(x), _addresses(y), max_work=_MOST_WORK))  # type: ignore[arg-type]
+        return bool(np.shares_memory(_addresses(x), _addresses(y), max_work=_MAX_OVERLAP_WORK))  # type: ignore[arg-type]
     except RuntimeError:  # NumPy's TooHardError
         return True
 
 
 def _addresses(tensor: torch.Tensor) -> np.ndarray:
-    """An array at the tensor's addresses, whose elements must not be accessed."""
+    """Returns an array at the tensor's addresses, whose elements must not be accessed."""
     size = tensor.element_size()
     interface = {
         "version": 3,

@@ -15,7 +15,7 @@ from .work import Work
 
 
 class Messages(Collectives):
-    """send and recv. Messages of one rank and one tag arrive in the order sent."""
+    """A mixin with send and recv. Messages of one rank and one tag arrive in the order sent."""
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
         x, staging = only("send", tensors), Staging("send", self._order)

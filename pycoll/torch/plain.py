@@ -1,7 +1,7 @@
 """The fast path of the calls, without Staging or torch's dispatcher: single tensors that the core uses in place.
 
-Each makes the very call that its base would, since ranks may differ in which of the two they go through. Arguments are
-optional because torch has other keywords for them, which the base knows.
+Each method makes the same call of the core as its base would, since ranks may differ in which of the two they use.
+Arguments are optional because torch has other keywords for them, which the base knows.
 """
 
 from typing import Any
@@ -25,64 +25,70 @@ from .work import Done, InPlace, InPlaceMessage, Work
 
 _new, _begin = InPlace.__new__, c10d.Work.__init__
 _NO_TIMEOUT = c10d.AllreduceOptions().timeout
-#: For torch's own blocking functions. They only wait for it, and a new one costs as much as a short operation.
+#: The Work for torch's blocking functions. They only wait for it, and a new one costs as much as a short operation.
 DROPPED = Done([])
 
 
 @on_methods(not_traced)
 class PlainCalls(Dispatching):
-    """Leaves to its base whatever is not ordinary, and so all that is wrong."""
+    """A mixin with the fast path. It leaves unusual calls, including all invalid ones, to its base."""
 
     _ranks: int
 
     def _plain(
         self, operation: str, opts: Any, x: Any, out: Any, result: Tensors, op: str | None = None, root: int = 0
     ) -> Work | None:
-        """None if the call is not ordinary, and nothing has happened."""
+        """Runs a collective on the fast path. Returns None, having done nothing, if the call does not qualify."""
         if opts.timeout != _NO_TIMEOUT or self._order.pending:
             return None
         if opts.asyncOp:
-            begun = call_plain(self._comm, operation, x, out, op, root, 0, False, OBSERVERS)
-            return begun and self._started(begun, result)
+            started = call_plain(self._comm, operation, x, out, op, root, 0, False, OBSERVERS)
+            return started and self._started(started, result)
         if call_plain(self._comm, operation, x, out, op, root, 0, True, OBSERVERS):
             return DROPPED if torch_caller(2) else Done(result)
         return None
 
     def _general(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work | None:
-        """The same for what lies ready, but needs more of the core than call_plain() passes on."""
+        """Runs a collective on tensors that are usable in place, with options that call_plain() does not pass on.
+
+        Returns None if the call does not qualify.
+        """
         if opts.timeout != _NO_TIMEOUT or has_mode() or watched() or self._order.pending:
             return None
         try:
-            begun = call(self._comm, operation, x, out, None, not opts.asyncOp, **options)
+            started = call(self._comm, operation, x, out, None, not opts.asyncOp, **options)
         except InvalidArgument as error:
             self._share(error)
             raise
-        return self._started(begun, [out]) if begun else DROPPED if torch_caller(2) else Done([out])
+        return self._started(started, [out]) if started else DROPPED if torch_caller(2) else Done([out])
 
     def _message(self, operation: str, x: Any, out: Any, peer: int, tag: int) -> Work | None:
-        """dist.send and dist.recv call isend or irecv, which call the group, and then wait at once."""
+        """Sends or receives on the fast path, or returns None.
+
+        It blocks under dist.send and dist.recv, which call isend or irecv and then wait at once.
+        """
         if self._order.pending:
             return None
         blocking = self._coalesced is None and torch_caller(3) == operation
-        begun = call_plain(self._comm, operation, x, out, None, peer, tag, blocking, OBSERVERS)
-        if begun is None:
+        started = call_plain(self._comm, operation, x, out, None, peer, tag, blocking, OBSERVERS)
+        if started is None:
             return None
         if not blocking:
             work = _new(InPlaceMessage)
             _begin(work)
-            work._part, work._tensor, work._comm = begun, x if out is None else out, self._comm
-            return self._noted(work)
-        if begun is not True:
-            begun.wait()
+            work._part, work._tensor, work._comm = started, x if out is None else out, self._comm
+            return self._track(work)
+        if started is not True:
+            started.wait()
         return DROPPED
 
-    def _started(self, begun: Any, result: Tensors) -> Work:
+    def _started(self, started: Any, result: Tensors) -> Work:
         work = _new(InPlace)  # To call the class would take a tenth of a short operation.
         _begin(work)
-        work._parts, work._result, work._comm = (begun,), result, self._comm
-        return self._noted(work)
+        work._parts, work._result, work._comm = (started,), result, self._comm
+        return self._track(work)
 
-    def _noted(self, work: Work) -> Work:
+    def _track(self, work: Work) -> Work:
         if self._coalesced is not None:
             self._coalesced.append(work)
         if graphs_await_tensors():
@@ -200,5 +206,5 @@ def _are_single(outputs: Any, inputs: Any) -> bool:
 
 
 def _is_ready_in_place(x: Any) -> bool:
-    """Also of CUDA tensors, and with a torch whose tensors call_plain() cannot read."""
+    """Returns whether the core can use the tensor in place, even on CUDA or where call_plain() cannot read it."""
     return type(x) is torch.Tensor and not has_mode() and lies_ready(x)

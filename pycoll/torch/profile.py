@@ -1,4 +1,4 @@
-"""What torch's profiler shows of an operation: its name, the shapes of its tensors, the time until it has ended."""
+"""Shows an operation in torch's profiler, with its name, its tensors' shapes, and the time until it has ended."""
 
 from collections.abc import Callable, Sequence
 
@@ -6,7 +6,7 @@ import torch
 
 from .work import Work
 
-#: True while a profiler looks at this thread.
+#: Returns whether a profiler is recording this thread.
 watched: Callable[[], bool] = torch.autograd._profiler_enabled
 
 
@@ -16,8 +16,8 @@ def enter(name: str, tensors: Sequence[torch.Tensor]) -> torch.ScriptObject:
 
 
 def leave_with(work: Work, mark: torch.ScriptObject) -> None:
-    """Ends the range when the operation has ended. work.wait() waits for that: afterwards a profiler may be asked."""
+    """Ends the range when the operation has ended. work.wait() waits for that, so the profile is complete after it."""
     ended: torch.futures.Future[None] = torch.futures.Future()
     work.ranges += (torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(mark, ended),)
-    # Another thread also where it has ended by now: torch takes what one thread begins and ends for synchronous.
+    # Another thread ends the range even if the operation is done, or torch would take it for synchronous.
     work.complete(ended)

@@ -1,5 +1,7 @@
-"""init_process_group(enable_reconfigure=True), from torch 2.14 on: a group whose members the caller names, and names
-anew after a failure."""
+"""The process group of init_process_group(enable_reconfigure=True), from torch 2.14 on.
+
+The caller names its members, and names them again after a failure.
+"""
 
 import uuid
 from typing import Any
@@ -20,9 +22,9 @@ from .work import Done, Work, seconds_of
 
 @on_methods(not_compiled)
 class ReconfigurableGroup(ProcessGroup):
-    """Waits for nobody when it is made, and takes no operation before the first reconfigure().
+    """A group that is created without a rendezvous, and accepts no operation before the first reconfigure().
 
-    rank, size: what it says of itself until then.
+    rank, size: what it reports until then.
     """
 
     supports_reconfigure = True
@@ -31,44 +33,44 @@ class ReconfigurableGroup(ProcessGroup):
         alone = Communicator(make_group(AloneRendezvous(), Settings.from_environment(timeout)))
         abort(alone, "has a process group without members: call reconfigure first")
         super().__init__(store, "", alone, name)
-        self._meeting_place, self._place = store, (rank, size)
-        self._handle = f"pycoll:{rank:08d}:{uuid.uuid4().hex}"  # a set of them is put in the order of the ranks
-        self._used: set[int] = set()
+        self._rendezvous_store, self._rank_and_size = store, (rank, size)
+        self._handle = f"pycoll:{rank:08d}:{uuid.uuid4().hex}"  # Sorted handles are in rank order.
+        self._used_uuids: set[int] = set()
 
     def rank(self) -> int:
-        return self._place[0]
+        return self._rank_and_size[0]
 
     def size(self) -> int:
-        return self._place[1]
+        return self._rank_and_size[1]
 
-    getRank, getSize = rank, size  # as C++ asks
+    getRank, getSize = rank, size  # C++ calls these names.
 
     def get_reconfigure_handle(self) -> str:
-        """What names this process in reconfigure()."""
+        """Returns the string that identifies this process in reconfigure()."""
         return self._handle
 
     def reconfigure(self, opts: Any) -> Work:
-        """The processes of opts.handles are the group from now on. Collective over them, whatever has failed before.
+        """Makes the processes of opts.handles the group's members. Collective over them, whatever has failed before.
 
         Operations that are still under way raise PeerFailed. Raises InvalidArgument, and Timeout if some do not come:
         the group is then as it was.
         """
         handles = opts.handles if isinstance(opts.handles, list) else sorted(opts.handles)
         caller = f"reconfigure: rank {self.rank()}"
-        if opts.uuid in self._used:
+        if opts.uuid in self._used_uuids:
             raise InvalidArgument(f"{caller} got uuid {opts.uuid}, which is already used; wanted a new one each time")
         if self._handle not in handles or len(set(handles)) < len(handles):
             raise InvalidArgument(f"{caller} got handles {handles}, wanted each once, and its own, {self._handle}")
-        self._used.add(opts.uuid)
-        # Only those meet who were given the same handles.
+        self._used_uuids.add(opts.uuid)
+        # Only processes that were given the same handles meet.
         name = f"reconfigure/{opts.uuid}/{uuid.uuid5(uuid.NAMESPACE_OID, ' '.join(handles))}"
-        store, timeout = dist.PrefixStore(name, self._meeting_place), self._comm.timeout
+        store, timeout = dist.PrefixStore(name, self._rendezvous_store), self._comm.timeout
         place = handles.index(self._handle), len(handles)
         rendezvous = rendezvous_for(store)(store, *place, seconds_of(opts.timeout) or timeout)
         comm = Communicator(make_group(rendezvous, Settings.from_environment(timeout)))
         if has_pending(self._comm):
             abort(self._comm, "has reconfigured its process group")
         self._comm.close()
-        self._place = place
+        self._rank_and_size = place
         self._adopt(store, rendezvous.session, comm)
         return Done([])

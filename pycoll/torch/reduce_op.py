@@ -1,4 +1,4 @@
-"""torch's reduce operations as the core's."""
+"""Translates torch's reduce operations into the core's."""
 
 from typing import Any
 
@@ -27,12 +27,12 @@ _BY_NUMBER = {hash(ReduceOp(kind)): name for kind, name in NAMES.items()}  # The
 
 
 def name_of(op: Any) -> Any:
-    """The core's name of a ReduceOp; None where a name alone does not say it."""
+    """Returns the core's name of a ReduceOp, or None if a name alone does not describe it."""
     return _BY_NUMBER.get(hash(op))
 
 
 def operator_of(operation: str, op: Any, dtype: torch.dtype) -> dict[str, Any]:
-    """The arguments that name a ReduceOp to the core: op, and factor where it has one."""
+    """Returns the core's arguments for a ReduceOp: op, and factor if it has one."""
     if dtype not in KNOWN:
         known = ", ".join(map(str, KNOWN))
         raise InvalidArgument(f"{operation}: got {dtype}, which is not reduced, wanted one of {known}")

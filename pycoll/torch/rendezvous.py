@@ -21,7 +21,10 @@ from ..runtime.environment.settings import Settings
 
 
 def meet_by_mpi(url: str, timeout: timedelta = timedelta(minutes=5), **settings: Any) -> Iterator[tuple[Any, int, int]]:
-    """Collective over all that the launcher started, be it an MPI's or not."""
+    """Yields the store, the rank and the size for init_method="mpi://".
+
+    Collective over all processes that the launcher has started, whether it is MPI's or not.
+    """
     if urlparse(url).netloc:
         raise TransportError(f"init_process_group: init_method is {url}, wanted mpi:// and nothing more")
     seconds = timeout.total_seconds()
@@ -53,7 +56,7 @@ def meet_by_mpi(url: str, timeout: timedelta = timedelta(minutes=5), **settings:
 
 
 def _store(rendezvous: Rendezvous, host: str, timeout: timedelta) -> Any:
-    """Rank 0 serves it, on `host`. Collective."""
+    """Returns a TCPStore that rank 0 serves on `host`. Collective."""
     store = dist.TCPStore(host, 0, rendezvous.size, True, timeout, False) if rendezvous.rank == 0 else None
     port = int(rendezvous.allgather(str(store.port if store else 0).encode())[0])
     return store or dist.TCPStore(host, port, rendezvous.size, False, timeout, False)

@@ -1,4 +1,4 @@
-"""Sums of sparse tensors: every rank's elements are gathered, and added up where they meet."""
+"""Sums sparse tensors by gathering every rank's elements, and adding those with equal indices."""
 
 import threading
 from collections.abc import Callable
@@ -19,7 +19,7 @@ _TYPES = sorted(KNOWN, key=str)
 
 
 def allreduce(comm: Communicator, tensors: list[torch.Tensor], opts: Any, staging: Staging) -> Callable[..., Any]:
-    """The call that sums COO tensors of one shape on all ranks, whose numbers of elements may differ."""
+    """Returns the call that sums COO tensors of one shape on all ranks, whose numbers of elements may differ."""
     x = tensors[0]
     is_known = x.layout is torch.sparse_coo and (x.is_cpu or x.is_cuda) and x.dtype in KNOWN
     if not is_known or name_of(opts.reduceOp) != "sum":
@@ -37,12 +37,12 @@ def allreduce(comm: Communicator, tensors: list[torch.Tensor], opts: Any, stagin
 
 
 class _Sum:
-    """Two allgathers as one Work of the core: the first tells the lengths of the second, which follows it at once."""
+    """A Work of two allgathers: the first exchanges the lengths for the second, which follows it at once."""
 
     def __init__(self, comm: Communicator, mine: torch.Tensor) -> None:
         self._comm, self._shape, self._rows, self._dtype = comm, mine.shape, mine.sparse_dim(), mine.dtype
-        self._own = np.array([mine._nnz(), *mine.shape, self._rows, _TYPES.index(mine.dtype)])
-        self._facts = np.empty((comm.size, len(self._own)), self._own.dtype)
+        self._own_header = np.array([mine._nnz(), *mine.shape, self._rows, _TYPES.index(mine.dtype)])
+        self._headers = np.empty((comm.size, len(self._own_header)), self._own_header.dtype)
         # A record is the indices and the values of one element.
         self._widths = [8 * self._rows, mine.shape[self._rows :].numel() * mine.element_size()]
         parts = zip((mine.indices().t(), mine.values()), self._widths, strict=True)
@@ -53,10 +53,9 @@ class _Sum:
     def start(self, timeout: float | None, wait: bool = True) -> _Sum:
         self._timeout = timeout
         options = {"timeout": timeout, "runs_alone": True}
-        self._first = call(self._comm, "allgather", self._own, self._facts, self._facts, False, **options)
-        if (
-            self._records.is_cpu
-        ):  # Also in a blocking call, or a signal handler's collective could come between the two.
+        self._first = call(self._comm, "allgather", self._own_header, self._headers, self._headers, False, **options)
+        # A blocking call chains the two as well, or a signal handler's collective could come between them.
+        if self._records.is_cpu:
             self._when_done(lambda: None)
         else:
             self._continue()  # Only this thread has the stream.
@@ -72,10 +71,10 @@ class _Sum:
         return self._second
 
     def _gather(self) -> Any:
-        if (self._facts[:, 1:] != self._own[1:]).any():
-            kinds = [f"{_TYPES[int(kind)]}{shape}, {rows} sparse" for _, *shape, rows, kind in self._facts.tolist()]
+        if (self._headers[:, 1:] != self._own_header[1:]).any():
+            kinds = [f"{_TYPES[int(kind)]}{shape}, {rows} sparse" for _, *shape, rows, kind in self._headers.tolist()]
             raise MismatchError(f"all_reduce: ranks have sparse tensors of different shapes or types: {kinds}")
-        counts, width = self._facts[:, 0], sum(self._widths)
+        counts, width = self._headers[:, 0], sum(self._widths)
         out = self._records.new_empty(int(counts.sum()), width)
         options = {"counts": (counts * width).tolist(), "timeout": self._timeout, "runs_next": True}
         return call(self._comm, "allgather", self._records, out, out, False, **options)
@@ -117,7 +116,7 @@ class _Sum:
 
 
 def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """The same bytes, flat and aligned, as another type."""
+    """Returns a flat, aligned copy of the tensor's bytes as another type."""
     flat = tensor.new_empty(tensor.numel())
     flat.view(tensor.shape).copy_(tensor)
     return flat.view(dtype)

@@ -1,6 +1,6 @@
-"""torch's tensors as arrays of the core: in place where that can be, else copies that go back when all is done.
+"""Presents torch's tensors to the core: in place if possible, otherwise as copies that are written back afterwards.
 
-Here is also looked at what torch does not look at. A rank whose tensors are wrong raises InvalidArgument.
+It also makes the checks that torch omits. A rank whose tensors are invalid raises InvalidArgument.
 """
 
 import functools
@@ -41,12 +41,12 @@ def _runs_kernels(device: int) -> bool:
 
 
 def can_reach(tensor: torch.Tensor) -> bool:
-    """True if the core reads and writes memory of the tensor's device. That of others passes through the host."""
+    """Returns whether the core can access memory on the tensor's device. Other devices' is staged on the host."""
     return tensor.is_cpu or (tensor.is_cuda and _runs_kernels(tensor.get_device()))
 
 
 def lies_ready(tensor: torch.Tensor) -> bool:
-    """True if the core can read and write the tensor where it is."""
+    """Returns whether the core can read and write the tensor in place."""
     return is_plain(tensor) or (
         can_reach(tensor)
         and tensor.layout is torch.strided
@@ -58,15 +58,15 @@ def lies_ready(tensor: torch.Tensor) -> bool:
 
 
 def width(tensor: torch.Tensor) -> int:
-    """Elements of the core in one of the tensor's: its bytes, if it travels as bytes."""
+    """Returns the core's elements for each element of the tensor: 1, or its bytes if it travels as bytes."""
     return 1 if tensor.dtype in KNOWN else tensor.element_size()
 
 
-def only(operation: str, things: Sequence[Any]) -> Any:
-    """The one thing in a list, where torch would take one for each device."""
-    if len(things) != 1:
-        raise InvalidArgument(f"{operation}: got {len(things)} tensors, wanted one: a rank has one device")
-    return things[0]
+def only(operation: str, items: Sequence[Any]) -> Any:
+    """Returns the single item of a list, in which torch would accept one for each device."""
+    if len(items) != 1:
+        raise InvalidArgument(f"{operation}: got {len(items)} tensors, wanted one: a rank has one device")
+    return items[0]
 
 
 def _overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
@@ -76,7 +76,7 @@ def _overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
 
 
 def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list[int] | None:
-    """Elements for each rank, or None if the sizes do not fit. They are rows, and none means equal parts."""
+    """Returns the elements for each rank, or None if the sizes do not fit. sizes: rows; none means equal parts."""
     shape = tensor.shape
     rows = shape[0] if shape else 1
     if sizes is None or not len(sizes):
@@ -89,7 +89,7 @@ def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list
 
 
 class Staging:
-    """The tensors of one operation. What is not usable in place is copied: here before, by `copy_back` after it.
+    """Stages the tensors of one operation. Those not usable in place are copied before it, and by copy_back() after.
 
     Each tensor first waits for the earlier collectives that the core would not know to be using it.
     """
@@ -98,18 +98,18 @@ class Staging:
 
     def __init__(self, operation: str, order: CallOrder) -> None:
         self.operation, self._order = operation, order
-        self._targets: list[torch.Tensor] = []  # the caller's tensors that copy_back() uses
+        self._targets: list[torch.Tensor] = []  # The caller's tensors that copy_back() uses.
         self._copies: list[tuple[torch.Tensor, Any]] = []
         self._wrapped: list[tuple[torch.Tensor, torch.Tensor]] = []
-        self.inputs: list[torch.Tensor] = []  # what is read
+        self.inputs: list[torch.Tensor] = []  # The tensors that the operation reads.
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
-        """For operations that read the tensor."""
+        """Returns the tensor, or a copy that the core can use, for an operation that reads it."""
         self.inputs.append(tensor)
         if lies_ready(tensor):
             self._order.before_use(tensor)
             return tensor  # The core checks the storage of what it is given.
-        self._want_storage(tensor)
+        self._require_storage(tensor)
         if _is_viewable(tensor):
             self._order.before_use(tensor)
         else:
@@ -117,26 +117,26 @@ class Staging:
         return _read(tensor)
 
     def await_values(self, tensor: torch.Tensor, *, is_written: bool = False) -> None:
-        """For a tensor that is read before the call, and maybe written after it."""
+        """Waits for earlier collectives on a tensor that is read before the call, and maybe written after it."""
         self._order.before_use(tensor)
         self._order.before_copy(tensor, is_written=is_written)
 
     def write(self, tensor: torch.Tensor) -> torch.Tensor:
-        """For operations that overwrite the tensor: in place, or new memory of unknown contents."""
+        """Returns the tensor, or new uninitialized memory, for an operation that overwrites it."""
         if lies_ready(tensor):
             self._order.before_use(tensor)
             return tensor
-        self._want_storage(tensor)
+        self._require_storage(tensor)
         self._order.before_use(tensor)
         if _is_viewable(tensor):
             return _as_known(tensor.detach())
-        copy = torch.empty(tensor.shape, dtype=tensor.dtype, device=_place(tensor))
+        copy = torch.empty(tensor.shape, dtype=tensor.dtype, device=_staging_device(tensor))
         self._copies.append((tensor, copy))
         self._targets.append(tensor)
         return _as_known(copy)
 
     def update(self, tensor: torch.Tensor) -> torch.Tensor:
-        """For operations in place."""
+        """Returns the tensor, or a copy that is written back, for an operation in place."""
         self.inputs.append(tensor)
         place = self.write(tensor)
         if self._copies and self._copies[-1][0] is tensor:
@@ -145,9 +145,9 @@ class Staging:
         return place
 
     def apart(self, x: torch.Tensor, out: torch.Tensor | None, in_place: int | None = None) -> tuple[torch.Tensor, Any]:
-        """Input and output of a call, with a copy of the input if the output would overwrite it.
+        """Returns the input and the output of a call, with a copy of the input if the output would overwrite it.
 
-        in_place: by so many elements the output begins behind the input where the core can work in place.
+        in_place: the output's offset from the input, in elements, at which the core can work in place.
         """
         if out is None or not _overlap(x, out):
             return x, out
@@ -157,7 +157,7 @@ class Staging:
         return x.clone(), out
 
     def unwrap(self, tensors: list[torch.Tensor], *, written: bool) -> list[torch.Tensor]:
-        """Plain copies in place of wrapper subclasses, which torch's dispatcher overlooks in lists of lists."""
+        """Replaces wrapper subclasses, which torch's dispatcher overlooks in lists of lists, by plain copies."""
         plain = list(tensors)
         for index, tensor in enumerate(tensors):
             if type(tensor) is not torch.Tensor and handles_operators(tensor):
@@ -171,10 +171,10 @@ class Staging:
         return plain
 
     def read_all(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-        """The elements of all tensors, one after the other."""
-        self._want_one_type(tensors)
+        """Returns the elements of all tensors as one flat tensor."""
+        self._require_one_type(tensors)
         self.inputs += tensors
-        joined = _joined(tensors)
+        joined = _as_one_view(tensors)
         if joined is not None:
             self._order.before_use(joined)
             return joined
@@ -183,45 +183,45 @@ class Staging:
         return torch.cat([_read(t).flatten() for t in tensors])
 
     def write_all(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Memory for the elements of all tensors, one after the other."""
-        self._want_one_type(tensors)
+        """Returns one flat tensor that receives the elements of all tensors."""
+        self._require_one_type(tensors)
         for tensor in tensors:
             self._order.before_use(tensor)
-        joined = _joined(tensors)
+        joined = _as_one_view(tensors)
         if joined is not None:
             return joined
         self._targets += tensors
         counts = [t.numel() for t in tensors]
-        whole = torch.empty(sum(counts), dtype=tensors[0].dtype, device=_place(tensors[0]))
+        whole = torch.empty(sum(counts), dtype=tensors[0].dtype, device=_staging_device(tensors[0]))
         for tensor, part in zip(tensors, whole.split_with_sizes(counts), strict=True):
             self._copies.append((tensor, part if tensor.dim() == 1 else part.view_as(tensor)))
         return _as_known(whole)
 
     def copy_later(self, tensor: torch.Tensor, source: torch.Tensor | Callable[[], torch.Tensor]) -> None:
-        """copy_back() also fills this tensor, after those before it."""
+        """Makes copy_back() also fill this tensor from `source`, after the earlier copies."""
         self._order.before_use(tensor)
         self._copies.append((tensor, source))
         self._targets += [tensor] if callable(source) else [tensor, source]
 
     @property
     def is_on_host(self) -> bool:
-        """True if copy_back() needs no stream, so that any thread can call it."""
+        """Whether copy_back() needs no stream, so that any thread can call it."""
         return all(tensor.is_cpu for tensor, _ in self._copies + self._wrapped)
 
     @property
     def has_copies(self) -> bool:
-        """True if copy_back() has something to do."""
+        """Whether copy_back() has something to do."""
         return bool(self._copies or self._wrapped)
 
     def precede_later_calls(self, work: Any) -> None:
-        """Until copy_back(), later calls on the tensors that it uses wait for this Work."""
+        """Makes later calls on the staged tensors wait for this Work, until copy_back()."""
         if self.has_copies:
             self._order.add(id(self), work, self._targets)
             if not self.has_copies:  # Another thread has copied them meanwhile.
                 self._order.discard(id(self))
 
     def copy_back(self) -> None:
-        """What was written into copies goes into the tensors."""
+        """Copies the results from the staging copies into the caller's tensors."""
         if self.has_copies:
             unobserved(self._copy)  # The thread that gets here may be in any mode, and is not always the caller.
             self._order.discard(id(self))
@@ -230,7 +230,7 @@ class Staging:
         for tensor, source in self._copies:
             copy = source() if callable(source) else source
             tensor.copy_(copy)
-            if copy.is_cuda and not copy.is_sparse:  # made on the stream of the call, and gone now
+            if copy.is_cuda and not copy.is_sparse:  # It was made on the call's stream, and is freed now.
                 copy.record_stream(torch.cuda.current_stream(copy.device))
         for tensor, copy in self._wrapped:
             copy_by_subclass(tensor, copy)
@@ -244,7 +244,7 @@ class Staging:
             raise InvalidArgument(f"{self.operation}: got {got}, wanted {dtype}[{count}]")
 
     def one_of(self, tensors: Sequence[torch.Tensor], index: int) -> torch.Tensor:
-        """One of tensors that all get the same result."""
+        """Returns tensors[index], after checking that all tensors can get the same result."""
         if not 0 <= index < len(tensors):
             raise InvalidArgument(f"{self.operation}: got {len(tensors)} tensors, wanted at least {abs(index) + 1}")
         if len(tensors) > 1 and len(kinds := {f"{t.dtype}{list(t.shape)} on {t.device}" for t in tensors}) > 1:
@@ -257,7 +257,7 @@ class Staging:
         return tensors
 
     def split(self, tensor: torch.Tensor, sizes: Sequence[int], which: str, ranks: int) -> list[int]:
-        """Elements of the core for each rank: sizes are along the first dimension, none means equal."""
+        """Returns the core's elements for each rank. sizes: along the first dimension; none means equal parts."""
         if counts := split(tensor, sizes, ranks):
             return [count * width(tensor) for count in counts]
         rows = tensor.size(0) if tensor.dim() else 1
@@ -265,16 +265,16 @@ class Staging:
             raise InvalidArgument(f"{self.operation}: {rows} rows of {which} do not divide by {ranks} ranks")
         raise InvalidArgument(f"{self.operation}: {which}_split_sizes {list(map(int, sizes))} do not split {rows} rows")
 
-    def _want_storage(self, tensor: torch.Tensor) -> None:
+    def _require_storage(self, tensor: torch.Tensor) -> None:
         # The full check takes longer than a short operation.
         end = is_plain(tensor) and tensor.storage_offset() * tensor.itemsize + tensor.nbytes
         if not end or tensor.untyped_storage().nbytes() < end:
             check_storage(self.operation, tensor)
 
-    def _want_one_type(self, tensors: Sequence[torch.Tensor]) -> None:
+    def _require_one_type(self, tensors: Sequence[torch.Tensor]) -> None:
         dtype, device = tensors[0].dtype, tensors[0].device
         for tensor in tensors:
-            self._want_storage(tensor)
+            self._require_storage(tensor)
         for tensor in tensors[1:]:
             if tensor.dtype != dtype:
                 types = ", ".join(str(t.dtype) for t in tensors)
@@ -284,8 +284,8 @@ class Staging:
                 raise InvalidArgument(f"{self.operation}: got tensors on {places}, wanted one device")
 
 
-def _place(tensor: torch.Tensor) -> torch.device:
-    """Where a copy of the tensor lies that the core can use."""
+def _staging_device(tensor: torch.Tensor) -> torch.device:
+    """Returns the device for a copy of the tensor that the core can use."""
     return tensor.device if can_reach(tensor) else torch.device("cpu")
 
 
@@ -300,15 +300,15 @@ def _read(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _plain(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to(_place(tensor)).resolve_conj().resolve_neg().contiguous()
+    return tensor.detach().to(_staging_device(tensor)).resolve_conj().resolve_neg().contiguous()
 
 
 def _as_known(tensor: torch.Tensor) -> torch.Tensor:
     return tensor if tensor.dtype in KNOWN else tensor.reshape(-1).view(torch.uint8)
 
 
-def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
-    """The tensors as one, if they lie in memory one behind the other."""
+def _as_one_view(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
+    """Returns one view of all tensors if they are adjacent in memory, and None otherwise."""
     first = tensors[0]
     if len(tensors) > 1 and tensors[1].data_ptr() != first.data_ptr() + first.nbytes:
         return None

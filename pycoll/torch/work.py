@@ -1,4 +1,4 @@
-"""Operations under way, as torch sees them."""
+"""The Work objects by which torch waits for operations in flight."""
 
 import threading
 import time
@@ -20,48 +20,48 @@ from .staging import Staging
 
 _begin = dist.Work.__init__
 
-Marks = Sequence[tuple[torch.device, Any]]  # an event for each CUDA device
+Marks = Sequence[tuple[torch.device, Any]]  # An event for each CUDA device.
 
-_LOCKED = 1.0  # seconds that the communicator's thread waits for another to copy results back
+_LOCK_TIMEOUT = 1.0  # Seconds that the communicator's thread waits for another to copy results back.
 
 
 def as_seconds(timeout: timedelta | float) -> float:
-    """torch's bindings take a number of seconds wherever they take a timedelta."""
+    """Returns a timeout in seconds. torch's bindings accept a number wherever they accept a timedelta."""
     return timeout.total_seconds() if hasattr(timeout, "total_seconds") else float(timeout)
 
 
 def seconds_of(timeout: timedelta | float | None) -> float | None:
-    """torch's timeout as the core's: None where none was given, which torch writes as 0 or -1 ms."""
+    """Returns a timeout in seconds, or None if none was given, which torch writes as 0 or -1 ms."""
     seconds = as_seconds(timeout) if timeout is not None else 0
     return seconds if seconds > 0 else None
 
 
 def mark(tensors: Sequence[torch.Tensor]) -> Marks:
-    """What the current streams of the tensors' devices have been given so far."""
+    """Records an event on the current stream of each of the tensors' CUDA devices."""
     devices = {tensor.device for tensor in tensors if tensor.is_cuda}
     return [(device, torch.cuda.current_stream(device).record_event()) for device in devices]
 
 
-def _follow(marks: Marks) -> None:
+def _wait_for_marks(marks: Marks) -> None:
     for device, event in marks:
         torch.cuda.current_stream(device).wait_event(event)
 
 
 @on_methods(not_traced)
 class Work(dist.Work):
-    """Operations of the core that are one for torch. Where their tensors are on a CUDA device, wait() makes the current
-    stream wait for them, and the caller goes on, as with NCCL.
+    """One of torch's operations, made of one or more of the core's. If its tensors are on a CUDA device, wait() makes
+    the current stream wait for them, and the caller goes on, as with NCCL.
 
-    parts: the core's. result: the tensors that its future will hold. staging: whose copies go back at the end.
+    parts: the core's works. result: the tensors that its future will hold. staging: has the copies to write back.
     """
 
     _comm: object = None  # It keeps a group that is dropped open, until the operation has been waited for.
     _staging: Staging | None = None
-    _copied: Marks = ()  # behind the copies that went back
+    _copied: Marks = ()  # These events follow the copies that were written back.
     _future: Any = None
-    _is_registered = False  # with torch, under its tensors
-    _is_simple = True  # Neither of the two is so.
-    ranges: tuple[Any, ...] = ()  # futures: what a profiler has of this operation is complete
+    _is_registered = False  # It is in torch's registry, under its tensors.
+    _is_simple = True  # It has no future, and is not registered.
+    ranges: tuple[Any, ...] = ()  # These futures complete when the profiler's ranges have ended.
 
     def __init__(self, parts: Sequence[_core.Work], result: list[torch.Tensor], staging: Staging | None = None) -> None:
         _begin(self)
@@ -71,8 +71,9 @@ class Work(dist.Work):
             parts[-1]._deliver_by(self._deliver)
 
     def _deliver(self) -> None:
-        """Runs before the group's next collective, so that the result is there after a barrier, without a wait()."""
-        if self._lock.acquire(timeout=_LOCKED):  # Its holder may be in a signal handler that waits for this thread.
+        """Copies results back before the group's next collective, so they are there after a barrier without wait()."""
+        # Its holder may be in a signal handler that waits for this thread.
+        if self._lock.acquire(timeout=_LOCK_TIMEOUT):
             try:
                 with suppress(RuntimeError):  # Whoever waits gets here again, and raises it.
                     self._end()
@@ -80,14 +81,14 @@ class Work(dist.Work):
                 self._lock.release()
 
     def _register(self) -> None:
-        """Has torch's wait_tensor() wait for this, as compiled graphs call it."""
+        """Registers the Work with torch, so that wait_tensor() in compiled graphs waits for it."""
         if self._parts:
             self._is_registered, self._is_simple = True, False
             for tensor in self._result:
                 register_work(tensor, self)
 
     def boxed(self) -> Any:
-        """The Work as an operator's result, which may be all that holds it."""
+        """Returns the Work as an operator's result, which may be the only reference to it."""
         if not can_count():
             return owned_by_cpp(self).boxed()
         boxed = dist.Work.boxed(self)
@@ -98,8 +99,8 @@ class Work(dist.Work):
         """Returns True when the operation is done; raises its error, or Timeout, and then the operation goes on."""
         self._end(seconds_of(timeout))
         self._comm = None
-        for noted in self.ranges:
-            noted.wait()
+        for profiled in self.ranges:
+            profiled.wait()
         if self._future is not None and all(tensor.is_cpu for tensor in self._result):
             self._future.wait()  # Its value() may be asked for next.
         if self._is_registered:  # Nothing else takes it out of torch's registry.
@@ -123,7 +124,7 @@ class Work(dist.Work):
     def _copy_back(self) -> None:
         with self._lock:
             if (staging := self._staging) is None:
-                _follow(self._copied)  # The first to wait has made them, maybe on another stream.
+                _wait_for_marks(self._copied)  # The first to wait has made them, maybe on another stream.
             elif staging.has_copies:
                 staging.copy_back()
                 self._copied = mark(self._result)
@@ -143,7 +144,7 @@ class Work(dist.Work):
         return self.is_completed() and self._error() is None
 
     def exception(self) -> BaseException | None:
-        """The error of an operation that has ended; None if there was none, or it goes on."""
+        """Returns the error of an operation that has ended, or None if it has succeeded or is still running."""
         return self._error() if self.is_completed() else None
 
     def synchronize(self) -> None:
@@ -154,33 +155,33 @@ class Work(dist.Work):
         return self._result
 
     def source_rank(self) -> int:
-        """Of a receive that is done: the rank in the group that sent the message."""
+        """Waits for a receive, and returns the sender's rank in the group."""
         self.wait()
         return self._parts[0].source or 0
 
     _source_rank = source_rank
 
     def get_future(self) -> Any:
-        """A future of the list of tensors with the result."""
+        """Returns a future of the list of result tensors."""
         with self._lock:
             if self._future is not None:
                 return self._future
-            # Callbacks run on streams that the device's work is awaited by, and so does who waits for the future.
+            # The streams of callbacks, and of any thread that waits for the future, wait for the device's work.
             marks = mark(self._result)  # Parts of the result may be the current stream's own work.
             devices: list[Any] = [device for device, _ in marks]
             done: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
 
             def result(_: object) -> list[torch.Tensor]:
-                _follow(marks)
-                for noted in self.ranges:  # One that ends after the profiler is written to free memory.
-                    noted.wait()
+                _wait_for_marks(marks)
+                for profiled in self.ranges:  # A range that ends after the profiler would write to freed memory.
+                    profiled.wait()
                 return self._end()
 
             # An error raised in a callback is one for C++ too; one given to set_exception() is not.
             self._future, self._is_simple = done.then(result), False
         if torch._C._current_graph_task_id() != -1:
             # In a backward pass DistributedDataParallel waits for the future at the end, in C++, where every error is a
-            # RuntimeError. What is called at the end as well, and before, raises it as it is.
+            # RuntimeError. This callback runs before that wait, and raises the error with its own type.
             torch.autograd.Variable._execution_engine.queue_callback(self._end)
         if all(part.done() for part in self._parts):
             done.set_result(self._result)
@@ -189,15 +190,15 @@ class Work(dist.Work):
         return self._future
 
     def complete(self, future: torch.futures.Future[Any], device: torch.device | None = None) -> None:
-        """Another thread sets the future when the operation has ended, well or not."""
+        """Arranges for another thread to set the future when the operation has succeeded or failed."""
         completions.complete_after(self._parts, future, device)
 
 
 @on_methods(not_traced)
 class InPlace(Work):
-    """One operation of the core, with no copies that go back and no profiler: the least that a short call needs."""
+    """A minimal Work for short calls: one operation of the core, with no copies to write back and no profiler."""
 
-    _lock = threading.RLock()  # one for all: with nothing to copy, it is held only to make a future
+    _lock = threading.RLock()  # All instances share it, since it is held only to make a future.
 
     def wait(self, timeout: timedelta | float | None = None) -> bool:
         if timeout or not self._is_simple:  # C++ gives a timeout of 0 for none.
@@ -209,7 +210,10 @@ class InPlace(Work):
 
 @on_methods(not_traced)
 class InPlaceMessage(InPlace):
-    """Programs post thousands at once. Without a dict, tuple or list, each is one object for the garbage collector."""
+    """The Work of a send or a receive, which programs post by the thousand.
+
+    Without a dict, tuple or list, each is one object for the garbage collector.
+    """
 
     __slots__ = ("_comm", "_part", "_tensor")
     _part: _core.Work

@@ -22,17 +22,17 @@ from .bucket_work import BucketWork, bucket_future
 from .connection import Connection
 from .saved_buckets import BucketPlaces, SavedBuckets, parameters_of_model
 
-Gradients = dict[torch.Tensor, torch.Tensor]  # They are flat, and known by their parameters.
+Gradients = dict[torch.Tensor, torch.Tensor]  # Flat gradients, by parameter.
 
 
 def gradients_in(buffer: torch.Tensor, parameters: list[torch.Tensor]) -> tuple[torch.Tensor, ...]:
-    """Flat views of a bucket, which has two real numbers for each complex one."""
+    """Returns each parameter's flat view of a bucket, which has two real numbers for each complex one."""
     width = 2 if parameters[0].is_complex() and not buffer.is_complex() else 1
     return tuple(buffer.split([width * parameter.numel() for parameter in parameters]))
 
 
 class HookAveraging:
-    """Turns DDP's buckets into the reducer's, whose step counts backward passes."""
+    """Averages DDP's buckets through a Reducer, whose step counts backward passes."""
 
     def __init__(self, reducer: Reducer, connection: Connection, layout: SavedBuckets) -> None:
         self._reducer, self._connection, self._layout = reducer, connection, layout
@@ -41,9 +41,10 @@ class HookAveraging:
         #: Takes DDP's buckets while "auto" has no codec, in place of the channel.
         self.start_plain: Callable[[torch.Tensor], Any] | None = None
         self._places = BucketPlaces()
-        self._views: dict[int, tuple[object, View]] = {}  # by the number of DDP's bucket, with what they were made for
-        self._index, self._is_last = math.inf, False  # of the last bucket that came
-        # These are of the present pass.
+        # By DDP's bucket number, each view with the key that it was made for.
+        self._views: dict[int, tuple[object, View]] = {}
+        self._index, self._is_last = math.inf, False  # These describe the latest bucket.
+        # These describe the present pass.
         self._is_first_pass = True
         self._buckets: dict[int, list[torch.Tensor]] = {}
         self._unsent: Gradients = {}
@@ -52,7 +53,7 @@ class HookAveraging:
     # The hook.
 
     def start(self, bucket: Any) -> Any:
-        """Returns the future that DDP wants."""
+        """Starts to average a bucket, and returns the future for DDP."""
         reducer, buffer = self._reducer, bucket.buffer()
         index, is_last = self._places.of(bucket) if reducer.compression else (bucket.index(), bucket.is_last())
         if index <= self._index and reducer.compression:
@@ -69,7 +70,7 @@ class HookAveraging:
         return bucket_future(work, note_end)
 
     def parameters_of_pass(self) -> list[torch.Tensor]:
-        """Empty unless the last bucket has ended its pass."""
+        """Returns the parameters of all buckets of the pass, or [] if its last bucket has not arrived."""
         return [parameter for members in self._buckets.values() for parameter in members] if self._is_last else []
 
     # A pass.
@@ -83,7 +84,7 @@ class HookAveraging:
             if self._is_first_pass:
                 parameters = bucket.parameters() if has_one_bucket else parameters_of_model(bucket.parameters())
                 reducer.choose_first([contents_of(reducer.compression, parameters)], channel=measured)
-        self._layout.begin_pass(self._all_have, has_one_bucket)
+        self._layout.begin_pass(self._is_same_on_all_ranks, has_one_bucket)
         # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
         if self._buckets and isinstance(comm, Communicator):
             reducer.overlap.open(comm, bucket.buffer())
@@ -91,13 +92,16 @@ class HookAveraging:
         reducer.note_gradient()
         reducer.begin_pass()
 
-    def _all_have(self, number: int) -> bool:
-        """Whether it is the same on all ranks. Collective."""
+    def _is_same_on_all_ranks(self, number: int) -> bool:
+        """Returns whether all ranks have the same number. Collective."""
         most, least = np.abs(self._reducer.channel.allreduce(np.array([number, -number]), op="max")).tolist()
         return bool(most == least)
 
     def _end_pass(self) -> None:
-        """An overflow in one bucket may take back what all have left in the residuals. Only then does it wait."""
+        """Ends a backward pass.
+
+        It waits for the buckets only if it must check them for an overflow, which may roll back the residuals of all.
+        """
         self._reducer.overlap.finish()
         self._reducer.count_step()
         self._is_first_pass = False
@@ -126,7 +130,7 @@ class HookAveraging:
             gradients = {parameter: self._unsent.pop(parameter) for parameter in members}
             view = self._view(number, members) if any(map(self._reducer.takes, members)) else None
             works += self._start_part(number, gradients, view)
-        work = self._joined(works, buffer)
+        work = self._combine(works, buffer)
         if is_late:  # DDP takes the buckets before this one for finished, and reads them once this call returns.
             work.wait()
         return work
@@ -135,7 +139,7 @@ class HookAveraging:
         return BucketWork([self._reducer.start(Bucket(buffer))], buffer)
 
     def _start_part(self, number: int, gradients: Gradients, view: View | None) -> list[Any]:
-        """Starts one bucket for the exact gradients, and one for those of the view. Returns what is under way."""
+        """Starts one bucket for the exact gradients, and one for those of the view. Returns their works."""
         lossy = {parameter: gradients[parameter] for parameter in (view.layout.keys if view else ())}
         buckets = []
         if exact := [gradient for parameter, gradient in gradients.items() if parameter not in lossy]:
@@ -145,7 +149,7 @@ class HookAveraging:
             buckets.append(Bucket(list(lossy.values()), view, matrices, number=number, is_hidden=not self._is_last))
         return [self._reducer.start(bucket) for bucket in buckets]
 
-    def _joined(self, works: list[Any], buffer: torch.Tensor) -> Work:
+    def _combine(self, works: list[Any], buffer: torch.Tensor) -> Work:
         return BucketWork(works, buffer)
 
     @property
@@ -154,7 +158,10 @@ class HookAveraging:
         return False
 
     def _view(self, number: int, parameters: list[torch.Tensor]) -> View:
-        """Has the residual of these parameters. A load, new buckets or another kind of codec replaces it."""
+        """Returns the view that holds these parameters' residual.
+
+        A load, new buckets or another kind of codec replaces it.
+        """
         store, key = self._reducer.store, (list(map(id, parameters)), self._is_in_place)
         if number in self._views and self._views[number][0] == key and self._views[number][1] in store.views:
             return self._views[number][1]

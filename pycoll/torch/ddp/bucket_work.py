@@ -1,4 +1,4 @@
-"""What compress_hook gives DDP for a bucket that is under way."""
+"""The Works and futures that compress_hook gives DDP for a bucket in flight."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,7 +11,7 @@ from ..work import Marks, Work, mark
 
 
 class BucketWork(Work):
-    """Whoever sees its end first turns rotated gradients back, as other Works copy their results back."""
+    """The Work of one bucket. The first thread to see it end undoes the gradients' rotation."""
 
     def __init__(self, works: list[Any], buffer: torch.Tensor) -> None:
         parts = [part for work in works for part in (work.parts if isinstance(work, RotatedWork) else [work])]
@@ -35,7 +35,7 @@ class SideStreams:
 
     @contextmanager
     def behind_current(self, device: torch.device) -> Iterator[None]:
-        """Makes it the current stream. On other devices than GPUs, it does nothing."""
+        """Switches to the device's side stream, which first waits for the current one. Does nothing without a GPU."""
         if device.type != "cuda":
             yield
             return
@@ -50,14 +50,17 @@ class SideStreams:
 
 
 class Enqueued(Work):
-    """A bucket that is done when the side streams are. A wait makes the current stream wait for that."""
+    """The Work of a bucket that is enqueued on the side streams. wait() makes the current stream wait for them."""
 
     def __init__(self, buffer: torch.Tensor, side: SideStreams) -> None:
         super().__init__((), [buffer])
         self._side, self._copied = side, side.marks()
 
     def bucket_future(self, note_end: Callable[[], None] | None) -> Any:
-        """It is set on the side stream. A callback would run on a further stream of torch's pool for each bucket."""
+        """Returns a future that is set on the side stream.
+
+        A callback would run on a further stream of torch's pool for each bucket.
+        """
         buffer = self._result[0]
         future: torch.futures.Future[Any] = torch.futures.Future(devices=[buffer.device] * buffer.is_cuda)
         with self._side.behind_current(buffer.device):
@@ -68,7 +71,7 @@ class Enqueued(Work):
 
 
 def bucket_future(work: Any, note_end: Callable[[], None] | None = None) -> Any:
-    """The future that DDP wants, of an operation on a bucket. note_end: is called when that has ended."""
+    """Returns the future that DDP expects for an operation on a bucket. note_end: called when that has ended."""
     if isinstance(work, Enqueued):
         return work.bucket_future(note_end)
 

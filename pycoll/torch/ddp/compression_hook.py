@@ -5,7 +5,7 @@
     model.register_comm_hook(state, pycoll.torch.compress_hook)
 
 The process group may be of any backend. Gradients travel over a communicator of pycoll's own, between the same ranks;
-but a GPU's gradients in a group of NCCL or the like travel by that, as payloads which the GPU makes. The
+but in a group of a backend such as NCCL, a GPU encodes its gradients and the group carries the payloads. The
 first bucket's device decides between the two.
 """
 
@@ -53,7 +53,7 @@ class HookState(ModelFeedback):
     """The settings of compress_hook, and each parameter's residual. Created by :func:`state`."""
 
     _is_imposed = False  # The script does not know of the hook, which therefore follows Gloo's settings.
-    _device: torch.device | None = None  # It is that of the buckets, once one has come.
+    _device: torch.device | None = None  # The buckets' device, once one has arrived.
 
     def __init__(
         self,
@@ -67,13 +67,14 @@ class HookState(ModelFeedback):
         self._group, self._codec, self._timeout = process_group, codec, timeout
         self._on_failure, self._on_members = on_failure, on_members
         self._named = list(named_parameters)
-        self._early: Compression | None = None  # A state that is made before the process group has its "auto" already.
-        self._made: Connection | None = None
+        # It is parsed early, so that a state has its "auto" before the process group exists.
+        self._parsed_compression: Compression | None = None
+        self._current_connection: Connection | None = None
         if process_group is not None or dist.is_initialized():
             compression = self._connection.compression
         else:
             check_name("state", "on_failure", on_failure, ("raise", "continue"))
-            compression = self._early = hook_compression_or_none(codec)
+            compression = self._parsed_compression = hook_compression_or_none(codec)
         self._reducer = Reducer(compression, is_hook=True)
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if compression else [])
         self._averaging: HookAveraging | None = None
@@ -85,22 +86,23 @@ class HookState(ModelFeedback):
 
     @property
     def communicator(self) -> Communicator | None:
-        """Over the group's ranks; None where the group carries the payloads."""
+        """The communicator over the group's ranks, or None if the group itself carries the payloads."""
         return self._connection.communicator
 
     @property
     def _connection(self) -> Connection:
-        """Collective, once: in state(), or at the first use of a state that was made before the process group."""
-        if self._made is None:
-            self._made = self._connect(self._group or dist.group.WORLD)
-        return self._made
+        """The connection between the ranks, which the first access makes collectively: in state(), or at the first use
+        of a state that was made before the process group."""
+        if self._current_connection is None:
+            self._current_connection = self._connect(self._group or dist.group.WORLD)
+        return self._current_connection
 
     def _connect(self, group: Any) -> Connection:
         codec, on_failure = self._codec, self._on_failure
         check_name("state", "on_failure", on_failure, ("raise", "continue"), rank=dist.get_rank(group))
 
         def parse() -> Compression | None:
-            return self._early or hook_compression_or_none(codec)
+            return self._parsed_compression or hook_compression_or_none(codec)
 
         if not self._travels_by(group):
             return connect_by_communicator(
@@ -113,7 +115,7 @@ class HookState(ModelFeedback):
         return connection
 
     def _check_for_group(self, connection: Connection) -> None:
-        """To be called once it is certain that the process group carries the payloads."""
+        """Raises InvalidArgument for settings that a process group cannot carry, once it is certain to be used."""
         if refusal := why_not_by_group(connection.compression, self._on_failure):
             raise InvalidArgument(refusal)
 
@@ -123,10 +125,10 @@ class HookState(ModelFeedback):
         return has_gpu_backend(group) and (device is None or device.type == "cuda")
 
     def _begin(self, device: torch.device) -> HookAveraging:
-        """At the first bucket, whose device decides how gradients travel. Collective."""
+        """Sets up the averaging at the first bucket, whose device decides how gradients travel. Collective."""
         self._device, group, reducer = device, self._group or dist.group.WORLD, self._reducer
-        if self._made and self._travels_by(group) != (self._made.communicator is None):
-            self._early, self._made = reducer.compression, None
+        if self._current_connection and self._travels_by(group) != (self._current_connection.communicator is None):
+            self._parsed_compression, self._current_connection = reducer.compression, None
         connection = self._connection
         is_by_group = connection.communicator is None
         if is_by_group:
@@ -141,7 +143,10 @@ class HookState(ModelFeedback):
         return (GroupAveraging if is_by_group else HookAveraging)(reducer, connection, self._layout)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
-        """A graph would replay one step's choices and random numbers, so its gradients stay dense."""
+        """Returns whether a CUDA graph is being captured with a codec in use.
+
+        A graph would replay one step's choices and random numbers, so its gradients stay dense.
+        """
         compression = self._reducer.compression
         if not (compression and buffer.is_cuda and torch.cuda.is_current_stream_capturing()):
             return False
@@ -164,7 +169,10 @@ class HookState(ModelFeedback):
         return future
 
     def _check_model(self, parameters: list[torch.Tensor]) -> None:
-        """Without names, the parameters are known only after the first pass."""
+        """Attaches the state to the model and warns of an unsuitable codec, after the first pass.
+
+        Without names, the parameters are unknown before that.
+        """
         compression = self._reducer.compression
         assert compression
         if compression.feedback and not self._named:
@@ -174,15 +182,15 @@ class HookState(ModelFeedback):
         warn_if_sparse("compress_hook", self._connection.rank, compression, parameters)
 
     def stats(self) -> dict[str, Any]:
-        """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
+        """Returns ``comm.stats``, and under ``"buckets"`` the ``residual_norm`` of each bucket with error feedback."""
         views = [view for view in self._reducer.store.views if view.residual is not None]
         buckets = [{"residual_norm": self._reducer.store.residual_norm(view, torch.float64)} for view in views]
-        return {**(self._made.stats() if self._made else {}), "buckets": buckets}
+        return {**(self._current_connection.stats() if self._current_connection else {}), "buckets": buckets}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals and PowerSGD's factors by parameter name, and the names in each bucket.
         Residuals differ between ranks, so each rank saves its own."""
-        self._want_names()
+        self._require_names()
         connection, reducer = self._connection, self._reducer
         residuals, factors = reducer.store.save_unscaled(), reducer.store.save_factors()
         names = {parameter: name for name, parameter in self._named}
@@ -205,7 +213,7 @@ class HookState(ModelFeedback):
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
         """Loads this rank's state, or the states of all former ranks. The mean of the residuals over ranks stays as it
         was."""
-        self._want_names()
+        self._require_names()
         rank, ranks, reducer = self._connection.rank, self._connection.size, self._reducer
         store, by_name = reducer.store, dict(self._named)
         kept = {name: p for name, p in self._named if "residuals" in store.dtypes and reducer.takes(p)}
@@ -223,14 +231,14 @@ class HookState(ModelFeedback):
         self._layout.load(layout if reducer.compression else {}, saved[0]["passes"])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> HookState:
-        """Itself: the copy of a model (AveragedModel makes one) does not train by it."""
+        """Returns this same state, since a copy of the model, such as AveragedModel's, is not trained through it."""
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """None, once it is loaded: a saved model has no ranks. What matters is in state_dict()."""
+        """Pickles as None, since a saved model has no ranks. state_dict() has what a checkpoint needs."""
         return type(None), ()
 
-    def _want_names(self) -> None:
+    def _require_names(self) -> None:
         if not self._named:
             raise InvalidArgument("state: a checkpoint needs names: pass named_parameters=model.named_parameters()")
 

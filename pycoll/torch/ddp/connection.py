@@ -26,7 +26,10 @@ Parse = Callable[[], Compression | None]
 
 
 def has_gpu_backend(group: Any) -> bool:
-    """True if a backend such as NCCL carries the group's CUDA tensors. Gloo would copy them to the host, and block."""
+    """Returns whether a backend such as NCCL carries the group's CUDA tensors.
+
+    Gloo would copy them to the host, and block.
+    """
     if isinstance(group, ProcessGroup) and not (isinstance(group, RoutedGroup) and "cuda" in group.others):
         return False
     if not (isinstance(group, ProcessGroup) or torch.device("cuda") in group._device_types):
@@ -52,7 +55,7 @@ class Connection:
         return self.channel.on(device) if isinstance(self.channel, GroupChannel) else self.channel
 
     def stats(self) -> dict[str, Any]:
-        """Only a communicator has any."""
+        """Returns the communicator's statistics, or {} without a communicator."""
         return self.overlap.add_stats(self.communicator.stats()) if self.communicator else {}
 
 
@@ -65,7 +68,7 @@ def connect_by_communicator(
     *,
     replaces_gloo: bool,
 ) -> Connection:
-    """Collective."""
+    """Connects the group's ranks by a new communicator, and checks that their settings agree. Collective."""
     rank, size = dist.get_rank(group), dist.get_world_size(group)
     store = dist.PrefixStore("pycoll.hook", c10d._get_process_group_store(group))
     comm = make_group(store, rank, size, timeout, "hook", replaces_gloo=replaces_gloo).communicator
@@ -78,7 +81,7 @@ def connect_by_communicator(
 
 
 def connect_by_group(group: Any, parse: Parse, on_failure: str, device: torch.device) -> Connection:
-    """For a group whose CUDA tensors another backend such as NCCL has. Collective.
+    """Connects the ranks through the process group itself, whose CUDA backend is another, such as NCCL. Collective.
 
     Settings that why_not_by_group() refuses on all ranks pass, since they may be meant for a model on the CPU.
     """
@@ -91,9 +94,9 @@ def connect_by_group(group: Any, parse: Parse, on_failure: str, device: torch.de
     errors, refusals, codecs, hosts = zip(*GroupChannel(group, device).allgather_object(own), strict=True)
     if error := next(filter(None, errors + refusals * (len(set(refusals)) > 1)), ""):
         raise InvalidArgument(error)
-    for rank, theirs in enumerate(codecs):
-        if theirs != codecs[0]:
-            raise MismatchError(f"state: codec is {codecs[0]} on rank 0 and {theirs} on rank {rank}")
+    for rank, peer_codec in enumerate(codecs):
+        if peer_codec != codecs[0]:
+            raise MismatchError(f"state: codec is {codecs[0]} on rank 0 and {peer_codec} on rank {rank}")
     widest = None
     if compression and compression.codec.encodes_alone:
         widest = Int8() if isinstance(compression.codec, AutoCodec) else compression.codec.at(0)
@@ -101,7 +104,7 @@ def connect_by_group(group: Any, parse: Parse, on_failure: str, device: torch.de
 
 
 def why_not_by_group(compression: Compression | None, on_failure: str) -> str:
-    """The message that refuses these settings where the process group carries the payloads, or ""."""
+    """Returns why a process group cannot carry the payloads with these settings, or "" if it can."""
     if on_failure == "continue":
         return "state: on_failure is 'continue', but the group's own backend has GPU tensors"
     if compression is None or not (compression.codec.encodes_alone or compression.codec.has_encoded_factors):

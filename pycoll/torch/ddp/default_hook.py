@@ -1,4 +1,4 @@
-"""What PYCOLL_CODEC gives to a DistributedDataParallel: its hook, buckets and broadcasts."""
+"""The hook, the bucket size and the broadcasts that PYCOLL_CODEC gives a DistributedDataParallel."""
 
 import functools
 import math
@@ -29,21 +29,21 @@ from .compression_hook import HookState
 from .connection import Connection
 from .plain_mean import PlainMean
 
-_SMALL_MODEL_BYTES = 4 * MIB  # On a near link, "auto" leaves such a model the bits that it has without the option.
+_SMALL_MODEL_BYTES = 4 * MIB  # On a near link, "auto" keeps DDP's buckets, and so its bits, up to this size.
 _SPARSE_BYTES = 4 * MIB  # A sparse codec selects within a bucket, so the size is part of what a script means.
 _LOW_RANK_FACTOR = 8  # Each of its two factors takes an eighth of two bits, so its payloads are then as long.
 _NEAR_SECONDS = 0.008  # An empty all-reduce on such a link takes less.
 # A link is fast if it averages the sample within the first time. After the second, no further try is needed.
 _SAMPLE_ELEMENTS, _FAST_SECONDS, _SURELY_SLOW_SECONDS = 1 << 16, 7e-4, 0.01
 _COUNTED_PASSES = (5, 9)  # The bytes between these compressed passes are compared with those that the script sends.
-_KIND = "DistributedDataParallel"
+_MODEL_KIND = "DistributedDataParallel"
 _ONE_HOST = "all ranks are on one host"
 
 _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDictionary()
 
 
 class _ImposedState(HookState):
-    """connection: another model's, with its channel and its "auto"."""
+    """The hook's state under PYCOLL_CODEC. connection: another model's, whose channel and "auto" it shares."""
 
     _is_imposed = True
 
@@ -60,26 +60,27 @@ class _ImposedState(HookState):
         return averaging
 
     def _check_model(self, parameters: list[torch.Tensor]) -> None:
-        """The option's line takes the place of warnings about arguments that the script has not given."""
+        """Attaches the state, and logs the option's line in place of warnings about arguments the script never gave."""
         self._attach(parameters)
         if not self._reducer.auto:
             result = "compresses its gradients" if any(map(self._reducer.takes, parameters)) else NO_MATRIX
-            self._option.say_of_model(_KIND, [self._group], result)
+            self._option.say_of_model(_MODEL_KIND, [self._group], result)
 
 
 class DefaultHook:
-    """It starts with the first bucket, since that is collective, and a single rank may run a forward pass.
+    """The communication hook that PYCOLL_CODEC installs.
 
+    It sets itself up at the first bucket, since that is collective, and a single rank may run a forward pass.
     connections: those of the script's other models, by process group and kind of device.
     """
 
     def __init__(self, group: Any, option: Option, connections: MutableMapping[Any, Connection] | None = None) -> None:
         self._group, self._option = group, option
-        self._say = functools.partial(option.say_of_model, _KIND, [group])
+        self._report = functools.partial(option.say_of_model, _MODEL_KIND, [group])
         self._connections = {} if connections is None else connections
         self.plain = PlainMean(group)
         self._state: HookState | None = None
-        self._search = copies.CopySearch([group], self._say) if copies.may_have_copies(group.size()) else None
+        self._search = copies.CopySearch([group], self._report) if copies.may_have_copies(group.size()) else None
         self._searched: set[torch.Tensor] = set()  # A pass is over when one of these parameters comes again.
         self._stays_plain = False
         self._passes, self._sent = 0, np.zeros(2)
@@ -106,7 +107,7 @@ class DefaultHook:
             self._search = None
         self._stays_plain = is_on_one_host
         if self._stays_plain:
-            self._say(f"stays as it is, since {_ONE_HOST}")
+            self._report(f"stays as it is, since {_ONE_HOST}")
         else:
             self._state = self._make_state(device)
 
@@ -133,7 +134,7 @@ class DefaultHook:
         return state
 
     def _count_bytes(self, state: HookState) -> None:
-        """Only pycoll's own process groups count what the script sends."""
+        """Warns if the script's other collectives send more than the gradients. Only pycoll's groups count those."""
         self._passes = 0 if state._reducer.is_idle else self._passes + 1
         if self._passes not in _COUNTED_PASSES or not isinstance(self._group, ProcessGroup) or not state.communicator:
             return
@@ -150,13 +151,13 @@ class DefaultHook:
 
 
 def known_obstacle(group: Any) -> str:
-    """Why a model needs no hook at all, as far as that is known without communicating."""
+    """Returns why a model needs no hook, as far as that is known without communicating, or ""."""
     is_known = is_known_on_one_host(group) and not copies.may_have_copies(group.size())
     return _ONE_HOST * is_known
 
 
 def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, may_measure: bool) -> float | None:
-    """None leaves DDP's own buckets, with which a model that gets no codec has its usual bits.
+    """Returns the bucket size in MiB, or None for DDP's own, with which a model without a codec has its usual bits.
 
     It is collective if may_measure.
     """
@@ -201,7 +202,7 @@ def _bytes_for(name: str, model_bytes: int) -> int:
 
 
 def broadcast_state(group: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:
-    """Has the result of send(tensors), which are a model's weights or buffers. Collective."""
+    """Broadcasts weights or buffers by `send`, skipping between hosts those that are equal already. Collective."""
     device = tensors[0].device
     if device.type not in ("cpu", "cuda") or is_capturing(device) or not spans_hosts(group, device):
         send(list(tensors))

@@ -1,4 +1,4 @@
-"""The DDP hook's buckets where the process group itself, such as NCCL's, carries the payloads."""
+"""Averages the DDP hook's buckets when the process group itself, such as NCCL's, carries the payloads."""
 
 from typing import Any, cast
 
@@ -29,7 +29,7 @@ class GroupAveraging(HookAveraging):
         compression = self._reducer.compression
         return compression is not None and (compression.codec.at(0) or compression.codec).encodes_alone
 
-    def _all_have(self, number: int) -> bool:
+    def _is_same_on_all_ranks(self, number: int) -> bool:
         return len(set(self._channel.allgather_object(number))) == 1
 
     def _end_pass(self) -> None:
@@ -67,13 +67,13 @@ class GroupAveraging(HookAveraging):
         if view.residual is not None and (places := layout.gaps()):  # Some codecs have no code for zero.
             torch._foreach_zero_([view.residual[gap] for gap in places])
 
-    def _joined(self, works: list[Any], buffer: torch.Tensor) -> Work:
+    def _combine(self, works: list[Any], buffer: torch.Tensor) -> Work:
         return Enqueued(buffer, self._connection.side_streams)
 
     def _make_view(self, parameters: list[torch.Tensor]) -> View:
-        """On machines of several ranks, a quantizer's residual has only the elements that this rank encodes.
+        """Returns a new view for these parameters' residual. Collective.
 
-        Collective.
+        On machines of several ranks, a quantizer's residual has only the elements that this rank encodes.
         """
         compression, store = self._reducer.compression, self._reducer.store
         if not (compression and self._is_in_place):

@@ -1,4 +1,4 @@
-"""The average that DDP takes by itself. Once it has a hook, it leaves the division to that."""
+"""The uncompressed average that DDP takes without a hook. With one, DDP leaves the division to the hook."""
 
 from collections.abc import Callable
 from typing import Any

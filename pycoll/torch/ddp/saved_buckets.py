@@ -1,5 +1,8 @@
-"""DDP rebuilds its buckets after its first pass, or its second with a static graph. What a codec sends depends on the
-buckets, so a resumed run cuts these passes as the saved run would have cut its next ones."""
+"""Saves DDP's division of parameters into buckets, and applies it again in a resumed run.
+
+DDP rebuilds its buckets after its first pass, or its second with a static graph. What a codec sends depends on the
+buckets, so a resumed run divides these passes as the saved run would have divided its next ones.
+"""
 
 import weakref
 import zlib
@@ -15,28 +18,30 @@ from ...runtime.torch_internals.ddp import ddp_models_of, remove_hooks, watch_dd
 
 watch_ddp()
 
-Layout = dict[int, list[torch.Tensor]]  # the parameters of each bucket, by DDP's number
+Layout = dict[int, list[torch.Tensor]]  # The parameters of each bucket, by DDP's number.
 
 
 class BucketPlaces:
-    """Where a bucket stands in its pass. In the first pass of a static graph DDP numbers all 0, and calls none last."""
+    """Finds a bucket's position in its pass. In a static graph's first pass, DDP numbers all 0 and marks none last."""
 
     def __init__(self) -> None:
         self._begun = False
-        self._awaited: set[torch.Tensor] = set()  # in such a pass
+        self._pending_parameters: set[torch.Tensor] = set()  # In such a pass, these have not arrived yet.
         self._index = -1
 
     def of(self, bucket: Any) -> tuple[int, bool]:
-        """Its number, and whether it is the last."""
+        """Returns the bucket's number, and whether it is the last."""
         if not self._begun and not bucket.is_last():
             for model in ddp_models_of(bucket.parameters()):
-                self._awaited = set(_averaged_by(model)) if model.static_graph else set()
+                self._pending_parameters = set(_averaged_by(model)) if model.static_graph else set()
         self._begun = True
-        if not self._awaited:
+        if not self._pending_parameters:
             return bucket.index(), bucket.is_last()
-        self._awaited = set() if bucket.is_last() else self._awaited.difference(bucket.parameters())
+        self._pending_parameters = (
+            set() if bucket.is_last() else self._pending_parameters.difference(bucket.parameters())
+        )
         self._index += 1
-        return self._index, not self._awaited
+        return self._index, not self._pending_parameters
 
 
 class SavedBuckets:
@@ -44,53 +49,53 @@ class SavedBuckets:
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = list(parameters)
-        self.passes = 0  # of the whole run, with those whose step was skipped
-        self._own = 0  # passes of this process
-        self._last: Layout = {}  # of the last pass
+        self.passes = 0  # The passes of the whole run, including those whose step was skipped.
+        self._local_passes = 0  # The passes of this process.
+        self._last: Layout = {}  # The buckets of the last pass.
         self._loaded: Layout = {}
-        self._cuts = range(0)  # the passes of this process that are cut by it
-        self._order: dict[int, None] = {}  # numbers of parameters, as their gradients came
+        self._loaded_layout_passes = range(0)  # These passes of this process use the loaded layout.
+        self._order: dict[int, None] = {}  # The parameters' numbers, in the order of their gradients.
         handles = [
-            parameter.register_post_accumulate_grad_hook(partial(_note, self._order, number))
+            parameter.register_post_accumulate_grad_hook(partial(_record_gradient, self._order, number))
             for number, parameter in enumerate(parameters)
             if parameter.requires_grad and parameter.is_leaf
         ]
         self._unhook = weakref.finalize(self, remove_hooks, handles)
 
     def load(self, layout: Layout, passes: int) -> None:
-        self._loaded, self._last, self.passes = layout, {}, max(passes, self._own)
+        self._loaded, self._last, self.passes = layout, {}, max(passes, self._local_passes)
 
-    def begin_pass(self, all_have: Callable[[int], bool], one_bucket: bool) -> None:
-        """The first one is collective. all_have: tells whether a number is the same on all ranks."""
-        if self._own == 0:
+    def begin_pass(self, is_same_on_all_ranks: Callable[[int], bool], one_bucket: bool) -> None:
+        """Counts a pass. The first call is collective, and decides which passes use the loaded buckets."""
+        if self._local_passes == 0:
             model = self._model() if self._loaded else None
             early = int(one_bucket and bool(self._loaded)) if model is None else _early_passes(model)
-            self._cuts = range(max(early - self.passes, 0), early)
+            self._loaded_layout_passes = range(max(early - self.passes, 0), early)
             numbers = {parameter: i for i, parameter in enumerate(self._parameters)}
-            plan = [[numbers[p] for p in members] for members in self._loaded.values()], self._cuts
-            if not all_have(zlib.crc32(str(plan).encode())):
-                self._loaded, self._cuts = {}, range(0)
+            plan = [[numbers[p] for p in members] for members in self._loaded.values()], self._loaded_layout_passes
+            if not is_same_on_all_ranks(zlib.crc32(str(plan).encode())):
+                self._loaded, self._loaded_layout_passes = {}, range(0)
         self._last = {}
-        self._own += 1
+        self._local_passes += 1
         self.passes += 1
 
     def cut(self, index: int, last: bool, parameters: list[torch.Tensor]) -> Layout:
-        """The buckets to average when this one of DDP's has come. Loaded ones wait for its last."""
-        if last and self._own >= 2:
+        """Returns the buckets to average when this one of DDP's arrives. Loaded buckets wait for DDP's last one."""
+        if last and self._local_passes >= 2:
             self._unhook()
         self._last[index] = parameters
-        if self._own - 1 not in self._cuts:
+        if self._local_passes - 1 not in self._loaded_layout_passes:
             return {index: parameters}
         if not last:
             return {}
-        came, loaded = (sorted(map(id, chain(*layout.values()))) for layout in (self._last, self._loaded))
-        return self._loaded if came == loaded else self._last
+        arrived, loaded = (sorted(map(id, chain(*layout.values()))) for layout in (self._last, self._loaded))
+        return self._loaded if arrived == loaded else self._last
 
     def to_save(self) -> list[list[torch.Tensor]]:
-        if self._loaded and (not self._last or self._own <= self._cuts.stop):
+        if self._loaded and (not self._last or self._local_passes <= self._loaded_layout_passes.stop):
             return list(self._loaded.values())
-        model = self._model() if 0 < self._own <= 2 else None
-        if model is not None and self._own <= _early_passes(model):
+        model = self._model() if 0 < self._local_passes <= 2 else None
+        if model is not None and self._local_passes <= _early_passes(model):
             return _rebuilt(model, [self._parameters[number] for number in self._order])
         return list(self._last.values())
 
@@ -98,14 +103,14 @@ class SavedBuckets:
         return next(iter(ddp_models_of(self._parameters)), None)
 
 
-def _note(order: dict[int, None], number: int, _: torch.Tensor) -> None:
+def _record_gradient(order: dict[int, None], number: int, _: torch.Tensor) -> None:
     order.pop(number, None)  # DDP goes by the last gradient of a parameter that gets several.
     order[number] = None
 
 
-def parameters_of_model(some: list[torch.Tensor]) -> list[torch.Tensor]:
-    """All whose gradients are averaged with those of a bucket."""
-    return next(map(_averaged_by, ddp_models_of(some)), some)
+def parameters_of_model(bucket_parameters: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns all averaged parameters of the DDP model that these parameters belong to."""
+    return next(map(_averaged_by, ddp_models_of(bucket_parameters)), bucket_parameters)
 
 
 def _averaged_by(model: Any) -> list[torch.Tensor]:
@@ -113,19 +118,21 @@ def _averaged_by(model: Any) -> list[torch.Tensor]:
 
 
 def _early_passes(model: Any) -> int:
-    """How many passes DDP makes before it rebuilds its buckets; 0 if it never does, or may leave out its last one."""
+    """Returns the number of passes before DDP rebuilds its buckets; 0 if it never does, or may skip its last one."""
     if getattr(model, "skip_all_reduce_unused_params", False):
         return 0
     return 2 if model.static_graph else 0 if model.find_unused_parameters else 1
 
 
 def _rebuilt(model: Any, order: list[torch.Tensor]) -> list[list[torch.Tensor]]:
-    """The buckets that DDP is going to make of gradients that come in this order. It cannot be asked for them, since
-    its own rebuilding is collective."""
+    """Predicts the buckets that DDP will build for gradients in this order.
+
+    DDP cannot be asked for them, since its own rebuilding is collective.
+    """
     parameters = _averaged_by(model)
     own, used = set(parameters), set(order)
     order = [p for p in parameters if p not in used] + [p for p in order if p in own]
-    config = getattr(model, "_bucket_config", None)  # by torch's release
+    config = getattr(model, "_bucket_config", None)  # Only some releases of torch have it.
     if config is not None:
         limits = list(config.per_bucket_bytes_caps) or [config.first_bucket_bytes_cap, config.bucket_bytes_cap]
     elif getattr(model, "bucket_bytes_cap_default", True):

@@ -1,4 +1,4 @@
-"""DistributedDataParallel's gradients in memory that the ranks of a node share: a bucket is averaged where it lies.
+"""Keeps DistributedDataParallel's gradients in memory that a node's ranks share, so buckets are averaged in place.
 
 model = DistributedDataParallel(net, gradient_as_bucket_view=True)
 model.register_comm_hook(pycoll.torch.SharedBuckets(), pycoll.torch.allreduce_hook)
@@ -23,21 +23,22 @@ class SharedBuckets:
     """
 
     def __init__(self, process_group: Any = None) -> None:
-        self._given = process_group
-        self._places: dict[int, torch.Tensor] = {}  # by DDP's number; kept, so that no other bucket gets their address
+        self._process_group = process_group
+        # By DDP's bucket number. They are kept, so that no other bucket gets their address.
+        self._places: dict[int, torch.Tensor] = {}
 
     @property
     def _group(self) -> ProcessGroup:
-        group = self._given or dist.group.WORLD
+        group = self._process_group or dist.group.WORLD
         if not isinstance(group, ProcessGroup):
             raise InvalidArgument(f"SharedBuckets: the process group is {group}, wanted one over pycoll")
         return group
 
     def _move(self, index: int, buffer: torch.Tensor) -> None:
-        """Once for each bucket, and again when DDP has made its buckets anew.
+        """Moves a bucket into symmetric memory: once, and again when DDP has rebuilt its buckets.
 
-        Ranks allocate together, where a bucket has a length that it did not have: that is so on all. Only its memory is
-        another, on one of them alone, where that has run out of batches in DDP's join() and gives zeros each time.
+        Allocation is collective, so it happens only when a bucket's length changes, as it then does on all ranks. The
+        address alone may change on a single rank, which has run out of batches in DDP's join() and sends new zeros.
         """
         place = self._places.get(index)
         if place is not None and place.data_ptr() == buffer.data_ptr():
@@ -58,7 +59,7 @@ class SharedBuckets:
 
 
 def _swap_memory(a: torch.Tensor, b: torch.Tensor) -> None:
-    """Both keep their values, and so do DDP's views of them: it is the storage's memory that changes."""
+    """Swaps the memory under two storages. Both tensors keep their values, and so do DDP's views of them."""
     values = a.clone()
     a.copy_(b)
     b.copy_(values)

@@ -1,4 +1,4 @@
-"""Shows FSDP2's reductions to codec="auto"."""
+"""Reports the contents and the timing of FSDP2's reductions to codec="auto"."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,7 +18,7 @@ from .buffers import Packing
 class AutoReductions:
     """The reduce-scatters, or the all-reduces, of all parameter groups on one mesh, which share one choice.
 
-    comm: carries them. across: is along the mesh's other dimension. Construction is collective over that.
+    comm: carries them. across: spans the mesh's other dimension. Construction is collective over `across`.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class AutoReductions:
     def timing(
         self, reducer: Reducer, packing: Packing | None, like: torch.Tensor, *, is_partial: bool = False
     ) -> Iterator[None]:
-        """Surrounds a parameter group's reduction, before which the choice may change.
+        """Times a parameter group's reduction, after letting "auto" change its choice.
 
         is_partial: no all-reduce follows. Replicas may run different numbers of such passes, so none decides anything.
         """

@@ -1,4 +1,4 @@
-"""FSDP2's flat buffers, which have a row for each rank: what of them is encoded, and their memory."""
+"""Packs FSDP2's flat buffers, which have a row for each rank, for the codec, and provides their memory."""
 
 import weakref
 from collections.abc import Container, Sequence
@@ -15,19 +15,19 @@ from ...training.gradients.compression import Compression
 
 @dataclass(frozen=True)
 class Span:
-    """Where a parameter's shard lies in a row."""
+    """The position of a parameter's shard in a row."""
 
     parameter: Any  # torch's FSDPParam
-    dtype: torch.dtype  # of its numbers, which the buffer has as bytes if its parameters differ in that
-    columns: slice  # in FSDP's buffer
-    packed: slice  # in the array that travels
+    dtype: torch.dtype  # The shard's own type. A buffer of mixed types holds bytes.
+    columns: slice  # Its columns in FSDP's buffer.
+    packed: slice  # Its columns in the array that is sent.
 
 
 class Packing:
     """Divides rows into an array of floats for the codec, and one that travels as it is.
 
-    A shard that is encoded begins with a block of its own. dtypes: of each parameter in the buffer, whose own is
-    `dtype`. exact: parameters that are not encoded, whatever their size.
+    A shard that is encoded begins with a block of its own. dtypes: each parameter's type. dtype: the buffer's.
+    exact: parameters that are not encoded, whatever their size.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Packing:
                 self.exact_width += length
 
     def pack(self, rows: torch.Tensor, lossy: torch.Tensor, exact: torch.Tensor) -> None:
-        """From one row or several, into as many of the two arrays."""
+        """Copies one row or several into the lossy and the exact array."""
         for span in self.lossy:
             part = rows[..., span.columns]
             # A copy, since numbers among bytes need not be aligned.
@@ -64,7 +64,7 @@ class Packing:
             exact[..., span.packed] = rows[..., span.columns]
 
     def unpack(self, rows: torch.Tensor, lossy: torch.Tensor, exact: torch.Tensor) -> None:
-        """The reverse."""
+        """Copies the lossy and the exact array back into the rows."""
         for span in self.lossy:
             part = lossy[..., span.packed]
             rows[..., span.columns] = part if span.dtype == rows.dtype else part.to(span.dtype).view(rows.dtype)
@@ -72,7 +72,7 @@ class Packing:
             rows[..., span.columns] = exact[..., span.packed]
 
     def clear_gaps(self, lossy: torch.Tensor) -> None:
-        """What lies between shards has a say in their scales, so it must be 0."""
+        """Zeroes the padding between shards, which would otherwise affect their scales."""
         begins = [span.packed.start for span in self.lossy[1:]] + [self.lossy_width]
         for span, begin in zip(self.lossy, begins, strict=True):
             if span.packed.stop < begin:
@@ -80,7 +80,7 @@ class Packing:
 
 
 def copied_parameters(parameters: Sequence[Any]) -> set[Any]:
-    """Those of a model's FSDPParams that tensor parallelism replicates, or that its plan leaves out."""
+    """Returns the FSDPParams that tensor parallelism replicates, or that its plan leaves out."""
     further = {each: each.sharded_param.placements[each.mesh_info.mesh.ndim :] for each in parameters}
     if not any(each.sharded_param.device_mesh.size() > each.mesh_info.mesh.size() for each in parameters):
         return set()
@@ -94,23 +94,23 @@ class SymmetricBuffers:
     only if one is free and large enough, and ordinary memory otherwise; buffers grow inside collectives.
     """
 
-    _BUFFERS = 2  # FSDP holds one while it fills the next
+    _BUFFERS = 2  # FSDP holds one while it fills the next.
 
     def __init__(self, comm: Communicator) -> None:
         self._comm, self._bytes = comm, 0
         self._free: list[np.ndarray] = []
 
     def reserve(self, nbytes: int, device: torch.device) -> None:
-        """Makes buffers at least so long. Collective."""
+        """Grows the buffers to at least `nbytes`. Collective."""
         if nbytes > self._bytes and device.type == "cpu":
             self._free = [self._comm.empty(nbytes, np.uint8) for _ in range(self._BUFFERS)]
             self._bytes = nbytes
 
     def take(self, count: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Memory of any content. It is free again when no tensor has it any more."""
+        """Returns uninitialized memory, which becomes free again when no tensor refers to it."""
         if not self._free or device.type != "cpu" or not 0 < count * dtype.itemsize <= self._bytes:
             return torch.empty(count, dtype=dtype, device=device)
         buffer = self._free.pop()
-        lent = buffer[: count * dtype.itemsize]  # which the tensor's storage keeps alive
+        lent = buffer[: count * dtype.itemsize]  # The tensor's storage keeps this view alive.
         weakref.finalize(lent, self._free.append, buffer)
         return torch.frombuffer(lent, dtype=dtype)

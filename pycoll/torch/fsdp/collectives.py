@@ -30,8 +30,10 @@ class Link:
 
 @dataclass
 class Passes:
-    """A parameter group's reduce-scatters so far: the step of random numbers and schedules. The all-gathers of a
-    forward and a backward pass have the same, and so give the same weights."""
+    """Counts a parameter group's reduce-scatters, as the step of random numbers and schedules.
+
+    The all-gathers of a forward and its backward pass see the same count, and so give the same weights.
+    """
 
     count: int = 0
 
@@ -78,9 +80,9 @@ class AllGather:
         return None
 
     def _needs_thread(self, link: Link) -> bool:
-        """FSDP expects a prefetch only to enqueue, but between machines a host thread has to move the data.
+        """Returns whether the all-gather must run on a host thread: between machines, a prefetch cannot just enqueue.
 
-        A mesh of several dimensions has other collectives, with which that thread would launch in no agreed order.
+        It does not on a mesh of several dimensions, whose other collectives would launch in no agreed order with it.
         """
         return link.spans_machines and all(p.sharded_param.device_mesh.ndim == 1 for p in self._group.fsdp_params)
 
@@ -88,7 +90,7 @@ class AllGather:
         return self._after_forward if self._after_forward and self._group.is_sharded_post_forward else self._link
 
     def _packing(self, row: torch.Tensor) -> Packing | None:
-        """None where nothing is to be encoded."""
+        """Returns the packing of the weights, or None if nothing is to be encoded."""
         parameters = self._group.fsdp_params
         # Shards that were kept of the forward pass are rounded already. A tensor subclass has a format of its own.
         extended = any(map(has_own_all_gather, parameters))
@@ -99,7 +101,7 @@ class AllGather:
 
 
 class _Gathering(dist.Work):
-    """Operations under way, and what brings their results into FSDP's buffer."""
+    """The Work of all-gathers in flight, whose wait() unpacks their results into FSDP's buffer."""
 
     def __init__(self, works: Sequence[Any], unpack: Callable[[], None]) -> None:
         super().__init__()
@@ -117,7 +119,7 @@ class ReduceScatter:
     """Reduces gradients. group: torch's FSDPParamGroup."""
 
     auto: AutoReductions | None = None
-    plain: Any = None  # If it is set, this reduce-scatter of torch's has whatever gets no codec.
+    plain: Any = None  # If it is set, this reduce-scatter of torch's handles whatever gets no codec.
 
     def __init__(
         self, group: Any, compression: Compression | None, passes: Passes, link: Link, residuals: Residuals
@@ -172,7 +174,7 @@ class ReduceScatter:
 
 
 def gradient_packing(group: Any, compression: Compression | None, row: torch.Tensor) -> Packing | None:
-    """Of the gradients that an FSDPParamGroup is reducing; None where nothing is to be encoded."""
+    """Returns the packing of the gradients that an FSDPParamGroup is reducing, or None if nothing is to be encoded."""
     if compression is None:
         return None
     parameters = reduced_parameters() or [p for p in group.fsdp_params if p.sharded_param.requires_grad]
@@ -183,7 +185,7 @@ def gradient_packing(group: Any, compression: Compression | None, row: torch.Ten
 
 
 def _would_drift(group: Any, compression: Compression) -> Container[Any]:
-    """The parameters with copies on the other ranks of tensor parallelism, if those could round them differently.
+    """Returns the parameters that tensor parallelism replicates, if its ranks could round them differently.
 
     Each mesh chooses by itself under "auto", and a residual also depends on the gradients beside it.
     """
@@ -193,7 +195,7 @@ def _would_drift(group: Any, compression: Compression) -> Container[Any]:
 def _rows(
     packing: Packing, link: Link, buffers: SymmetricBuffers, like: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """The two arrays that travel, with a row for each rank. Collective."""
+    """Returns the lossy and the exact array to send, with a row for each rank. Collective."""
     ranks = link.comm.size
     count = ranks * packing.exact_width
     buffers.reserve(count * like.dtype.itemsize, like.device)

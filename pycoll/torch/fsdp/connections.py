@@ -15,13 +15,17 @@ from .collectives import Link
 
 
 class Connections:
-    """Makes each at its first use, which is collective. Under PYCOLL_CODEC, all models of a mesh share one."""
+    """Creates each communicator at its first use, which is collective.
+
+    Under PYCOLL_CODEC, all models of a mesh share one.
+    """
 
     def __init__(self, timeout: float, *, replaces_gloo: bool) -> None:
         self._timeout, self._replaces_gloo = timeout, replaces_gloo
         self.links: dict[Any, Link] = {}  # by process group
         self._duplicates: dict[Link, Communicator] = {}
-        self._autos: dict[tuple[str, Link, Link | None], AutoReductions] = {}  # by their entry in a state, and mesh
+        # By their key in a state dict, and their mesh.
+        self._autos: dict[tuple[str, Link, Link | None], AutoReductions] = {}
 
     def link(self, group: Any) -> Link | None:
         """Connects the ranks of a process group. The result is None unless there are several."""
@@ -37,7 +41,7 @@ class Connections:
         return self.links[group]
 
     def duplicate(self, replicas: Link) -> Communicator:
-        """Carries the exact gradients between replicas."""
+        """Returns a second communicator between the replicas, for the exact gradients."""
         if replicas not in self._duplicates:
             self._duplicates[replicas] = replicas.comm.dup()
         return self._duplicates[replicas]
@@ -45,7 +49,10 @@ class Connections:
     def for_mesh(
         self, key: str, compression: Compression | None, link: Link | None, across: Link | None
     ) -> tuple[AutoReductions | None, Compression | None]:
-        """What the reductions over `link` use. Under "auto", each mesh makes a choice of its own."""
+        """Returns the AutoReductions, if any, and the compression for `link`.
+
+        Under "auto", each mesh makes a choice of its own.
+        """
         if not (compression and link and isinstance(compression.codec, AutoCodec)):
             return None, compression if link else None
         if (key, link, across) not in self._autos:
@@ -55,7 +62,7 @@ class Connections:
         return auto, auto.compression
 
     def auto_codecs(self) -> list[tuple[str, AutoCodec]]:
-        """Each with the name of its entry in a state dict."""
+        """Returns each "auto" codec with its key in a state dict."""
         codecs = [(key, each.compression.codec) for (key, *_), each in self._autos.items()]
         return [(key, codec) for key, codec in codecs if isinstance(codec, AutoCodec)]
 

@@ -1,4 +1,4 @@
-"""What PYCOLL_CODEC gives to a model of FSDP2: compressed gradients between hosts, and nothing else."""
+"""Applies PYCOLL_CODEC to a model of FSDP2: it compresses the gradients between hosts, and nothing else."""
 
 import functools
 import math
@@ -29,24 +29,24 @@ _REPLACED = "stays as it is, since the script has replaced its collectives"
 
 
 class _Replaceable(_Default):
-    """FSDP's setters refuse to replace a reduce-scatter unless it has this class."""
+    """Wraps pycoll's reduce-scatter in torch's default class, the only one that FSDP's setters will replace."""
 
     def __init__(self, scatter: ReduceScatter) -> None:
         self._scatter = scatter
 
-    def allocate(self, *given: Any, **named: Any) -> torch.Tensor:
-        return self._scatter.allocate(*given, **named)
+    def allocate(self, *args: Any, **named: Any) -> torch.Tensor:
+        return self._scatter.allocate(*args, **named)
 
-    def __call__(self, *given: Any, **named: Any) -> Any:
-        return self._scatter(*given, **named)
+    def __call__(self, *args: Any, **named: Any) -> Any:
+        return self._scatter(*args, **named)
 
 
 class _ImposedState(FSDPState):
     _is_imposed = True
 
-    def __init__(self, connections: Connections | None, *given: Any, caller: str) -> None:
+    def __init__(self, connections: Connections | None, *args: Any, caller: str) -> None:
         self._shared = connections
-        super().__init__(*given, caller=caller)
+        super().__init__(*args, caller=caller)
 
     def _connect(self, timeout: float) -> Connections:
         return self._shared or Connections(timeout, replaces_gloo=True)
@@ -55,7 +55,7 @@ class _ImposedState(FSDPState):
         scatter.plain, group._reduce_scatter_comm = group._reduce_scatter_comm, _Replaceable(scatter)
 
     def _attach(self, parts: Iterable[Any]) -> None:
-        """A snapshot is restored before the first backward pass has made this state, so it must not contain it."""
+        """Does nothing: a snapshot must omit this state, which does not exist yet when the snapshot is restored."""
 
 
 class Setup:
@@ -66,21 +66,21 @@ class Setup:
         self._groups = [group for _, group in groups_of(model)]
         self._search: copies.CopySearch | None = None
         self._handles: list[Any] = []
-        self._say = _speaker(option, _meshes_of(self._groups))
+        self._report = _reporter(option, _meshes_of(self._groups))
         self._scattering: list[Any] | None = None  # Once it is set up, these groups have got pycoll's reduce-scatter.
 
     def begin_pass(self) -> None:
-        """Collective over the model's meshes, until the model is set up."""
+        """Sets the model up before a pass, if that is still due. Collective over the model's meshes until then."""
         if self._scattering is None:
             self._set_up()
         elif not all(map(_is_compressed, self._scattering)):
-            self._say(_REPLACED)
+            self._report(_REPLACED)
 
     def _set_up(self) -> None:
         meshes, device = _meshes_of(self._groups), self._groups[0].device
         ranks = max(math.prod(group.size() for group in _dimensions([mesh])) for mesh in meshes)
         if self._search is None and copies.may_have_copies(ranks):
-            self._search = copies.CopySearch(_dimensions(meshes), self._say)
+            self._search = copies.CopySearch(_dimensions(meshes), self._report)
             for group in _dimensions(meshes):
                 spans_hosts(group, device)  # It names a rank that lacks the option.
         remove_hooks(self._handles)
@@ -99,24 +99,24 @@ class Setup:
 
 
 def compress(model: torch.nn.Module, option: Option, shared: Shared | None = None) -> None:
-    """Collective over the model's meshes."""
+    """Compresses the model's gradients between hosts, or logs why it does not. Collective over the model's meshes."""
     groups, shared = [group for _, group in groups_of(model)], {} if shared is None else shared
     meshes, device = _meshes_of(groups), groups[0].device
-    say, dimensions = _speaker(option, meshes), _dimensions(meshes)
+    report, dimensions = _reporter(option, meshes), _dimensions(meshes)
     if any(hasattr(each, "_pycoll_state") or _has_own_reduce_scatter(each) for each in groups):
-        return say(_REPLACED)
+        return report(_REPLACED)
     spans = [[group is not None and spans_hosts(group, device) for group in mesh] for mesh in meshes]
     connections = shared.get(key := (*meshes, device.type))
     # Ranks collect a dead model, and with it its connections, at different times.
     facts = [*map(any, zip(*spans, strict=True)), connections is None]
     shards, replicas, is_first = on_any_rank(facts, dimensions, device)
     if not (shards or replicas):
-        return say("stays as it is, since its ranks are on one host")
+        return report("stays as it is, since its ranks are on one host")
     caller = "FSDP2 under PYCOLL_CODEC"
     if why := why_no_kernels(device, [GroupChannel(group, device) for group in dimensions]):
         if option.codec != "auto":
             raise DeviceError(f"{caller}: rank {dist.get_rank()} got {option.codec}, but {why}")
-        return say(f"stays as it is, since {why}")
+        return report(f"stays as it is, since {why}")
     compression: Compression | None = without_residual(caller, option.codec) if shards else None
     arguments = model, compression, None, timeout_of(dimensions[0]), option.codec if replicas else None
     shared[key] = connections = _ImposedState(None if is_first else connections, *arguments, caller=caller)._connections
@@ -128,26 +128,26 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
         takes = Compression(named(option.codec)).takes
         of_shards = f", those of shards with {compression.codec!r}" if compression else ""
         has_matrix = any(parameter.requires_grad and takes(parameter) for parameter in parameters)
-        say(f"compresses its gradients between hosts{of_shards}" if has_matrix else NO_MATRIX)
+        report(f"compresses its gradients between hosts{of_shards}" if has_matrix else NO_MATRIX)
     if shards:
-        say(
+        report(
             "gathers its weights between hosts uncompressed, and they are most of the bytes; shard only within hosts "
             "(HSDP), or call pycoll.torch.compress_fsdp(model)"
         )
     return None
 
 
-def _speaker(option: Option, meshes: list[tuple[Any, ...]]) -> Callable[[str], None]:
+def _reporter(option: Option, meshes: list[tuple[Any, ...]]) -> Callable[[str], None]:
     return functools.partial(option.say_of_model, "FSDP2", _dimensions(meshes))
 
 
 def _meshes_of(groups: list[Any]) -> list[tuple[Any, ...]]:
-    """Each has the process group over shards and the one over replicas, of which either may be None."""
+    """Returns the distinct pairs of process groups over shards and over replicas, of which either may be None."""
     return list(dict.fromkeys(tuple(process_groups_of(each)[::2]) for each in groups))
 
 
 def _dimensions(meshes: list[tuple[Any, ...]]) -> list[Any]:
-    """What passes over these process groups in turn reaches all ranks of the model."""
+    """Returns the meshes' process groups of several ranks. A collective over each in turn reaches the whole model."""
     return [group for mesh in meshes for group in mesh if group is not None and group.size() > 1]
 
 

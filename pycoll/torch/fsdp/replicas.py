@@ -17,13 +17,16 @@ from .residuals import Residuals
 
 
 def replicas_of(group: Any) -> Any:
-    """The process group of the ranks that have this rank's shards of an FSDPParamGroup; None without replication."""
+    """Returns the process group of the ranks that hold the same shards of an FSDPParamGroup, or None without any."""
     found = getattr(group.mesh_info, "replicate_process_group", None)
     return found.process_group if isinstance(found, AllReduce) else found
 
 
 def set_all_reduce(group: Any, all_reduce: AllReduce | None) -> None:
-    """FSDP2 has no setter for this collective, so it gets a proxy of the process group. None restores the original."""
+    """Installs the all-reduce as a proxy of the process group, since FSDP2 has no setter for it.
+
+    None restores the original.
+    """
     if (original := replicas_of(group)) is not None:
         group.mesh_info = copy.copy(group.mesh_info)  # Parameter groups may share one.
         group.mesh_info.replicate_process_group = all_reduce or original
@@ -52,7 +55,10 @@ class AllReduce:
         self._packing: Packing | None = None
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
-        """Called by dist.all_reduce. All replicas decode the same payloads, and so get the same bits."""
+        """Averages the gradient shards for dist.all_reduce.
+
+        All replicas decode the same payloads, and so get the same bits.
+        """
         (shards,) = tensors
         self._passes.count += self.counts_passes
         was_idle = self._residuals.reducer.is_idle

@@ -18,7 +18,7 @@ from .buffers import Packing, Span
 class Residuals:
     """Arranges a store's residuals as each reduction needs them. Under a GradScaler they stay scaled.
 
-    names: of torch's FSDPParams. They are the store's keys. comm: is None where this collective does not exist.
+    names: those of torch's FSDPParams, which are the store's keys. comm: None if this collective does not exist.
     """
 
     def __init__(self, compression: Compression | None, names: Mapping[Any, str], comm: Communicator | None) -> None:
@@ -27,16 +27,16 @@ class Residuals:
 
     @property
     def scale(self) -> float:
-        """By which the residuals are multiplied."""
+        """The loss scale by which the residuals are multiplied."""
         return self.store.scale or 1.0
 
     def norm(self) -> float:
-        """The Euclidean norm, unscaled."""
+        """Returns the residuals' Euclidean norm, without the loss scale."""
         norms = (float(torch.linalg.vector_norm(each, dtype=torch.float32)) for each in self.store.tensors())
         return math.hypot(*norms) / self.scale
 
     def names_with_feedback(self) -> list[str]:
-        """The parameters that get a residual."""
+        """Returns the names of the parameters that get a residual."""
         compression = self._compression
         return [
             name
@@ -91,7 +91,10 @@ class Residuals:
 
 
 class _ShardLayout:
-    """A row for each rank, with that rank's shard of each parameter. Shards are padded to be equally long."""
+    """A layout with a row for each rank, which has that rank's shard of each parameter.
+
+    Shards are padded to be equally long.
+    """
 
     def __init__(self, spans: Mapping[str, Span], like: torch.Tensor) -> None:
         self._spans, self._shape, self._device = spans, like.shape, like.device
@@ -118,7 +121,7 @@ class _ShardLayout:
 
 
 class _OwnShardLayout(_ShardLayout):
-    """This rank's row alone. Shards are read and written with their padding."""
+    """A layout with only this rank's row. Shards are read and written with their padding."""
 
     def read(self, array: torch.Tensor, key: str) -> torch.Tensor:
         span = self._spans[key]
@@ -129,7 +132,7 @@ class _OwnShardLayout(_ShardLayout):
 
 
 def _clear_padding(rows: torch.Tensor, count: int) -> None:
-    """No checkpoint has what lies behind a parameter's `count` elements, so it must not bear on the next step."""
+    """Zeroes the padding after a parameter's `count` elements. No checkpoint has it, so it must affect no step."""
     full, rest = divmod(count, rows.shape[1])
     if full < len(rows):
         rows[full, rest:] = 0

@@ -1,4 +1,4 @@
-"""Finds the saved residuals that are of this rank's model and shards, on the same mesh or on another."""
+"""Finds the saved residuals that belong to this rank's model and shards, on the same mesh or on another."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -10,13 +10,13 @@ from ...training.state.parameter_names import match_names
 
 
 def shard_of(parameter: Any) -> list[int]:
-    """Of an FSDPParam: the sharded dimension, the index of this rank's shard, and the number of shards."""
+    """Returns an FSDPParam's sharded dimension, the index of this rank's shard, and the number of shards."""
     mesh = parameter.mesh_info
     return [parameter.fsdp_placement.dim, getattr(mesh, "shard_mesh_rank", 0), getattr(mesh, "shard_mesh_size", 1)]
 
 
 def of_own_model(states: list[dict[str, Any]], members: set[int], rank: int, ranks: int) -> list[dict[str, Any]]:
-    """The states that ranks of this model have saved. Another stage of a pipeline may have the same names.
+    """Returns the states that ranks of this model have saved. Another stage of a pipeline may have the same names.
 
     members: the model's ranks. A rank inherits from those that equal it modulo `ranks`, so after a change of that
     number they are of its model only if the models' ranks alternate.
@@ -42,8 +42,8 @@ def of_own_model(states: list[dict[str, Any]], members: set[int], rank: int, ran
 def with_own_shards(
     state: dict[str, Any], rank: int, named: Mapping[str, Any], whole: Collection[str], sharded: Collection[str]
 ) -> dict[str, Any]:
-    """A saved state whose "shard_residuals" are all of this rank's shards. Those of other shards are added to its
-    "residuals", from where the next reduce-scatter takes them to their new owners.
+    """Returns a saved state whose "shard_residuals" all belong to this rank's shards. Those of other shards are added
+    to its "residuals", from where the next reduce-scatter takes them to their new owners.
 
     named: the model's FSDPParams. whole, sharded: the names that have a residual of each kind.
     """

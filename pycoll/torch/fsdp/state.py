@@ -40,18 +40,18 @@ from .replicas import AllReduce, replicas_of, set_all_reduce
 from .residuals import Residuals
 from .saved_shards import of_own_model, shard_of, with_own_shards
 
-_WHO, _SAME = "compress_fsdp", "same"
+_CALLER, _SAME = "compress_fsdp", "same"
 
 
 @dataclass
 class _Group:
-    """What is kept for one of FSDP's parameter groups."""
+    """The state that pycoll keeps for one of FSDP's parameter groups."""
 
     fsdp: Any  # torch's FSDPParamGroup
     names: dict[Any, str]  # by torch's FSDPParam
     passes: Passes
-    residuals: Residuals  # of the reduce-scatter
-    shard_residuals: Residuals  # of the all-reduce between replicas
+    residuals: Residuals  # Those of the reduce-scatter.
+    shard_residuals: Residuals  # Those of the all-reduce between replicas.
     all_reduce: AllReduce | None = None
 
 
@@ -68,11 +68,11 @@ class FSDPState(ModelFeedback):
         timeout: float,
         replica_codec: Any = _SAME,
         *,
-        caller: str = _WHO,
+        caller: str = _CALLER,
     ) -> None:
         found = groups_of(model)
         self._rank, self._ranks = dist.get_rank(), dist.get_world_size()
-        self._connections = connections = self._connect(check_number(_WHO, "timeout", timeout, above=0))
+        self._connections = connections = self._connect(check_number(_CALLER, "timeout", timeout, above=0))
         self._caller = caller
         follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
         links = [[connections.link(each) for each in process_groups_of(group)] for _, group in found]
@@ -92,31 +92,38 @@ class FSDPState(ModelFeedback):
             sums, summing = connections.for_mesh("replica_auto", between, replicas, link)
             residuals = Residuals(scattering, names, link.comm if link else None)
             shard_residuals = Residuals(summing, names, replicas.comm if replicas else None)
-            ours = _Group(group, names, Passes(), residuals, shard_residuals)
+            group_state = _Group(group, names, Passes(), residuals, shard_residuals)
             scatter = None
             if link and (compression or not self._is_imposed):
-                scatter = ReduceScatter(group, scattering, ours.passes, link, ours.residuals)
+                scatter = ReduceScatter(group, scattering, group_state.passes, link, group_state.residuals)
                 scatter.auto = scatters
-                gather = AllGather(group, weights, ours.passes, link, after_forward)
+                gather = AllGather(group, weights, group_state.passes, link, after_forward)
                 self._replace_collectives(module, group, gather, scatter)
             if replicas and summing:
                 # Replicas may run different numbers of reduce-scatters, but checkpoints have one count for both.
-                passes = Passes() if self._is_imposed else ours.passes
-                ours.all_reduce = AllReduce(group, summing, passes, connections.duplicate(replicas), shard_residuals)
-                ours.all_reduce.auto, ours.all_reduce.counts_passes = sums, scatter is None or self._is_imposed
-            self._groups.append(ours)
+                passes = Passes() if self._is_imposed else group_state.passes
+                group_state.all_reduce = AllReduce(
+                    group, summing, passes, connections.duplicate(replicas), shard_residuals
+                )
+                group_state.all_reduce.auto, group_state.all_reduce.counts_passes = (
+                    sums,
+                    scatter is None or self._is_imposed,
+                )
+            self._groups.append(group_state)
             group._pycoll_state, group._pycoll_copied = self, copied  # The caller need not keep the state.
         if self._groups and (compression or between):
             self._attach(module for module, _ in found)
-        for ours in self._groups:
-            set_all_reduce(ours.fsdp, ours.all_reduce)
+        for group_state in self._groups:
+            set_all_reduce(group_state.fsdp, group_state.all_reduce)
         for each in [compression] if between == compression else [compression, between]:
-            warn_if_sparse(_WHO, self._rank, each, model.parameters())
+            warn_if_sparse(_CALLER, self._rank, each, model.parameters())
         journal().systems.add(self)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's ``comm.stats``, summed over all replaced collectives.
-        ``"buckets"`` has the ``residual_norm`` of each parameter group, with error feedback."""
+        """Returns this rank's ``comm.stats``, summed over all replaced collectives.
+
+        ``"buckets"`` has the ``residual_norm`` of each parameter group, with error feedback.
+        """
         counts = [comm.stats() for comm in self._connections.communicators()]
         names = ("operations", "wire_bytes", "saved_bytes", "failures")
         totals = {key: sum(each[key] for each in counts) for key in names}
@@ -159,11 +166,11 @@ class FSDPState(ModelFeedback):
         kept = {name: torch.empty(named[name]._orig_size, device="meta") for name in whole}
         members = {each for group in self._groups for each in group.fsdp.mesh_info.mesh.mesh.flatten().tolist()}
         own = of_own_model([lift_fsdp(state) for state in states_of(states)], members, rank, ranks)
-        saved = read_residuals(rank, ranks, kept, own, named, _WHO)
+        saved = read_residuals(rank, ranks, kept, own, named, _CALLER)
         if not any(state["residuals"] for state in saved):  # Otherwise missing ranks have been reported.
-            check_residuals(_WHO, rank, ranks, [each | {"residuals": each.get("shard_residuals")} for each in saved])
+            check_residuals(_CALLER, rank, ranks, [each | {"residuals": each.get("shard_residuals")} for each in saved])
         first = entries_of(saved[0], rank)
-        progress = [_progress(first, next(iter(group.names.values()))) for group in self._groups]
+        progress = [_read_passes_and_scales(first, next(iter(group.names.values()))) for group in self._groups]
         mine = [with_own_shards(each, rank, named, whole, sharded) for each in saved if each["rank"] % ranks == rank]
         residuals, shards = (inherited(rank, ranks, mine, key) for key in ("residuals", "shard_residuals"))
         for auto, choice in [(auto, read_choice(first, key)) for key, auto in self._connections.auto_codecs()]:
@@ -189,40 +196,43 @@ class FSDPState(ModelFeedback):
             module.set_custom_reduce_scatter(scatter)
 
     def _agree(self, codec: Any, weight_codec: Any, replica_codec: Any) -> list[Compression | None]:
-        """What the arguments mean, if they are the same on all ranks of the mesh. Collective."""
+        """Returns the compressions that the arguments name, after checking that the mesh's ranks agree. Collective."""
         given = "codec", "weight_codec", "replica_codec"
 
-        def meant() -> list[Compression | None]:
+        def parse_codecs() -> list[Compression | None]:
             found = [
                 scatter_compression(self._caller, self._rank, codec),
-                shard_compression(_WHO, self._rank, "weight_codec", weight_codec),
+                shard_compression(_CALLER, self._rank, "weight_codec", weight_codec),
                 replica_compression(self._caller, self._rank, replica_codec),
             ]
-            check_keeps_weights(_WHO, self._rank, found[1])
+            check_keeps_weights(_CALLER, self._rank, found[1])
             return found
 
         refusal = None
         for link in self._connections.links.values():
             try:
-                with agreement(link.comm, _WHO) as facts:
+                with agreement(link.comm, _CALLER) as facts:
                     if refusal:  # The other replicas have to learn of it too.
                         raise refusal
-                    facts.update(zip(given, map(str, meant()), strict=True))
+                    facts.update(zip(given, map(str, parse_codecs()), strict=True))
             except (InvalidArgument, MismatchError) as error:
                 refusal = error
         if refusal:
             raise refusal
-        return meant()
+        return parse_codecs()
 
 
 def process_groups_of(group: Any) -> list[Any]:
-    """Of an FSDPParamGroup: over its shards, over those after the forward pass, and over its replicas; or None."""
+    """Returns an FSDPParamGroup's process groups over its shards, its post-forward shards and its replicas.
+
+    Each may be None.
+    """
     meshes = group.mesh_info, group.post_forward_mesh_info
     return [*(getattr(mesh, "shard_process_group", None) for mesh in meshes), replicas_of(group)]
 
 
 def groups_of(model: Any) -> list[tuple[Any, Any]]:
-    """Each of torch's FSDPParamGroups in the model, with a module that has it."""
+    """Returns each of torch's FSDPParamGroups in the model, with a module that has it."""
     modules = model.modules() if isinstance(model, torch.nn.Module) else ()
     found = {}
     for module in modules:
@@ -232,7 +242,7 @@ def groups_of(model: Any) -> list[tuple[Any, Any]]:
     if not found:
         rank = dist.get_rank() if dist.is_initialized() else 0
         raise InvalidArgument(
-            f"{_WHO}: rank {rank} got a {type(model).__name__} without sharded parameters, wanted a model after "
+            f"{_CALLER}: rank {rank} got a {type(model).__name__} without sharded parameters, wanted a model after "
             "fully_shard(model)"
         )
     return [(module, group) for group, module in found.items()]
@@ -243,8 +253,8 @@ def _name_of(parameter: Any, modules: dict[torch.nn.Module, str]) -> str:
     return ".".join(filter(None, [modules.get(place.module, ""), place.param_name]))
 
 
-def _progress(saved: Entries, name: str) -> tuple[int, float, float]:
-    """The passes of this parameter's group, and the loss scales of its two kinds of residuals."""
+def _read_passes_and_scales(saved: Entries, name: str) -> tuple[int, float, float]:
+    """Returns the passes of this parameter's group, and the loss scales of its two kinds of residuals."""
     steps, scales, shard_scales = map(saved.part, ("steps", "scales", "shard_scales"))
     count = steps.whole(name) if name in steps.state else saved.whole("step")
     scale = scales.positive(name) if name in scales.state else 1.0

@@ -19,7 +19,7 @@ class Buffers:
         self._memory: dict[Hashable, torch.Tensor] = {}
 
     def take(self, purpose: Hashable, count: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
-        """Memory of any content. It is valid until the next request for the same purpose."""
+        """Returns uninitialized memory, which is valid until the next request for the same purpose."""
         nbytes = count * dtype.itemsize
         if purpose not in self._memory or len(self._memory[purpose]) < nbytes:
             self._memory.pop(purpose, None)  # The allocator may then reuse it.
@@ -29,19 +29,19 @@ class Buffers:
 
 
 class BufferPool:
-    """Has as many sets of buffers as slices have been under way at once."""
+    """A pool with as many sets of buffers as slices have been in flight at once."""
 
     def __init__(self) -> None:
         self._free: dict[torch.device, list[Buffers]] = {}
         self._shared: dict[torch.device, Buffers] = {}
 
     def shared(self, device: torch.device) -> Buffers:
-        """The set for exchanges that the stream waits for before another slice goes on."""
+        """Returns the set for exchanges that the stream waits for before another slice goes on."""
         return self._shared.setdefault(device, Buffers(device))
 
     @contextmanager
     def borrow(self, device: torch.device) -> Iterator[Buffers]:
-        """After an error the buffers do not return, since an exchange may still write to them."""
+        """Lends a set of buffers. After an error it is not reused, since an exchange may still write to it."""
         free = self._free.setdefault(device, [])
         buffers = free.pop() if free else Buffers(device)
         yield buffers

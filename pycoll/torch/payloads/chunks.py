@@ -1,4 +1,4 @@
-"""Which rank owns which chunk of a bucket, and which rank of each host speaks for that host about it."""
+"""Assigns each chunk of a bucket to an owner, and on each host to a rank that sends the host's sum of it."""
 
 from collections.abc import Sequence
 from fractions import Fraction
@@ -8,10 +8,11 @@ _ALIGNMENT_ELEMENTS = 256  # Long chunks begin at multiples of so many elements,
 
 
 class Chunks:
-    """Each rank owns one chunk. Each host has one *agent* for every chunk, which gets the host's sum of it.
+    """A division of an array in which each rank owns one chunk. Each host has one *agent* for every chunk, which gets
+    the host's sum of it.
 
     An owner is its own agent. The chunks lie in such an order that those of any agent are consecutive, also on hosts
-    of unequal sizes. hosts: has a name for each rank. Chunks are known by their owners.
+    of unequal sizes. hosts: each rank's host. Chunks are identified by their owners.
     """
 
     def __init__(self, hosts: Sequence[object], count: int) -> None:
@@ -36,13 +37,13 @@ class Chunks:
         return host[int(self._places[owner] * len(host))]
 
     def of_agents(self, host: list[int]) -> dict[int, list[int]]:
-        """The owners whose chunks each rank of this host is the agent for, in rank order."""
+        """Returns, for each rank of this host, the owners of the chunks that it is the agent for, in rank order."""
         owners: dict[int, list[int]] = {rank: [] for rank in host}
         for owner in range(len(self.counts)):
             owners[self.agent(owner, host)].append(owner)
         return owners
 
     def span(self, owners: list[int]) -> slice:
-        """The elements of one agent's chunks."""
+        """Returns the elements of one agent's chunks."""
         begin = min(self.begins[owner] for owner in owners)
         return slice(begin, begin + sum(self.counts[owner] for owner in owners))

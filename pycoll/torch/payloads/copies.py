@@ -33,14 +33,17 @@ def may_have_copies(ranks: int) -> bool:
 
 
 class CopySearch:
-    """groups: those of the model's data-parallel dimensions. Only the first rank of all of them uses the store."""
+    """Searches for copies of a model's layers on other ranks.
 
-    def __init__(self, groups: Sequence[Any], say: Callable[[str], None]) -> None:
-        self._groups, self._is_first, self._say = groups, not any(group.rank() for group in groups), say
+    groups: those of the model's data-parallel dimensions. Only the first rank of all of them uses the store.
+    """
+
+    def __init__(self, groups: Sequence[Any], report: Callable[[str], None]) -> None:
+        self._groups, self._is_first, self._report = groups, not any(group.rank() for group in groups), report
         self._store = dist.PrefixStore("pycoll.copies", c10d._get_default_store())
         self._candidates: dict[torch.Tensor, list[str]] = {}  # These may have copies, and have published these keys.
         self._passes = self._matches = self._next_comparison = 0
-        self._has_gradients = self._has_overflowed = False  # These are of the pass that is being compared.
+        self._has_gradients = self._has_overflowed = False  # These describe the pass that is being compared.
         #: Whether the gradients of this pass are to be published.
         self.is_comparing = False
 
@@ -56,7 +59,7 @@ class CopySearch:
         return True
 
     def publish(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Takes a parameter's averaged gradient."""
+        """Publishes the digest of a parameter's averaged gradient."""
         self._has_gradients = True
         if not (self._is_first and self.is_comparing) or (self._matches and parameter not in self._candidates):
             return
@@ -83,7 +86,7 @@ class CopySearch:
             return (has_overflowed or not has_gradients) and not self._matches
         self._matches, self._next_comparison = self._matches + 1, int(self._passes * _INTERVAL_GROWTH)
         if self._matches == 2:  # Most independent models differ after their first step.
-            self._say(_HAS_COPIES)
+            self._report(_HAS_COPIES)
         return True
 
 

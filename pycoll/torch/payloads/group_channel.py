@@ -29,7 +29,7 @@ class GroupChannel:
 
     It reuses its buffers at once, so all its compressed calls must be on one stream.
 
-    device: numbers and objects travel from there. hosts: of each rank. By default each has its own.
+    device: the one that numbers and objects are sent from. hosts: each rank's host; by default all differ.
     sized_for: the widest of several codecs that take turns on the same residuals. Slices decide which elements a rank
     encodes, so they must not change with the codec.
     """
@@ -46,7 +46,7 @@ class GroupChannel:
         self._slices: dict[Hashable, Slices] = {}
 
     def on(self, device: torch.device) -> GroupChannel:
-        """Another channel of this group, with buffers of its own."""
+        """Returns another channel of this group, with buffers of its own."""
         return GroupChannel(self._group, device, self._node_of)
 
     def allreduce(
@@ -61,7 +61,7 @@ class GroupChannel:
         step: int = 0,
         intra_node: bool = False,
     ) -> Any:
-        """Averages a tensor or a list of them, as a communicator does. Of NumPy's numbers it takes the largest too."""
+        """Averages a tensor or a list of them, as a communicator does. For NumPy arrays it supports "max" too."""
         if isinstance(x, np.ndarray):
             numbers = torch.from_numpy(x).to(self._device)
             dist.all_reduce(numbers, _OPS[op], self._group)
@@ -96,7 +96,7 @@ class GroupChannel:
     def slices_for(
         self, count: int, like: torch.Tensor, codec: Codec, *, intra_node: bool, widens_residual: bool
     ) -> Slices:
-        """Those in which a quantizer averages so many elements. It does not communicate."""
+        """Returns the Slices in which a quantizer averages `count` elements. It does not communicate."""
         key = count, like.dtype, None if self._sized_for else codec, intra_node, widens_residual
         if key not in self._slices:
             hosts, widest = () if intra_node else self._node_of, self._sized_for or codec
@@ -106,11 +106,11 @@ class GroupChannel:
         return self._slices[key]
 
     def _average_sparse(self, whole: torch.Tensor, codec: Codec, kept: torch.Tensor | None, step: int) -> None:
-        """Each payload goes to all ranks, since sums of them would be longer."""
+        """Averages by all-gathering the sparse payloads, since sums of them would be longer."""
         with in_float32(whole) as x, in_float32(kept) as residual:
             most = most_bytes(codec, len(x))
             own = x.new_empty(most + -most % 16, dtype=torch.uint8)
-            # Random choices are of no rank, so that all choose the same elements.
+            # Random choices do not depend on the rank, so that all choose the same elements.
             length = len(encode(x, codec, residual=residual, step=step, wire=own))
             every = x.new_empty(self.size, dtype=torch.int64)
             finish(all_gather(every, every.new_tensor([length]), self._group))
@@ -122,7 +122,7 @@ class GroupChannel:
             for wire, length in zip(wires.split(longest), lengths, strict=True):
                 decode(wire[:length], x, add=True)
             x.div_(self.size)
-            if residual is not None:  # What is not finite is seen once, and not again in every later step.
+            if residual is not None:  # A NaN or an infinity must affect one step, and not every later one.
                 residual.nan_to_num_(0, 0, 0)
 
     def allgather_object(self, own: Any) -> list[Any]:
@@ -140,11 +140,12 @@ class GroupChannel:
         return every
 
     def free_buffers(self) -> None:
-        """Later calls allocate as much as they need."""
+        """Frees the pooled buffers. Later calls allocate as much as they need."""
         self._pool.clear()
 
     def _on_own_device(self) -> AbstractContextManager[Any]:
-        """NCCL sends objects from the current GPU, which is GPU 0 unless the script has selected one."""
+        """Makes this channel's GPU current: NCCL sends objects from that, and it is GPU 0 unless a script selects
+        one."""
         return torch.cuda.device(self._device) if self._device.type == "cuda" else nullcontext()
 
     def _await_devices(self) -> None:
@@ -153,13 +154,13 @@ class GroupChannel:
 
 
 def start_as_ddp(buffer: torch.Tensor, group: Any) -> Any:
-    """Starts to average with the bits that the script has without a hook."""
+    """Starts an uncompressed average whose result equals DDP's own bit for bit."""
     return dist.all_reduce(buffer.mul_(1 / group.size()), group=group, async_op=True)
 
 
 @contextmanager
 def as_one(gradients: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Their memory if they lie side by side, as in a bucket. Otherwise it is a copy, which goes back at the end."""
+    """Yields the gradients as one flat tensor: a view if they are adjacent, else a copy that is written back."""
     first, counts = gradients[0], [gradient.numel() for gradient in gradients]
     *offsets, count = accumulate(counts, initial=0)
     storage, begin = first.untyped_storage().data_ptr(), int(first.storage_offset())

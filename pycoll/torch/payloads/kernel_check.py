@@ -1,4 +1,4 @@
-"""Whether all ranks of a model can encode on their GPUs."""
+"""Checks whether all ranks of a model can encode on their GPUs."""
 
 from collections.abc import Iterable
 
@@ -12,7 +12,7 @@ from ..staging import can_reach
 
 
 def why_no_kernels(device: torch.device, channels: Iterable[Channel]) -> str:
-    """The cause and the remedy, or "" if all ranks have kernels. Collective over each channel in turn, for a GPU."""
+    """Returns why a rank lacks kernels and the remedy, or "". For a GPU, collective over each channel in turn."""
     if device.type != "cuda":
         return ""
     lacking = np.array([-1 if can_reach(torch.empty(0, device=device)) else dist.get_rank()])

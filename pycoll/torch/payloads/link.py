@@ -1,4 +1,4 @@
-"""What the ranks of a process group find out together, by that group's own collectives."""
+"""Queries that the ranks of a process group answer together, by that group's own collectives."""
 
 import hashlib
 import weakref
@@ -21,7 +21,7 @@ _spans_hosts: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 
 
 def spans_hosts(group: Any, device: torch.device) -> bool:
-    """The first call for a group is collective."""
+    """Returns whether the group's ranks are on several hosts. The first call for a group is collective."""
     if group not in _spans_hosts and group.size() > 1:
         _await_option(group)
         host = int.from_bytes(hashlib.sha256(bootstrap.node_key().encode()).digest()[:7], "big")
@@ -30,17 +30,17 @@ def spans_hosts(group: Any, device: torch.device) -> bool:
 
 
 def is_known_on_one_host(group: Any) -> bool:
-    """What an earlier spans_hosts() has found. It does not communicate."""
+    """Returns whether an earlier spans_hosts() has found a single host. It does not communicate."""
     return _spans_hosts.get(group) is False
 
 
 def is_capturing(device: torch.device) -> bool:
-    """While a CUDA graph is captured, the host cannot read a collective's result."""
+    """Returns whether a CUDA graph is being captured, during which the host cannot read a collective's result."""
     return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
 
 
 def on_any_rank(facts: Sequence[bool], groups: Iterable[Any], device: torch.device) -> list[bool]:
-    """Which facts hold on some rank of a mesh, whose dimensions have these groups. Collective."""
+    """Returns which facts hold on some rank of a mesh, whose dimensions have these groups. Collective."""
     found = np.array(facts, np.int64)
     for group in groups:
         found = GroupChannel(group, device).allreduce(found, "max")
@@ -48,7 +48,10 @@ def on_any_rank(facts: Sequence[bool], groups: Iterable[Any], device: torch.devi
 
 
 def _await_option(group: Any) -> None:
-    """A rank without the option would answer the next collective with another one, on which Gloo aborts."""
+    """Waits in the store until all ranks show that they have PYCOLL_CODEC.
+
+    A rank without it would answer the next collective with another one, on which Gloo aborts.
+    """
     if group not in c10d._world.pg_map:  # Only a group that torch has registered has a store.
         return
     store = dist.PrefixStore("pycoll.option", c10d._get_process_group_store(group))
@@ -65,7 +68,10 @@ def _await_option(group: Any) -> None:
 
 
 def timeout_of(group: Any) -> float:
-    """The script relies on it, for example while one rank evaluates and the others wait in a backward pass."""
+    """Returns the group's timeout in seconds.
+
+    Scripts rely on it, for example while one rank evaluates and the others wait in a backward pass.
+    """
     for kind in "cpu", "cuda":
         with suppress(AttributeError, RuntimeError):
             return float(group._get_backend(torch.device(kind)).options._timeout.total_seconds())

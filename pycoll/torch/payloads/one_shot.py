@@ -11,7 +11,10 @@ from .two_shots import Encoding
 
 
 def takes_one_shot(codec: Codec, ranks: int) -> bool:
-    """As in a communicator. Two ranks send no more bytes so, and a coarse code would add much error to the sum."""
+    """Returns whether the ranks exchange whole payloads, by the same rule as a communicator.
+
+    Two ranks send no more bytes that way, and a coarse code would add much error to the sum.
+    """
     return ranks == 2 and isinstance(codec, Elias)
 
 
@@ -22,9 +25,9 @@ def average_pair(
     payloads, core, step, index, rule = encoding
     rank, length = group.rank(), payloads.bytes(core, len(x))
     wires, peer = buffers.take("received", 2 * length), 1 - rank
-    own, theirs = (wires[each * length :][:length] for each in (rank, peer))
+    own, received = (wires[each * length :][:length] for each in (rank, peer))
     payloads.encode(core, x, residual, [(0, len(x), 0)], own, step, rank, index, 1, rule)
-    yield from all_to_all(theirs, {peer: length}, own, {peer: length}, group)
+    yield from all_to_all(received, {peer: length}, own, {peer: length}, group)
     mean = x if x.dtype == torch.float32 else torch.empty_like(x, dtype=torch.float32)
     payloads.sum(core, mean, x, None, [0, length], wires, 2)
     if mean is not x:

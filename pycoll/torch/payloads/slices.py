@@ -1,4 +1,4 @@
-"""A quantizer's mean by a process group's own collectives, in slices that bound the memory of its payloads.
+"""Averages with a quantizer by a process group's own collectives, in slices that bound the payloads' memory.
 
 One slice is encoded while another is sent. A slice takes two collectives, one with Elias on two ranks, or four with
 several GPUs per machine. Sums are divided before they are rounded, so float16 overflows no sooner than in plain DDP.
@@ -25,7 +25,7 @@ _BUFFER_BYTES, _SLICE_ELEMENTS = 60_000_000, 64 << 20
 
 
 class Slices:
-    """Averages arrays of so many elements with a quantizer. hosts: of each rank, unless each is to encode its own.
+    """Averages arrays of `count` elements with a quantizer. hosts: each rank's, or empty if each encodes its own.
 
     codec: the one whose payloads the slices are sized for. like: has the arrays' type and device.
     """
@@ -54,12 +54,15 @@ class Slices:
         #: The elements of each slice that this rank encodes.
         self.spans = [slice(part.start + own.span.start, part.start + own.span.stop) for part, own in self._slices]
         ends = list(accumulate((span.stop - span.start for span in self.spans), initial=0))
-        self._packed = list(starmap(slice, pairwise(ends)))  # This is where they lie in a residual that has no others.
+        self._packed = list(starmap(slice, pairwise(ends)))  # The spans' positions in a residual that holds only them.
 
     def average(
         self, codec: Codec, whole: torch.Tensor, residual: torch.Tensor | None, step: int, rule: tuple[float, float]
     ) -> None:
-        """In place. Collective; on the current stream. residual: as long as `whole`, or only as `spans` together."""
+        """Averages `whole` in place, on the current stream.
+
+        Collective. residual: as long as `whole`, or only as `spans` together.
+        """
         payloads, scratch = _core.Payloads(whole), self._pool.shared(whole.device)
         widens = whole.dtype != torch.float32 and not payloads.takes_halves(codec.core)
 
@@ -96,7 +99,7 @@ class Slices:
 
 
 def _buffer_bytes(hosts: Sequence[Hashable], codec: Codec, like: torch.Tensor, widens_residual: bool) -> float:
-    """The memory that two slices under way take for each element of one."""
+    """Returns the bytes that two slices in flight take for each element of one."""
     payload, is_half = most_bytes(codec, 1 << 20) / (1 << 20), like.itemsize == 2
     widens = is_half and not _core.Payloads(like).takes_halves(codec.core)
     sizes = Counter(hosts).values()
@@ -111,7 +114,7 @@ def _buffer_bytes(hosts: Sequence[Hashable], codec: Codec, like: torch.Tensor, w
 
 @contextmanager
 def in_float32(x: torch.Tensor | None) -> Iterator[Any]:
-    """The tensor itself, or a float32 copy that goes back at the end."""
+    """Yields the tensor itself if it is float32, and otherwise a float32 copy that is written back."""
     wide = x if x is None else x.float()
     yield wide
     if x is not None and wide is not None and wide is not x:

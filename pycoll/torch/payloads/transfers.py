@@ -14,9 +14,10 @@ from ...runtime.torch_internals.subgroups import subgroup
 
 _MOST_CONNECTED = 64  # In a group of at most so many ranks, NCCL may connect all pairs.
 _TAG = 29_000  # Backends that have tags keep these messages apart from the script's.
-_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # by torch's release
+# The name depends on torch's release.
+_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 
-#: It starts an exchange, yields so that other work can be enqueued meanwhile, and then waits.
+#: A generator that starts an exchange, yields so that other work can be enqueued meanwhile, and then waits.
 Steps = Iterator[None]
 #: The elements for each peer, or from it, in the order of their ranks. They lie side by side in one tensor.
 Counts = Mapping[int, int]
@@ -32,7 +33,7 @@ def all_to_all(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Count
 
 
 def exchange(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
-    """An all-to-all in which most parts are empty. Collective.
+    """Starts an all-to-all in which most parts are empty. Collective.
 
     Each message of a batch costs the host about as much as a whole collective. But an all-to-all makes NCCL connect all
     pairs, also those whose parts are empty, which a large group cannot afford.
@@ -52,7 +53,7 @@ class Neighbours:
         self._subgroup = subgroup(group, ranks) if group.size() == dist.get_world_size() else None
 
     def exchange(self, out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts) -> None:
-        """An all-to-all, which the current stream waits for. The counts are by the ranks of the whole group."""
+        """Runs an all-to-all, which the current stream waits for. The counts are by the ranks of the whole group."""
         if self._subgroup is None:
             finish(_batch(out, received, x, sent, self._group))
             return
@@ -61,7 +62,7 @@ class Neighbours:
 
 
 def _batch(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
-    """An all-to-all as a batch of messages, without the empty parts."""
+    """Starts an all-to-all as a batch of messages, without the empty parts."""
     incoming, outgoing = _parts(out, received), _parts(x, sent)
     if group.rank() in outgoing:
         incoming.pop(group.rank()).copy_(outgoing.pop(group.rank()))
@@ -85,7 +86,7 @@ def _awaiting(works: list[Any]) -> Steps:
 
 
 def run_in_pairs(tasks: Iterator[Steps]) -> None:
-    """Two take turns at a time, so that the kernels of one run while the other's exchange is under way."""
+    """Runs the tasks two at a time, so that the kernels of one overlap the other's exchange."""
     running: list[Steps] = []
     for task in tasks:
         if _advance(task):
@@ -103,5 +104,5 @@ def finish(steps: Steps) -> None:
 
 
 def _advance(steps: Steps) -> bool:
-    """False at their end."""
+    """Runs the next step, and returns False if there was none."""
     return next(steps, False) is None

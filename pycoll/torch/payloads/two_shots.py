@@ -12,11 +12,11 @@ from .buffers import Buffers
 from .chunks import Chunks
 from .transfers import Neighbours, Steps, all_gather, all_to_all, exchange
 
-_NO_RANK = (1 << 32) - 1  # stream of random numbers for sums, which are no rank's
+_NO_RANK = (1 << 32) - 1  # The stream of random numbers for sums, which belong to no rank.
 
 
 class Encoding(NamedTuple):
-    """How a slice is encoded. begin: the index of its first element in the bucket."""
+    """The arguments with which a slice is encoded. begin: the index of its first element in the bucket."""
 
     payloads: _core.Payloads
     core: Any
@@ -26,7 +26,7 @@ class Encoding(NamedTuple):
 
 
 class TwoShots:
-    """Each rank owns a chunk of an array, adds up what the others send it, and sends the sum to all.
+    """A two-shot all-reduce: each rank owns a chunk, adds up what the others send it, and sends the sum to all.
 
     Hosts of several ranks add their gradients first, so each byte crosses a link once in each shot. Only the two shots
     wait for other hosts.
@@ -49,7 +49,10 @@ class TwoShots:
     def average(
         self, encoding: Encoding, x: torch.Tensor, residual: torch.Tensor | None, buffers: Buffers, scratch: Buffers
     ) -> Steps:
-        """residual: is as long as `span`. scratch: is used only between two yields, so all slices may share it."""
+        """Averages `x` in place. Collective.
+
+        residual: as long as `span`. scratch: used only between two yields, so all slices may share it.
+        """
         payloads, core, step, index, rule = encoding
         rank, chunks, span = self._rank, self._chunks, self.span
         lengths = {count: payloads.bytes(core, count) for count in set(chunks.counts.values())}
@@ -89,9 +92,9 @@ class TwoShots:
             held = len(result) + sum(sent.values())
             copies = _repeated(result, len(received), buffers, "sent")
             yield from exchange(wires[len(result) : held], sent, copies, received, self._group)
-            theirs = {agent: sum(map(sizes.__getitem__, self._owners[agent])) for agent in agents[1:]}
-            copies = _repeated(wires[:held], len(theirs), scratch, "scratch")
-            self._neighbours.exchange(wires[held:], theirs, copies, dict.fromkeys(theirs, held))
+            neighbour_bytes = {agent: sum(map(sizes.__getitem__, self._owners[agent])) for agent in agents[1:]}
+            copies = _repeated(wires[:held], len(neighbour_bytes), scratch, "scratch")
+            self._neighbours.exchange(wires[held:], neighbour_bytes, copies, dict.fromkeys(neighbour_bytes, held))
         else:
             yield from all_gather(wires, result, self._group)
         payloads.decode(core, x, self._parts(_offsets(room), 0), wires)
@@ -102,7 +105,7 @@ class TwoShots:
     def sum_in_host(
         self, payloads: _core.Payloads, out: torch.Tensor, x: torch.Tensor, divisor: int, scratch: Buffers
     ) -> None:
-        """`out` becomes the sum of the elements `span` over this host's ranks. Collective."""
+        """Sums the elements `span` over this host's ranks into `out`. Collective."""
         count, neighbours = len(out), len(self._counts)
         terms = scratch.take("scratch", count * neighbours, x.dtype)
         self._neighbours.exchange(terms, dict.fromkeys(self._counts, count), x, self._counts)
@@ -110,7 +113,7 @@ class TwoShots:
 
 
 def _repeated(payload: torch.Tensor, peers: int, buffers: Buffers, purpose: str) -> torch.Tensor:
-    """An all-to-all cannot send the same memory to several ranks, so each gets a copy."""
+    """Returns a copy of the payload for each peer, since an all-to-all cannot send the same memory to several."""
     if peers == 1:
         return payload
     copies = buffers.take(purpose, peers * len(payload))
@@ -119,7 +122,7 @@ def _repeated(payload: torch.Tensor, peers: int, buffers: Buffers, purpose: str)
 
 
 def _wide_like(x: torch.Tensor) -> torch.Tensor:
-    """Room for float32 sums that replace `x`, which is `x` itself if possible."""
+    """Returns memory for float32 sums that replace `x`, which is `x` itself if possible."""
     return x if x.dtype == torch.float32 else torch.empty_like(x, dtype=torch.float32)
 
 
