@@ -1,4 +1,4 @@
-"""What the arguments of a parameter server must be."""
+"""Validates the arguments of a parameter server and of its calls."""
 
 import inspect
 from collections.abc import Iterable, Mapping
@@ -15,55 +15,55 @@ from ..optim.parameters.coupling import options_of, rebuild
 from ..training.state.state_dicts import Entries
 
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
-_GRADIENTS = (*_DTYPES, torch.float64)
-_WHOLE = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
+_GRADIENT_DTYPES = (*_DTYPES, torch.float64)
+_INDEX_DTYPES = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
 
 def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]) -> tuple[list[Named], list[Named]]:
-    """The optimizer's parameters with their names, and the other named ones. Raises InvalidArgument."""
+    """Returns the optimizer's parameters with their names, and the other named parameters. Raises InvalidArgument."""
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise InvalidArgument(f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}")
-    own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-    first: dict[int, Named] = {}  # of tied parameters, the first name holds
+    optimized_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    first: dict[int, Named] = {}  # Tied parameters keep their first name.
     for name, parameter in check_named(named_parameters):
         first.setdefault(id(parameter), (name, parameter))
-    named = [entry for key, entry in first.items() if key in own]
-    if len(named) != len(own):
+    named = [entry for key, entry in first.items() if key in optimized_ids]
+    if len(named) != len(optimized_ids):
         raise InvalidArgument("ParameterServer: named_parameters lacks some of the optimizer's parameters")
     for name, parameter in named:
         if why := lacks_storage(parameter):
             raise InvalidArgument(f"parameter '{name}' is {why}")
     serves_any = any(is_served(parameter) for _, parameter in named)
     for name, parameter in named:
-        only_moved = serves_any and not parameter.requires_grad
-        if parameter.device.type != "cpu" or not (is_served(parameter) or only_moved):
+        is_only_broadcast = serves_any and not parameter.requires_grad
+        if parameter.device.type != "cpu" or not (is_served(parameter) or is_only_broadcast):
             raise InvalidArgument(
                 f"parameter '{name}' is {describe(parameter)} on {parameter.device}; wanted float32, float16 or "
                 "bfloat16 on the CPU"
             )
-    return named, [entry for key, entry in first.items() if key not in own and not lacks_storage(entry[1])]
+    return named, [entry for key, entry in first.items() if key not in optimized_ids and not lacks_storage(entry[1])]
 
 
 def buffers_of(buffers: Iterable[Any] | None) -> list[torch.Tensor]:
-    """They may come with their names. Raises InvalidArgument."""
+    """Returns the given buffers as a list of tensors, without any names. Raises InvalidArgument."""
     if buffers is None:
         return []
     given = list(buffers) if isinstance(buffers, Iterable) else [buffers]
     found = [each[-1] if isinstance(each, tuple) and each else each for each in given]
-    if odd := [each for each in found if not isinstance(each, torch.Tensor)]:
-        raise InvalidArgument(f"ParameterServer: buffers has a {type(odd[0]).__name__}, wanted model.buffers()")
+    if invalid := [each for each in found if not isinstance(each, torch.Tensor)]:
+        raise InvalidArgument(f"ParameterServer: buffers has a {type(invalid[0]).__name__}, wanted model.buffers()")
     return found
 
 
 def is_served(parameter: torch.Tensor) -> bool:
-    """False for a type that servers do not hold: a frozen parameter of it is only broadcast."""
+    """Returns whether servers can hold a parameter's dtype. A frozen parameter of another dtype is only broadcast."""
     return parameter.dtype in _DTYPES
 
 
 def check_rebuilds(optimizer: torch.optim.Optimizer) -> None:
-    """Raises InvalidArgument for an optimizer that servers cannot build over their pieces, or not step by themselves.
+    """Raises InvalidArgument if servers cannot rebuild the optimizer over their pieces, or cannot step it alone.
 
-    It is built here over a row of each parameter.
+    As a test, it is rebuilt here over one row of each parameter.
     """
     groups = []
     for group in optimizer.param_groups:
@@ -93,8 +93,8 @@ def check_rebuilds(optimizer: torch.optim.Optimizer) -> None:
 
 
 def check_gradient(name: str, gradient: Any, shape: torch.Size, rank: int) -> None:
-    """Raises InvalidArgument for what cannot be pushed."""
-    came = type(gradient).__name__
+    """Raises InvalidArgument for a gradient that cannot be pushed."""
+    got = type(gradient).__name__
     if isinstance(gradient, torch.Tensor):
         if gradient.layout == torch.strided and not gradient.is_meta and (why := lacks_storage(gradient)):
             raise InvalidArgument(f"push: rank {rank} got for the gradient of '{name}' {why}")
@@ -102,22 +102,22 @@ def check_gradient(name: str, gradient: Any, shape: torch.Size, rank: int) -> No
         if (
             (gradient.layout == torch.strided or (coo and gradient.sparse_dim() == 1))
             and gradient.device.type == "cpu"
-            and gradient.dtype in _GRADIENTS
+            and gradient.dtype in _GRADIENT_DTYPES
             and gradient.shape == shape
         ):
             return
         form = f"{gradient.layout} in {gradient.sparse_dim()} dimensions" if coo else gradient.layout
-        came = f"{gradient.dtype}{list(gradient.shape)} ({form}, on {gradient.device})".replace("torch.", "")
+        got = f"{gradient.dtype}{list(gradient.shape)} ({form}, on {gradient.device})".replace("torch.", "")
     raise InvalidArgument(
-        f"push: rank {rank} got for the gradient of '{name}' {came}, wanted {list(shape)} of real floats on the CPU, "
+        f"push: rank {rank} got for the gradient of '{name}' {got}, wanted {list(shape)} of real floats on the CPU, "
         "dense or, by rows, sparse_coo"
     )
 
 
 def limits_of(rows: Mapping[str, Any], counts: Mapping[str, int], rank: int) -> dict[str, np.ndarray]:
-    """Numbers of rows by name, sorted, each once. Raises InvalidArgument.
+    """Returns the row numbers to pull by parameter name, sorted and unique. Raises InvalidArgument.
 
-    counts: how many rows each parameter has that is pulled.
+    counts: the number of rows of each pulled parameter.
     """
     for name in rows:
         if name not in counts:
@@ -126,32 +126,32 @@ def limits_of(rows: Mapping[str, Any], counts: Mapping[str, int], rank: int) -> 
 
 
 def _rows_of(name: str, given: Any, count: int, rank: int) -> np.ndarray:
-    came = type(given).__name__
+    got = type(given).__name__
     try:
         rows = torch.as_tensor(given)
     except TypeError, ValueError, RuntimeError:
         rows = None
     if rows is not None:
-        came = f"{rows.dtype}{list(rows.shape)} on {rows.device}".replace("torch.", "")
-        if rows.dim() == 1 and rows.device.type == "cpu" and (rows.dtype in _WHOLE or not rows.numel()):
+        got = f"{rows.dtype}{list(rows.shape)} on {rows.device}".replace("torch.", "")
+        if rows.dim() == 1 and rows.device.type == "cpu" and (rows.dtype in _INDEX_DTYPES or not rows.numel()):
             numbers = np.unique(rows.numpy().astype(np.int64))
             if not numbers.size or (numbers[0] >= 0 and numbers[-1] < count):
                 return numbers
-            came = f"numbers from {numbers[0]} to {numbers[-1]}"
+            got = f"numbers from {numbers[0]} to {numbers[-1]}"
     raise InvalidArgument(
-        f"pull: rank {rank} got for the rows of '{name}' {came}, wanted 0 to {count - 1}, whole numbers in one "
+        f"pull: rank {rank} got for the rows of '{name}' {got}, wanted 0 to {count - 1}, whole numbers in one "
         "dimension on the CPU"
     )
 
 
 def check_wait(wait: Any, rank: int) -> None:
-    """Raises InvalidArgument, since a number of seconds would otherwise count as True."""
+    """Raises InvalidArgument unless `wait` is a bool or None, since a number of seconds would count as True."""
     if wait is not None and not isinstance(wait, bool):
         raise InvalidArgument(f"close: rank {rank} got wait={wait!r}, wanted True, False or None")
 
 
 def check_saved(saved: Mapping[str, Any], rank: int) -> None:
-    """Raises InvalidArgument unless it is what a PSOptimizer has saved under "pycoll"."""
+    """Raises InvalidArgument unless `saved` is the entry "pycoll" of a PSOptimizer's state."""
     if not {"rank", "step", "residuals", "exact"} <= saved.keys():
         raise InvalidArgument(
             f"load_state_dict: rank {rank} wanted a state of a PSOptimizer, got one whose 'pycoll' has "

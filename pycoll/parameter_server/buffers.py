@@ -9,7 +9,10 @@ from ..optim.shared_model import SharedModel
 
 
 class Buffers(SharedModel):
-    """Those of the model's modules, and the tensors that the program has `given`. Keys are the same on all ranks."""
+    """The buffers of the model's modules, and further tensors that the program has `given`.
+
+    Their keys are the same on all ranks.
+    """
 
     def __init__(self, given: Sequence[torch.Tensor]) -> None:
         super().__init__("ParameterServer", shares_statistics=True)
@@ -24,7 +27,7 @@ class Buffers(SharedModel):
         self._versions_at_start, self._seen = self._versions(), dict(self._at_start)
 
     def keeps_changing(self) -> str | None:
-        """The name of a buffer that training reads, and that has changed before this call and before the last one.
+        """Returns the name of a buffer that training reads, and that changed before both this call and the last one.
 
         A single change may be the loading of a checkpoint.
         """
@@ -36,7 +39,7 @@ class Buffers(SharedModel):
         )
 
     def loaded(self) -> dict[str, torch.Tensor]:
-        """The frozen parameters that no server holds, and that the script has written to since the start."""
+        """Returns the frozen parameters that no server holds, and that the script has written to since the start."""
         keys = (key for key, version in self._versions().items() if version != self._versions_at_start.get(key))
         return {key: memory for key in keys if (memory := self._memory(self._entries[key])) is not None}
 
@@ -45,12 +48,12 @@ class Buffers(SharedModel):
         return {key: each._version for key, each in frozen.items() if each is not None and not each.is_inference()}
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """They are no copies."""
+        """Returns the buffers by key, without copying them."""
         found = {key: self._memory(entry) for key, entry in self._entries.items() if entry.is_shared}
         return self._given | {key: memory for key, memory in found.items() if memory is not None}
 
     def assign(self, values: Mapping[str, torch.Tensor]) -> None:
-        """Takes another rank's tensors() and loaded(). A buffer may have another shape there, or its first value."""
+        """Copies in another rank's tensors() and loaded(). A buffer may have another shape there, or be unset here."""
         own, loaded = self.tensors(), self.loaded()
         for key, value in values.items():
             if key in self._given:

@@ -1,4 +1,4 @@
-"""What a worker has of the servers' parameters."""
+"""A worker's copy of the servers' parameters."""
 
 from collections.abc import Sequence
 
@@ -12,30 +12,30 @@ from .shard import add_difference
 
 
 class Cache:
-    """Replies become numbers in the client's thread, and the parameters' values when the worker wants them.
+    """Decodes the servers' replies in the client's thread, and writes them to the parameters when the worker waits.
 
-    versions: of each server's shard, as the parameters are now.
+    versions: for each server, the version of its shard that the parameters now hold.
     """
 
     def __init__(self, pieces: Sequence[Piece], parameters: Sequence[torch.Tensor], codec: Codec | None) -> None:
         self.versions: dict[int, int] = {}
         self.watch, self.shapes = EditWatch(parameters), [parameter.shape for parameter in parameters]
-        self.pulled_whole: set[int] = set()  # parameters
+        self.pulled_whole: set[int] = set()  # the indices of parameters that were pulled with all their rows
         self._shown: dict[int, int] = {}  # the version of each piece that was pulled whole
         self._pieces, self._parameters = pieces, parameters
         encoded = [piece for piece in pieces if codec is not None and piece.compressed]
         self._held = {p.index: flat(p.of(parameters[p.parameter])).copy().reshape(p.end - p.begin, -1) for p in encoded}
 
     def is_held(self, piece: Piece) -> bool:
-        """True if pulls of it are encoded."""
+        """Returns whether pulls of the piece are encoded, as differences from a copy that this cache holds."""
         return piece.index in self._held
 
     def is_exact(self, piece: Piece, version: int) -> bool:
-        """True if pulls have left the servers' numbers of that version in the parameter."""
+        """Returns whether pulls have left exactly the servers' values of that version in the piece."""
         return version == (0 if self.is_held(piece) else self._shown.get(piece.index, 0))
 
     def take(self, reply: Reply) -> None:
-        """Decodes: entries' wires become float32 numbers."""
+        """Decodes a reply in place, so that each entry's `wire` holds float32 values."""
         for i, entry in enumerate(reply.entries):
             if entry.encoded:
                 held = self._held[entry.piece]
@@ -46,7 +46,7 @@ class Cache:
                 self._held[entry.piece][:] = entry.wire
 
     def show(self, replies: dict[int, Reply]) -> None:
-        """Overwrites the parameters with what was taken."""
+        """Writes replies that take() has decoded into the parameters."""
         with torch.no_grad():
             for server, reply in replies.items():
                 self.versions[server] = reply.version

@@ -1,4 +1,4 @@
-"""A worker's side: a thread that asks the servers, so that the worker computes meanwhile."""
+"""A worker's communication thread, which exchanges requests and replies with the servers while the worker computes."""
 
 import queue
 import time
@@ -17,8 +17,8 @@ from .meeting import Meeting
 from .protocol import Reply, Request
 from .server import Server
 
-_LOOK = 0.05  # seconds between two looks at the other ranks, while there is no job
-_GRACE = 5.0  # seconds by which a server is the first to pass a deadline: it knows who is waited for
+_POLL_INTERVAL = 0.05  # seconds between two checks for lost ranks, while there is no job
+_TIMEOUT_MARGIN = 5.0  # extra seconds, so that a server times out first, since it knows which worker is late
 
 
 class Client:
@@ -35,14 +35,14 @@ class Client:
         self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._error: BaseException | None = None
         self.has_raised = False  # whether a caller has got that error
-        self._thread = start_thread(f"ParameterServer: worker of rank {self.rank}", self._work)
+        self._thread = start_thread(f"ParameterServer: worker of rank {self.rank}", self._run_thread)
 
     def connect(self) -> None:
-        """Talks over the communicator of now."""
+        """Switches to the current communicator."""
         self._requests = Requester(self._holders.comm)
 
     def submit[T](self, job: Callable[[], T]) -> Future[T]:
-        """Starts a job behind the others. Its future raises what the first one that failed raised."""
+        """Queues a job after the others. If it or an earlier job fails, its future raises the first such error."""
         refuse_fork("ParameterServer")
         future: Future[T] = Future()
         self._jobs.put((job, future))
@@ -54,7 +54,10 @@ class Client:
         return future.result()
 
     def ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
-        """The reply of each shard, by the number of its first server. Of a job. Asks again when ranks were lost."""
+        """Sends a request to each shard, and returns the replies by shard.
+
+        Only a job may call it. If ranks are lost, it regroups and sends the requests again.
+        """
         self._number += 1
         for shard, request in requests.items():
             request.shard, request.number = shard, self._number if self._meeting else 0
@@ -64,10 +67,10 @@ class Client:
             except PeerFailed:
                 if self._meeting is None:
                     raise
-                self._meeting.come()
+                self._meeting.regroup()
 
     def _ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
-        timeout = self._holders.comm.timeout + _GRACE
+        timeout = self._holders.comm.timeout + _TIMEOUT_MARGIN
         end = time.monotonic() + timeout
         local = set(self._holders.primary_shards(self.rank)) & requests.keys()
         missing = {shard: self._holders.replicas[shard][0] for shard in requests if shard not in local}
@@ -89,32 +92,32 @@ class Client:
         return replies
 
     def stats(self) -> dict[str, int]:
-        """Bytes of messages to and from other ranks."""
+        """Returns the bytes of messages to and from other ranks."""
         return {"sent_bytes": self._requests.sent_bytes, "received_bytes": self._requests.received_bytes}
 
     def close(self) -> None:
-        """Ends the thread when it has done what was submitted."""
+        """Ends the thread after the jobs that were submitted."""
         self._jobs.put(None)
         self._thread.join()
 
-    def _next(self) -> Any:
-        """The next job, or None; regroups with the others if ranks are lost while there is none."""
+    def _next_job(self) -> Any:
+        """Waits for the next job, or None after close(). Regroups with the other ranks if some are lost meanwhile."""
         while self._meeting and self._error is None:
             with suppress(queue.Empty):
-                return self._jobs.get(timeout=_LOOK)
+                return self._jobs.get(timeout=_POLL_INTERVAL)
             try:
-                self._look(self._meeting)
-            except Exception as error:  # this rank may not go on: its next job says so
+                self._check_peers(self._meeting)
+            except Exception as error:  # This rank cannot continue, and its next job raises the error.
                 self._error = error
         return self._jobs.get()
 
-    def _look(self, meeting: Meeting) -> None:
+    def _check_peers(self, meeting: Meeting) -> None:
         try:
             self._requests.has_next()
         except PeerFailed:
-            meeting.come()
+            meeting.regroup()
 
-    def _work(self) -> None:
+    def _run_thread(self) -> None:
         try:
             self._do_jobs()
         finally:
@@ -122,7 +125,7 @@ class Client:
                 self._meeting.leave()
 
     def _do_jobs(self) -> None:
-        while (item := self._next()) is not None:
+        while (item := self._next_job()) is not None:
             job, future = item
             try:
                 if self._error is not None:

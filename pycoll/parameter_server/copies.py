@@ -1,4 +1,4 @@
-"""Requests on their way to the copy of a shard: nobody is answered before the copy has his request."""
+"""Replicates requests to a shard's backup server: a worker gets no reply before the backup has its request."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -7,46 +7,46 @@ from .protocol import Forwarded, Reply, Request, Stored
 
 
 @dataclass
-class _OnItsWay:
+class _Unacknowledged:
     message: Forwarded
     answer: Callable[[Reply], None]
     replies: list[Reply] = field(default_factory=list)
 
 
 class Copies:
-    """Of the shards that one server answers for."""
+    """The requests that a primary server has forwarded to backups, and that these have not yet acknowledged."""
 
     def __init__(self) -> None:
-        self._on_their_way: dict[Stored, _OnItsWay] = {}  # in the order in which they were done here
+        self._unacknowledged: dict[Stored, _Unacknowledged] = {}  # in the order of their handling here
 
     @property
-    def are_under_way(self) -> bool:
-        """True if there is a request that its copy has not said to have."""
-        return bool(self._on_their_way)
+    def has_unacknowledged(self) -> bool:
+        """Whether a backup has yet to acknowledge a request."""
+        return bool(self._unacknowledged)
 
     def forwarded(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> Callable[[Reply], None]:
-        """What answers such a request instead: not before the copy has it."""
+        """Records a forwarded request, and returns a wrapper of `answer` that holds replies until the backup has it."""
         key = Stored(request.shard, worker, request.number)
-        self._on_their_way[key] = mine = _OnItsWay(Forwarded(worker, request.copy()), answer)
+        self._unacknowledged[key] = forwarded_request = _Unacknowledged(Forwarded(worker, request.copy()), answer)
 
         def held_back(reply: Reply) -> None:
-            if key in self._on_their_way:
-                mine.replies.append(reply)
+            if key in self._unacknowledged:
+                forwarded_request.replies.append(reply)
             else:
                 answer(reply)
 
         return held_back
 
-    def stored(self, what: Stored) -> None:
-        """The copy has it."""
-        its = self._on_their_way.pop(what)
-        for reply in its.replies:
-            its.answer(reply)
+    def stored(self, acknowledgement: Stored) -> None:
+        """Handles a backup's acknowledgement of a request, and sends the replies that were held back."""
+        pending = self._unacknowledged.pop(acknowledgement)
+        for reply in pending.replies:
+            pending.answer(reply)
 
     def of(self, shard: int) -> list[Forwarded]:
-        """Those that the copy of a shard may not have."""
-        return [its.message for key, its in self._on_their_way.items() if key.shard == shard]
+        """Returns the requests that a shard's backup may not have received."""
+        return [pending.message for key, pending in self._unacknowledged.items() if key.shard == shard]
 
     def forget(self) -> None:
-        """Nobody waits for an answer any more: workers ask again."""
-        self._on_their_way.clear()
+        """Drops all pending requests after a loss of ranks, since the workers send them again."""
+        self._unacknowledged.clear()

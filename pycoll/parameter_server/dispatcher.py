@@ -1,4 +1,4 @@
-"""Where a server's requests wait until the bound on staleness admits them. Nothing here communicates."""
+"""Queues a server's requests until the staleness bound admits them. Nothing here communicates."""
 
 import time
 from collections import Counter
@@ -12,7 +12,7 @@ from .staleness import StalenessBound
 
 
 class Store(Protocol):
-    """What a dispatcher needs of a Shard."""
+    """The part of a Shard's interface that a dispatcher uses."""
 
     version: int
 
@@ -39,31 +39,31 @@ class _Waiting:
 
 
 class Dispatcher:
-    """Takes one request of a worker at a time, does what the bound admits, and answers. One that comes twice is done
-    once, if requests are numbered.
+    """Applies the workers' requests to one shard as the staleness bound admits them, and answers them.
 
-    rank: the server whose shard it was at first, by which the shard is known. readers: ranks that take the final model.
-    staleness: how often a worker that read was so many pushes ahead of the slowest. lag: how often a gradient was
-    computed from parameters that lacked so many updates of the shard.
+    Each worker has one request at a time. If requests are numbered, one that arrives twice is applied once.
+    rank: the shard's original server, which identifies the shard. readers: the ranks that pull the final model.
+    staleness: a histogram of how many pushes a pulling worker was ahead of the slowest. lag: a histogram of how many
+    updates of the shard were missing from the parameters behind a gradient.
     """
 
     def __init__(self, rank: int, bound: StalenessBound, store: Store, readers: Iterable[int] = ()) -> None:
         self.staleness: Counter[int] = Counter()
         self.lag: Counter[int] = Counter()
-        self.queue: Counter[int] = Counter()  # requests that waited, seen by each one that came
+        self.queue: Counter[int] = Counter()  # a histogram of the queue's length when a request arrived
         self._rank, self._bound, self.store = rank, bound, store
         self._waiting: list[_Waiting] = []
         self.readers = set(readers)
-        self._options: dict[int, list[dict[str, Any]]] = {}  # the latest changes of each worker, until they hold
+        self._options: dict[int, list[dict[str, Any]]] = {}  # each worker's latest options, until applied
         self._rates: list[float] | None = None  # in force, once a worker has changed them
-        self._pushed_at: dict[int, int] = {}  # the version that each worker's last push has met
+        self._pushed_at: dict[int, int] = {}  # the shard's version when each worker's last push arrived
         self._buffers: tuple[tuple[int, int], dict[str, Any] | None] = (-2, 0), None  # with their precedence
-        # Of each worker whose requests are numbered, the last one that was pushed, and the last one answered.
+        # For each worker with numbered requests, these hold the last one that was pushed, and the last one answered.
         self._pushed: dict[int, int] = {}
         self._answered: dict[int, tuple[int, Reply]] = {}
 
     def take(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> None:
-        """Answers now, or when other workers' requests have let this one by. Raises what the shard raises.
+        """Handles a request, and answers now or once other workers' requests admit it. Raises what the shard raises.
 
         Raises MismatchError if a mean lacks a worker that has left.
         """
@@ -80,7 +80,7 @@ class Dispatcher:
             return
         self.queue[len(self._waiting)] += 1
         self._waiting.append(_Waiting(worker, request, answer))
-        while self._pass_one():
+        while self._advance_one():
             pass
         gone = [other for other in self._bound.slowest() if other in self._bound.left]
         ahead = [other for other in self._bound.clocks if self._bound.lead(other)]
@@ -91,7 +91,7 @@ class Dispatcher:
             )
 
     def check_deadline(self, timeout: float) -> None:
-        """Raises Timeout if a request has waited for longer."""
+        """Raises Timeout if a request has waited for more than `timeout` seconds."""
         for waiting in self._waiting:
             if time.monotonic() - waiting.since > timeout:
                 if waiting.request.load is not None:
@@ -107,41 +107,41 @@ class Dispatcher:
                     f"{self._bound.lowest()}"
                 )
 
-    def go_on(self, ranks: Collection[int]) -> None:
-        """Some ranks were lost, and these are left. They ask again for what waits."""
+    def keep_only(self, ranks: Collection[int]) -> None:
+        """Drops all ranks but these survivors, and clears the queue, since they send their requests again."""
         self._waiting.clear()
         for worker in set(self._bound.clocks) - set(ranks):
             self._bound.drop(worker)
         self.readers.intersection_update(ranks)
-        self._follow_first()
+        self._apply_first_workers_options()
         if self._bound.mode.averages and self._bound.lowest() > self.store.version:
             self.store.update()
 
     def waiting(self) -> int:
-        """Requests that wait now."""
+        """Returns the number of queued requests."""
         return len(self._waiting)
 
-    def _pass_one(self) -> bool:
-        """Lets one request move on; False if none can."""
+    def _advance_one(self) -> bool:
+        """Advances one queued request, and returns False if none can advance."""
         loading = self._loading()
         if loading and loading.keys() == self.present():
             self._load(loading)
             return True
         for waiting in self._waiting:
             if waiting.request.load is None and (waiting.request.leave or self._bound.admits(waiting.worker)):
-                self._move(waiting)
+                self._advance(waiting)
                 return True
         return False
 
     def present(self) -> set[int]:
-        """Workers that have not left."""
+        """Returns the workers that have not left."""
         return set(self._bound.clocks) - self._bound.left
 
     def _loading(self) -> dict[int, _Waiting]:
         return {waiting.worker: waiting for waiting in self._waiting if waiting.request.load is not None}
 
     def _load(self, loading: dict[int, _Waiting]) -> None:
-        """Of all that were given, the lowest rank's holds."""
+        """Loads the checkpoint of the lowest-ranked worker, and answers all workers that have asked to load."""
         request = loading[min(loading)].request
         self._options, self._rates = {}, None
         self.store.load(request.load, request.options)
@@ -151,11 +151,11 @@ class Dispatcher:
             reply.entries = self.store.exact([loaded.piece for loaded in request.load or []])
             self._answer(waiting, reply)
 
-    def _move(self, waiting: _Waiting) -> None:
+    def _advance(self, waiting: _Waiting) -> None:
         worker, request = waiting.worker, waiting.request
         if request.options is not None:
             self._options[worker], request.options = request.options, None
-            self._follow_first()
+            self._apply_first_workers_options()
         if request.push is not None:
             self.lag[self.store.version - request.base] += 1
             if request.edits:
@@ -174,7 +174,7 @@ class Dispatcher:
             reply.rates = self._rates
         if request.leave:
             self._bound.leave(worker)
-            self._follow_first()
+            self._apply_first_workers_options()
             if (precedence := (self._pushed_at.get(worker, -1), -worker)) > self._buffers[0]:
                 self._buffers = precedence, request.buffers
         if request.pull is not None:
@@ -185,8 +185,8 @@ class Dispatcher:
             reply.entries = self.store.exact(request.exact)
         self._answer(waiting, reply)
 
-    def _follow_first(self) -> None:
-        """The options of the lowest-ranked worker hold, and those of the next one after it has left."""
+    def _apply_first_workers_options(self) -> None:
+        """Applies the options of the lowest-ranked worker that has not left, if it has changed them."""
         if (options := self._options.pop(min(self._bound.clocks, default=-1), None)) is not None:
             self.store.set_options(options)
             self._rates = rates_of(options)

@@ -9,7 +9,7 @@ from ..optim.checks.samples import sample_of
 
 
 class EditWatch:
-    """Compares parameters with a sample of what the last pull left in them. They are known by their indices."""
+    """Detects writes to parameters, by comparing them with a sample from the last pull. Indices identify them."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
@@ -17,22 +17,22 @@ class EditWatch:
         self._stamps = [_stamp(parameter) for parameter in parameters]
 
     def note(self, indices: Iterable[int] | None = None) -> None:
-        """Takes the present values of these, or of all, for the servers'."""
+        """Records the current values of these parameters, or of all, as the ones pulled from the servers."""
         for i in range(len(self._parameters)) if indices is None else indices:
             self._samples[i], self._stamps[i] = sample_of(self._parameters[i]), _stamp(self._parameters[i])
 
     def changed(self) -> list[int]:
-        """The parameters that certainly have other values. A cast does not count."""
+        """Returns the parameters whose values have certainly changed. A cast does not count."""
         return [i for i in range(len(self._parameters)) if self.differs(i)]
 
     def written(self) -> dict[int, torch.dtype]:
-        """The parameters that may have other values, each with its type at the last pull."""
+        """Returns the parameters whose values may have changed, each with its dtype at the last pull."""
         found = (i for i, p in enumerate(self._parameters) if _stamp(p) != self._stamps[i] or self.differs(i))
         return {i: self._samples[i].dtype for i in found}
 
     @contextmanager
     def preserving(self) -> Iterator[None]:
-        """Changed parameters survive a pull inside, and still count as changed."""
+        """Protects changed parameters from a pull inside the block. They still count as changed afterwards."""
         kept = [(i, self._parameters[i].detach().clone(), self._samples[i]) for i in self.changed()]
         yield
         for i, values, sample in kept:
@@ -40,7 +40,7 @@ class EditWatch:
             self._samples[i] = sample
 
     def differs(self, index: int) -> bool:
-        """Whether that parameter is among changed()."""
+        """Returns whether a parameter is among changed()."""
         now, before = sample_of(self._parameters[index]), self._samples[index]
         return not now.equal(before) and not now.nan_to_num().equal(before.to(now.dtype).nan_to_num())
 

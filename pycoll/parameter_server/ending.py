@@ -1,11 +1,11 @@
-"""How what ranks use together ends: well on all of them, or with one error."""
+"""A context manager for objects that ranks share, which ends normally on all of them, or with one error."""
 
 from types import TracebackType
 from typing import Self
 
 
 class Ending:
-    """Closes on leaving the block; the other ranks are notified of an exception."""
+    """A base class that closes on leaving a `with` block, and notifies the other ranks of an exception."""
 
     def close(self) -> None:
         """Signals that this rank has finished."""

@@ -16,7 +16,7 @@ from .client import Client
 from .partition import Piece
 from .protocol import Reply, Request
 
-_BATCH_ELEMENTS = 1 << 22  # So many are under way at once, and no rank needs room for a second copy of a table.
+_BATCH_ELEMENTS = 1 << 22  # Pulling this many at a time spares each rank a second copy of a table.
 _POLL_SECONDS = 0.002, 0.25  # These are the first and the longest pause.
 _LEAST_WAIT_SECONDS = 5.0
 _WAIT_PER_TRAINED = 4  # That is enough for a straggler that takes five times as long.
@@ -24,14 +24,17 @@ _QUIET_SECONDS = 1.0  # Workers of equal speed close within this time, which is 
 
 
 def wait_limit(wait: bool | None, trained_seconds: float) -> float:
-    """The seconds for which close(wait) waits for other workers. They may be training until this rank stops them."""
+    """Returns how many seconds close(wait) waits for other workers, which may train until this rank stops them."""
     if wait is None:
         return max(_LEAST_WAIT_SECONDS, _WAIT_PER_TRAINED * trained_seconds)
     return math.inf if wait else 0.0
 
 
 class FinalModel:
-    """Rank 0 gets all parameters. Other ranks get those that they have pulled whole, and so no embedding table."""
+    """Pulls the final parameters into a rank's model.
+
+    Rank 0 gets all of them. Other ranks get those that they have pulled whole, and so no embedding table.
+    """
 
     def __init__(
         self,
@@ -75,8 +78,12 @@ class FinalModel:
         return overdue
 
     def _await_end(self, call: str, timeout: float, limit: float) -> tuple[dict[int, Reply], Timeout | None]:
-        """Without updates it gives up before the servers do, since the workers may be waiting for this rank."""
-        caller, pause, versions, has_said = f"{call}: rank {self._client.rank}", _POLL_SECONDS[0], None, False
+        """Polls the servers until all workers have closed.
+
+        Returns the last replies, and a Timeout if it gave up. Without updates it gives up before the servers do, since
+        the workers may be waiting for this rank.
+        """
+        caller, pause, versions, has_logged = f"{call}: rank {self._client.rank}", _POLL_SECONDS[0], None, False
         begin = updated = time.monotonic()
         while True:
             replies = self._ask({server: Request(final=[]) for server in self._client.servers})
@@ -92,26 +99,29 @@ class FinalModel:
                     f"{'which neither push nor close' if is_idle else 'whose later updates its model would lack'}; "
                     "close(wait=True) waits for as long as updates come, and close(wait=False) takes the model as it is"
                 )
-            if not has_said and now - begin > _QUIET_SECONDS:
-                has_said, what = True, f"for workers {workers} to close, to get the final model"
+            if not has_logged and now - begin > _QUIET_SECONDS:
+                has_logged, what = True, f"for workers {workers} to close, to get the final model"
                 if math.isinf(limit):
                     log.info("%s waits %s", caller, what)
                 else:
                     log.warning("%s waits up to %.0f s %s; close(wait=False) does not wait", caller, limit, what)
             time.sleep(pause := min(2 * pause, _POLL_SECONDS[1], timeout / 8))
 
-    def _with_room(self) -> list[int]:
-        return [i for i, (_, parameter) in enumerate(self._named) if _has_room(parameter, self._cache.shapes[i])]
+    def _allocated_parameters(self) -> list[int]:
+        return [i for i, (_, parameter) in enumerate(self._named) if _is_allocated(parameter, self._cache.shapes[i])]
 
     def _edited(self) -> list[int]:
-        """What the script has changed since its last pull. Changes on a rank that only serves precede the training."""
-        return list(filter(self._cache.watch.differs, self._with_room())) if self._is_worker else []
+        """Returns the parameters that the script has changed since its last pull.
+
+        On a rank that only serves, changes precede the training and do not count.
+        """
+        return list(filter(self._cache.watch.differs, self._allocated_parameters())) if self._is_worker else []
 
     def _stale_pieces(self, call: str, ends: dict[int, Reply], edited: list[int]) -> list[Piece]:
         cache = self._cache
         stale = [p for p in self._pieces if not (self._is_worker and cache.is_exact(p, ends[p.server].version))]
         wanted = {piece.parameter for piece in stale if self._client.rank == 0 or piece.parameter in cache.pulled_whole}
-        wanted.intersection_update(self._with_room())
+        wanted.intersection_update(self._allocated_parameters())
         if kept := wanted.intersection(edited):
             log.warning(
                 "%s: rank %d keeps '%s' as the script has changed it, instead of the servers' final values",
@@ -135,7 +145,7 @@ def _batches(pieces: Sequence[Piece], named: Sequence[Named]) -> Iterator[list[P
             batch, elements = [], 0
 
 
-def _has_room(parameter: torch.Tensor, shape: torch.Size) -> bool:
-    """False if the script has freed its memory, as it may on a rank that only serves."""
+def _is_allocated(parameter: torch.Tensor, shape: torch.Size) -> bool:
+    """Returns False if the script has freed a parameter's memory, as it may on a rank that only serves."""
     is_expanded = any(stride == 0 and size > 1 for stride, size in zip(parameter.stride(), shape, strict=False))
     return parameter.shape == shape and parameter.is_cpu and not (lacks_storage(parameter) or is_expanded)

@@ -1,4 +1,4 @@
-"""The shards that a server has at first."""
+"""Builds the shards with which a server starts."""
 
 from collections.abc import Sequence
 
@@ -19,10 +19,10 @@ def first_shards(
     optimizer: torch.optim.Optimizer,
     parameters: Sequence[torch.Tensor],
 ) -> dict[int, Dispatcher]:
-    """Of this rank, by the number of their first server: its own, and those that it has copies of."""
+    """Returns a Dispatcher for this rank's own shard and each that it backs up, by the shard's original server."""
     found = {}
-    for shard in (shard for shard, its in holders.replicas.items() if holders.own in its):
-        mine = [piece for piece in pieces if piece.server == shard]
-        store = Shard(mine, optimizer, parameters, settings.workers, settings.pull_codec)
+    for shard in (shard for shard, replicas in holders.replicas.items() if holders.own in replicas):
+        shard_pieces = [piece for piece in pieces if piece.server == shard]
+        store = Shard(shard_pieces, optimizer, parameters, settings.workers, settings.pull_codec)
         found[shard] = Dispatcher(shard, StalenessBound(settings.workers, settings.mode), store, settings.readers)
     return found

@@ -1,4 +1,4 @@
-"""Which server holds what: consistent hashing with bounded loads. Every rank computes the same, without a message."""
+"""Assigns keys to servers by consistent hashing with bounded loads. Every rank computes the same, without a message."""
 
 import hashlib
 from bisect import bisect_left
@@ -8,7 +8,7 @@ _POINTS = 64  # of each server on the ring
 
 
 class HashRing:
-    """Servers at pseudo-random points of a ring; a key belongs to the next server clockwise that has room.
+    """A ring with servers at pseudo-random points, on which a key belongs to the next server clockwise with room.
 
     Room is `slack` times an even share of the bytes (Mirrokni, Thorup and Zadimoghaddam, arXiv 1608.01350), so that
     loads are balanced, and few keys move when a server comes or goes.
@@ -20,7 +20,10 @@ class HashRing:
         self._ring = sorted((_hash(f"server {server} point {i}"), server) for server in servers for i in range(_POINTS))
 
     def place(self, bytes_of: Mapping[str, int]) -> dict[str, int]:
-        """The server of each key. Large keys choose first; where nobody has room, the least loaded server takes it."""
+        """Returns each key's server.
+
+        Large keys are placed first; if no server has room, the least loaded one is used.
+        """
         room = self._slack * sum(bytes_of.values()) / len(self._servers)
         load = dict.fromkeys(self._servers, 0)
         placed = {}

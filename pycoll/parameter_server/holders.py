@@ -22,7 +22,7 @@ class Holders:
     def __init__(self, comm: Communicator, servers: Sequence[int], copies: bool) -> None:
         self.own, self.servers = comm.rank, list(servers)
         self._first = comm.members
-        self._sending = threading.Lock()  # a message is two sends
+        self._sending = threading.Lock()  # A message takes two sends, which must not interleave.
         self.move(comm)
         self.replicas = {server: [server] for server in servers}
         if copies and len(servers) > 1:
@@ -39,15 +39,15 @@ class Holders:
         return self.ranks.index(rank)
 
     def send(self, requests: Requester, message: Any, to: int) -> None:
-        """Starts to send a server a message, as several threads of a rank do."""
+        """Starts to send a message to a server. Several threads of a rank may call it."""
         content = dumps(message)
         with self._sending:
             requests.send(content, self.place(to))
 
     def primary_shards(self, rank: int) -> list[int]:
-        """The shards whose primary is this rank."""
-        return [shard for shard, its in self.replicas.items() if its[0] == rank]
+        """Returns the shards whose primary is this rank."""
+        return [shard for shard, servers_of_shard in self.replicas.items() if servers_of_shard[0] == rank]
 
     def copy_of(self, shard: int) -> int | None:
-        """The shard's backup, if it has one."""
+        """Returns the rank of a shard's backup, if it has one."""
         return self.replicas[shard][1] if len(self.replicas[shard]) > 1 else None

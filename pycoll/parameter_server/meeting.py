@@ -1,4 +1,4 @@
-"""Where the threads of a rank come when other ranks are lost."""
+"""A barrier at which a rank's threads wait for a new communicator when other ranks are lost."""
 
 import threading
 from collections.abc import Callable
@@ -8,47 +8,50 @@ from ..errors import Timeout
 
 
 class Meeting:
-    """Once all threads that use the communicator have come, one of them makes another one, and all go on.
+    """A barrier for all threads that use the communicator: one of them makes a new one, and then all continue.
 
-    regroup: makes it. patience: f(), seconds that a thread waits for the others.
+    regroup: makes the new communicator. timeout: returns the seconds that a thread waits for the others.
     """
 
-    def __init__(self, regroup: Callable[[], None], patience: Callable[[], float]) -> None:
-        self._regroup, self._patience = regroup, patience
+    def __init__(self, regroup: Callable[[], None], timeout: Callable[[], float]) -> None:
+        self._regroup, self._timeout = regroup, timeout
         self._changed = threading.Condition()
-        self._threads = self._here = self._times = 0
+        self._threads = self._arrived = self._generation = 0
         self._connects: list[Callable[[], None]] = []
         self._error: BaseException | None = None
 
     def join(self, connect: Callable[[], None]) -> None:
-        """One thread more uses it. connect: called after each regrouping, to use the new one."""
+        """Registers one more thread. connect: is called after each regrouping, to switch to the new communicator."""
         with self._changed:
             self._threads += 1
             self._connects.append(connect)
 
     def leave(self) -> None:
-        """One less."""
+        """Unregisters a thread."""
         with self._changed:
             self._threads -= 1
             self._changed.notify_all()
 
-    def come(self) -> None:
-        """Returns when ranks that are left have regrouped. Raises what went wrong in that."""
+    def regroup(self) -> None:
+        """Waits until all threads have arrived and the surviving ranks have regrouped.
+
+        Raises the error if that fails.
+        """
         with self._changed:
-            times = self._times
-            self._here += 1
+            generation = self._generation
+            self._arrived += 1
             if not self._changed.wait_for(
-                lambda: self._times != times or self._here >= self._threads, wait_limit(self._patience())
+                lambda: self._generation != generation or self._arrived >= self._threads, wait_limit(self._timeout())
             ):
                 raise Timeout("parameter server: a thread of this rank did not join the recovery from a rank failure")
-            if self._times == times:
+            if self._generation == generation:
                 try:
                     self._regroup()
                     for connect in self._connects:
                         connect()
                 except BaseException as error:
                     self._error = error
-                self._here, self._times = 0, times + 1
+                self._arrived, self._generation = 0, generation + 1
                 self._changed.notify_all()
             if self._error:
                 raise self._error

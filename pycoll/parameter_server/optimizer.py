@@ -97,7 +97,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._has_stepped, self._steps = False, 0
         self._known = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         self._groups = len(optimizer.param_groups)
-        self._watch = self.server._working("PSOptimizer").watch() if self.is_worker else EditWatch([])
+        self._watch = self.server._require_worker("PSOptimizer").watch() if self.is_worker else EditWatch([])
         self._bypass = BypassWatch("PSOptimizer", [p for _, p in self.server.named_parameters if p.requires_grad])
 
     @property
@@ -144,8 +144,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
             gradients = {name: gradient.clone() for name, gradient in gradients.items()}
         pending = self.server.push_pull(gradients, wait=False)
         if self._workers and self._takes_means and not self._continues:
-            self.server._buffers.statistics.post(self._workers)  # They travel beside the push and the pull.
-        self._await_pull()  # behind the push, which says what its gradients were computed from
+            self.server._buffers.statistics.post(self._workers)  # This overlaps with the push and the pull.
+        self._await_pull()  # This follows the push, which records the version behind its gradients.
         self._pending = pending
         if not self._delay:
             self._await_pull()
@@ -154,7 +154,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return loss
 
     def _share_buffers(self) -> None:
-        """Where workers step together, the first one's buffers hold for all, as under DistributedOptimizer."""
+        """Gives all workers that step together the first one's buffers, as DistributedOptimizer does."""
         self._steps += 1
         buffers, is_due = self.server._buffers, self._steps % INTERVAL == 0  # Training may change other buffers now.
         if (workers := self._workers) and not self._continues:
@@ -192,10 +192,13 @@ class PSOptimizer(Ending, OptimizerWrapper):
                 self._await_pull()
 
     def _upload_edits(self) -> None:
-        """Servers can tell what the script has changed only if they have not moved on since this worker's pull."""
+        """Sends the servers the parameters that the script has changed, or raises InvalidArgument.
+
+        Servers can tell what was changed only if they have made no update since this worker's pull.
+        """
         if self.server.mode.averages and self._pending is None:
             if written := self._watch.written():
-                self.server._working("push_pull").upload(written)
+                self.server._require_worker("push_pull").upload(written)
                 self._watch.note()  # With a delay, no pull does so before the next step.
         elif changed := self._changed_names():
             raise InvalidArgument(
@@ -244,36 +247,36 @@ class PSOptimizer(Ending, OptimizerWrapper):
         delivered at once.
         """
         self.synchronize()
-        states = [self._checked(each) for each in states_of(state_dict)]
+        states = [self._validated_state(each) for each in states_of(state_dict)]
         parts = [each["pycoll"] for each in states if "pycoll" in each]
         is_one_workers = isinstance(state_dict, Mapping) and state_dict.keys() == states[0].keys()
         saved = parts[0] if parts and is_one_workers else parts
         state_dict = next((each for each in states if each.get("pycoll", {}).get("rank") == self._rank), states[0])
         self.optimizer.load_state_dict({key: value for key, value in state_dict.items() if key != "pycoll"})
-        # As it was saved: what the optimizer has loaded is in the types of the parameters.
+        # The servers get the state as it was saved, since the optimizer casts what it loads to the parameters' dtypes.
         numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
         parameters = [parameter for group in self.param_groups for parameter in group["params"]]
         state = {p: state_dict["state"].get(number, {}) for p, number in zip(parameters, numbers, strict=True)}
         self.server.restore(self.optimizer, state, saved)
 
     def _from_snapshot(self, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
-        """One worker's state, with the residuals of others that this one takes over.
+        """Returns one worker's state from a snapshot, with the residuals of others that this worker takes over.
 
-        readers: for each rank of the snapshot; it reads what a function leaves of that rank's state.
+        readers: one for each rank of the snapshot. It reads that rank's state, as pruned by the given function.
         """
-        own, workers = self._checked(state)["pycoll"], self.server._workers_left()
+        own, workers = self._validated_state(state)["pycoll"], self.server._surviving_workers()
         if (own.get("workers"), own["rank"]) == (workers, self._rank):
             return state
 
         def prune(other: dict[str, Any]) -> dict[str, Any]:
-            its = other["pycoll"]
-            taken = heir_of(its["rank"], workers) == self._rank
-            return {**its, "exact": {}, "residuals": its["residuals"] if taken else {}}
+            entry = other["pycoll"]
+            taken = heir_of(entry["rank"], workers) == self._rank
+            return {**entry, "exact": {}, "residuals": entry["residuals"] if taken else {}}
 
         return full_state(state, [{"pycoll": {**read(prune), "exact": own["exact"]}} for read in readers])
 
-    def _checked(self, state: Any) -> dict[str, Any]:
-        """One rank's state, with this model's names for its parameters. Raises InvalidArgument."""
+    def _validated_state(self, state: Any) -> dict[str, Any]:
+        """Validates one rank's state, and returns it with this model's parameter names. Raises InvalidArgument."""
         saved = Entries("PSOptimizer", state, self._rank)
         if "pycoll" in state:
             own = saved.part("pycoll").versioned()
@@ -284,8 +287,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
             parts = {}
             for what in ("residuals", "exact"):
                 part = own.part(what)
-                if odd := [name for name, array in part.state.items() if not isinstance(array, torch.Tensor)]:
-                    raise part.wrong(odd[0], "a tensor")
+                if invalid := [name for name, array in part.state.items() if not isinstance(array, torch.Tensor)]:
+                    raise part.wrong(invalid[0], "a tensor")
                 names = match_names(map(str, part.state), known)
                 parts[what] = {names.get(name, name): array for name, array in part.state.items()}
             state = {**state, "pycoll": {**own.state, **parts}}
@@ -299,7 +302,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         raise InvalidArgument("PSOptimizer: add groups to the optimizer before wrapping it")
 
     def stats(self) -> dict[str, Any]:
-        """See :meth:`ParameterServer.stats`."""
+        """Returns this rank's statistics: see :meth:`ParameterServer.stats`."""
         return self.server.stats()
 
     def close(self, wait: bool | None = None) -> None:

@@ -1,4 +1,4 @@
-"""An optimizer's state in pieces."""
+"""Splits an optimizer's state into that of pieces, and joins it again."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -10,25 +10,25 @@ from .partition import Piece
 
 
 def cut_state(state: State, piece: Piece, parameter: torch.Tensor) -> State:
-    """A copy of the state that belongs to a piece, in float32 at least. Raises what check_cut raises."""
+    """Returns a copy of a piece's part of the state, in float32 at least. Raises what check_cut raises."""
     rows = Rows(parameter)
     own = assemble([(0, rows.length, state)], rows, piece.begin, piece.end)
     return {key: _at_least_float32(value) for key, value in own.items()}
 
 
 def check_cut(state: State, piece: Piece, parameter: torch.Tensor) -> None:
-    """Raises InvalidArgument for numbers of which a part belongs to the piece, and nobody knows which."""
+    """Raises InvalidArgument if part of a value in the state belongs to the piece, but it is unknown which part."""
     rows = Rows(parameter)
     check_parts([(0, rows.length, state)], rows, piece.begin, piece.end)
 
 
 def join_state(parameter: torch.Tensor, parts: Sequence[tuple[Piece, State]]) -> State:
-    """The state of a parameter from that of its pieces. Raises what check_cut raises."""
+    """Joins the states of a parameter's pieces into the parameter's state. Raises what check_cut raises."""
     rows = Rows(parameter)
     return assemble([(piece.begin, piece.end, state) for piece, state in parts], rows, 0, rows.length)
 
 
 def _at_least_float32(value: Any) -> Any:
-    """As servers compute; torch loads state in the parameter's type."""
+    """Casts a 16-bit tensor to float32, in which servers compute; torch loads state in the parameter's dtype."""
     half = isinstance(value, torch.Tensor) and value.is_floating_point() and value.element_size() < 4
     return value.float() if half else value

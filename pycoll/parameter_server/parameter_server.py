@@ -1,4 +1,4 @@
-"""Parameters that servers hold and update, and workers read and send gradients for."""
+"""ParameterServer: servers hold and update the parameters, and workers pull them and push gradients."""
 
 import atexit
 import threading
@@ -116,19 +116,21 @@ class ParameterServer(Ending):
     ) -> None:
         parent = init() if comm is None else comm
         with agreement(parent, "ParameterServer") as facts:
-            how = (servers, workers, mode, named(codec), named(pull_codec), piece_bytes, on_failure)
-            self._settings = Settings.check(parent.size, *how)
-            every, others = named_of(optimizer, named_parameters)
+            arguments = (servers, workers, mode, named(codec), named(pull_codec), piece_bytes, on_failure)
+            self._settings = Settings.check(parent.size, *arguments)
+            optimized, others = named_of(optimizer, named_parameters)
             check_rebuilds(optimizer)
             if len(self._settings.servers) > 1:
                 check_separable("ParameterServer", optimizer, "pass servers=[0], or use DistributedOptimizer")
             given = buffers_of(buffers)
             facts["buffers"] = ", ".join(map(describe, given)) or "not given"
             facts.update(self._settings.facts(), optimizer=type(optimizer).__name__)
-            facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(every + others))
-            facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in every}))
-        self._named = [(name, parameter) for name, parameter in every if is_served(parameter)]
-        self._unserved = [(name, parameter) for name, parameter in every if not is_served(parameter)]
+            facts.update(
+                (f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(optimized + others)
+            )
+            facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in optimized}))
+        self._named = [(name, parameter) for name, parameter in optimized if is_served(parameter)]
+        self._unserved = [(name, parameter) for name, parameter in optimized if not is_served(parameter)]
         #: The mode as a `Mode`, with its `name`, its `staleness`, and whether it `averages`.
         self.mode = self._settings.mode
         comm = parent.dup()
@@ -136,10 +138,10 @@ class ParameterServer(Ending):
         self._holders = Holders(comm, self._settings.servers, on_failure == "continue")
         self._rank = comm.rank
         parameters = [parameter for _, parameter in self._named]
-        whole = [parameter for _, parameter in every + others]
-        broadcast_model(comm, whole, 0)
+        all_parameters = [parameter for _, parameter in optimized + others]
+        broadcast_model(comm, all_parameters, 0)
         self._buffers = Buffers(given)
-        self._buffers.start(comm, parameters, whole)
+        self._buffers.start(comm, parameters, all_parameters)
         broadcast_state_dict(comm, optimizer, 0)
         note_first_broadcast(comm)
         self._pieces = pieces = self._settings.cut(self._named, optimizer)
@@ -157,8 +159,8 @@ class ParameterServer(Ending):
             survival = Survival(self._holders, Recovery(comm, on_members))
             self._meeting = survival.meeting
         if self.is_server:
-            mine = first_shards(self._holders, self._settings, pieces, optimizer, parameters)
-            self._server = Server(self._holders, mine, self._meeting)
+            dispatchers = first_shards(self._holders, self._settings, pieces, optimizer, parameters)
+            self._server = Server(self._holders, dispatchers, self._meeting)
             if self._meeting:
                 survival.server = self._server
         self._cache = Cache(pieces, parameters, self._settings.pull_codec if self.is_worker else None)
@@ -169,11 +171,11 @@ class ParameterServer(Ending):
                 self._server.start()
         self._closed, self._started_at = False, time.monotonic()
         journal().systems.add(self)
-        atexit.register(self._end)
+        atexit.register(self._close_at_exit)
         # The errors of another thread, such as a rank of loopback.run(), do not decide the exit code.
         self._is_in_main = threading.current_thread() is threading.main_thread()
         if self._is_in_main:
-            call_at_childs_end(partial(_end_if_alive, weakref.ref(self)), priority=2)  # before communicators close
+            call_at_childs_end(partial(_close_if_alive, weakref.ref(self)), priority=2)  # before communicators close
         warn_if_sparse("ParameterServer", self._rank, self._settings.codec, [p for _, p in self._named])
 
     @property
@@ -199,7 +201,7 @@ class ParameterServer(Ending):
         """
         if self._server is None or self.is_worker:
             raise InvalidArgument(f"serve: rank {self._rank} is a worker; its server, if any, runs in a thread")
-        with error_context(f"serve: rank {self._rank}", (PeerFailed,)):  # others are the server's own, and say so
+        with error_context(f"serve: rank {self._rank}", (PeerFailed,)):  # Other errors already name the server.
             if self._rank not in self._settings.readers or self._client:
                 self._server.run()
                 return
@@ -221,7 +223,7 @@ class ParameterServer(Ending):
         wait=False returns a Pending at once; the gradients must not be changed until it is done. A missing or None
         gradient counts as zero if another worker has one; if no worker does, the parameter is unchanged.
         """
-        return _wait(self._working("push").start("push", gradients, None), wait)
+        return _wait(self._require_worker("push").start("push", gradients, None), wait)
 
     def pull(
         self,
@@ -234,7 +236,7 @@ class ParameterServer(Ending):
         names: the parameters to pull, by default all. rows[name] (one-dimensional, integers) selects rows of a
         parameter. wait=False returns a Pending at once; its wait() writes the parameters.
         """
-        worker = self._working("pull")
+        worker = self._require_worker("pull")
         return _wait(worker.start("pull", None, worker.wanted(names, rows)), wait)
 
     def push_pull(
@@ -243,18 +245,23 @@ class ParameterServer(Ending):
         rows: Mapping[str, torch.Tensor] | None = None,
         wait: bool = True,
     ) -> Pending | None:
-        """push, then pull, in one message each way."""
-        worker = self._working("push_pull")
+        """Pushes and then pulls, in one message each way."""
+        worker = self._require_worker("push_pull")
         return _wait(worker.start("push_pull", gradients, worker.wanted(None, rows)), wait)
 
     def optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]]:
         """Returns the servers' optimizer state for each parameter, in the form an unsharded optimizer would have."""
-        return self._working("optimizer_state").optimizer_state()
+        return self._require_worker("optimizer_state").optimizer_state()
 
     def checkpoint(self) -> tuple[dict[torch.Tensor, dict[str, Any]], dict[str, Any]]:
         """Returns optimizer_state(), and the other worker and server state that restore() needs."""
-        state, saved = self._working("checkpoint").state()
-        return state, {"rank": self._rank, "workers": self._workers_left(), "averages": self.mode.averages, **saved}
+        state, saved = self._require_worker("checkpoint").state()
+        return state, {
+            "rank": self._rank,
+            "workers": self._surviving_workers(),
+            "averages": self.mode.averages,
+            **saved,
+        }
 
     def restore(
         self,
@@ -268,26 +275,29 @@ class ParameterServer(Ending):
         checkpoint(), or a list of all workers', or None. A list may come from other workers than the present ones; what
         its residuals owe the model stays the same. Residuals that cannot be taken over give a RuntimeWarning.
         """
-        worker, own = self._working("restore"), None
-        every = [saved] if isinstance(saved, Mapping) else list(saved or [])
-        for each in every:
+        worker, own = self._require_worker("restore"), None
+        all_saved = [saved] if isinstance(saved, Mapping) else list(saved or [])
+        for each in all_saved:
             check_saved(each, self._rank)
             check_arrays(each, dict(self._named), self._rank)
-        if every:
+        if all_saved:
             are_all = not isinstance(saved, Mapping)
             residuals = {}
-            if any(each["residuals"] for each in every):
+            if any(each["residuals"] for each in all_saved):
                 if self._settings.codec is None:
                     warn_of_loss("ParameterServer", self._rank, "drops the saved residuals, because it has no codec")
                 else:
-                    workers, averages = self._workers_left(), self._settings.mode.averages
-                    lifted = lift_workers(every, workers, are_all=are_all, averages=averages)
+                    workers, averages = self._surviving_workers(), self._settings.mode.averages
+                    lifted = lift_workers(all_saved, workers, are_all=are_all, averages=averages)
                     residuals = worker_residuals(lifted, self._rank, workers, averages=averages)
-            own = {**next((each for each in every if each["rank"] == self._rank), every[0]), "residuals": residuals}
+            own = {
+                **next((each for each in all_saved if each["rank"] == self._rank), all_saved[0]),
+                "residuals": residuals,
+            }
         worker.load(optimizer, state, own)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's statistics, including everything in ``comm.stats``.
+        """Returns this rank's statistics, including everything in ``comm.stats``.
 
         On workers ``sent_bytes`` and ``received_bytes``, to and from other ranks. On servers ``"server"``: the same,
         and ``shard_bytes``; ``staleness``, a histogram of how many pushes a pulling worker was ahead of the slowest;
@@ -325,12 +335,12 @@ class ParameterServer(Ending):
         if not self._closed and (overdue := self._close(wait)):
             raise overdue
 
-    # Inside.
+    # ---- Internals
 
     def _close(self, wait: bool | None) -> Timeout | None:
-        """Returns what _finish() does."""
+        """Closes this rank's part, and returns the Timeout from _finish(), if there is one."""
         self._closed = True
-        atexit.unregister(self._end)
+        atexit.unregister(self._close_at_exit)
         overdue = None
         try:
             if self._worker is not None:
@@ -344,9 +354,9 @@ class ParameterServer(Ending):
         return overdue
 
     def _finish(self, call: str, wait: bool | None) -> Timeout | None:
-        """Takes the final model if this rank is to have it, and waits for both threads.
+        """Pulls the final model if this rank is to have it, and waits for the client's and the server's thread.
 
-        Returns an error that is this rank's alone: workers that it has stopped waiting for may go on.
+        Returns a Timeout that only this rank is to raise: the workers that it has stopped waiting for may continue.
         """
         assert self._client
         overdue = None
@@ -370,19 +380,19 @@ class ParameterServer(Ending):
         if self._holders.comm.closed:
             return
         self._closed = True
-        atexit.unregister(self._end)
+        atexit.unregister(self._close_at_exit)
         if self._server is not None:
             self._server.fail(error)
         announce(self._holders.comm, error)
         if self._client is not None:
             self._client.close()
         if self._server is not None:
-            with suppress(Exception):  # others raise it
+            with suppress(Exception):  # The other ranks raise it.
                 self._server.join()
         self._holders.comm.close()
 
-    def _end(self) -> None:
-        """Ends it at exit as a `with` block would. A thread that is inside torch later would abort the process."""
+    def _close_at_exit(self) -> None:
+        """Closes at exit as a `with` block would. A thread that is still inside torch later would abort the process."""
         if self._closed or forked():
             return
         if (cause := uncaught_exception() or childs_error()) is not None:
@@ -396,10 +406,10 @@ class ParameterServer(Ending):
             if self._is_in_main and not is_known:
                 fail_at_exit(error)
 
-    def _workers_left(self) -> list[int]:
+    def _surviving_workers(self) -> list[int]:
         return [worker for worker in self._settings.workers if worker in self._holders.ranks]
 
-    def _working(self, call: str) -> Worker:
+    def _require_worker(self, call: str) -> Worker:
         if self._worker is None:
             raise InvalidArgument(f"{call}: rank {self._rank} is a server only and must call serve() instead")
         if self._closed:
@@ -407,9 +417,9 @@ class ParameterServer(Ending):
         return self._worker
 
 
-def _end_if_alive(reference: weakref.ref[ParameterServer]) -> None:
+def _close_if_alive(reference: weakref.ref[ParameterServer]) -> None:
     if server := reference():
-        server._end()
+        server._close_at_exit()
 
 
 def _wait(pending: Pending, wait: bool) -> Pending | None:

@@ -1,4 +1,4 @@
-"""Parameters cut into pieces, ranges of rows that a server holds."""
+"""Cuts parameters into pieces, which are the ranges of rows that servers hold."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from .hash_ring import HashRing
 
 @dataclass(frozen=True)
 class Piece:
-    """Rows begin to end of the first dimension of a parameter; of a scalar, one row."""
+    """The rows from `begin` to `end` of a parameter's first dimension. A scalar counts as one row."""
 
     index: int  # among all pieces
     parameter: int  # index of the parameter
@@ -22,17 +22,17 @@ class Piece:
     compressed: bool
 
     def of(self, tensor: torch.Tensor) -> torch.Tensor:
-        """This piece of a parameter, or of what has its shape; a view. A scalar stays one."""
+        """Returns a view of this piece in a parameter, or in a tensor of its shape. A scalar stays a scalar."""
         return tensor[self.begin : self.end] if tensor.dim() else tensor
 
 
 def as_rows(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor, with at least one dimension."""
+    """Returns the tensor, with at least one dimension."""
     return tensor.unsqueeze(0) if tensor.dim() == 0 else tensor
 
 
 def cut(named: Sequence[Named], servers: Sequence[int], piece_bytes: int, compressed: Sequence[bool]) -> list[Piece]:
-    """Pieces of at most piece_bytes bytes of float32 (of one row, where that is longer), each with its server."""
+    """Cuts parameters into pieces of at most piece_bytes of float32, or else of one row, each with its server."""
     ranges: dict[str, tuple[int, int, int]] = {}
     bytes_of: dict[str, int] = {}
     for i, (name, parameter) in enumerate(named):
@@ -48,5 +48,5 @@ def cut(named: Sequence[Named], servers: Sequence[int], piece_bytes: int, compre
 
 
 def flat(tensor: torch.Tensor) -> np.ndarray:
-    """A tensor's elements as a float32 array; in its memory where that has them so."""
+    """Returns a tensor's elements as a flat float32 array, without a copy if the tensor is contiguous float32."""
     return tensor.detach().to(torch.float32).contiguous().numpy().reshape(-1)

@@ -1,4 +1,4 @@
-"""What workers and servers say to each other."""
+"""The messages between workers and servers."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,9 +11,9 @@ from ..codec import decode
 
 @dataclass(frozen=True)
 class Entry:
-    """Rows of a piece (all where None) on their way: float32 numbers as they are, or what a codec made of them, uint8.
+    """Some rows of a piece in a message, or all if `rows` is None. `wire` is plain float32, or uint8 from a codec.
 
-    Numbers may be in the memory of a gradient or a parameter, whose next change they would follow.
+    Plain values may share the memory of a gradient or a parameter, and then change with it.
     """
 
     piece: int
@@ -22,25 +22,25 @@ class Entry:
 
     @property
     def encoded(self) -> bool:
-        """True if a codec made the wire."""
+        """Whether `wire` is a codec's output."""
         return self.wire.dtype == np.uint8
 
     def numbers(self) -> np.ndarray:
-        """float32; those of a wire that is not encoded in place."""
+        """Returns the values as float32, without a copy if they are not encoded."""
         return decode(self.wire) if self.encoded else self.wire
 
     def copy(self) -> Entry:
-        """The same in memory of its own."""
+        """Returns an equal entry that shares no memory with a gradient or a parameter."""
         return self if self.encoded else replace(self, wire=self.wire.copy())
 
     def outline(self) -> Entry:
-        """The same without numbers that can be read again."""
+        """Returns the entry without its plain values, which can be read from the shard again. Encoded ones stay."""
         return self if self.encoded else replace(self, wire=np.empty(0, np.float32))
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """A piece as a checkpoint has it: float32 numbers, and the optimizer's state."""
+    """A piece from a checkpoint: its float32 values, and its optimizer state."""
 
     piece: int
     numbers: np.ndarray
@@ -49,7 +49,7 @@ class Loaded:
 
 @dataclass
 class Request:
-    """What a worker asks of a server; the parts are done in this order."""
+    """A worker's request to a server, which handles its parts in the order of the fields."""
 
     options: list[dict[str, Any]] | None = None  # of the optimizer's groups
     edits: list[tuple[Entry, str]] | None = None  # pieces that the script wrote to, and the type they were pulled in
@@ -58,28 +58,28 @@ class Request:
     pull: list[tuple[int, np.ndarray | None]] | None = None  # pieces and rows
     base: int = 0  # version that the pushed gradients were computed from
     leave: bool = False  # the worker has made its last push
-    buffers: dict[str, Any] | None = None  # its model's, when it leaves
+    buffers: dict[str, Any] | None = None  # the buffers of the worker's model, when it leaves
     final: list[int] | None = None  # pieces that a rank reads as the server has them, after its last push if any
     release: bool = False  # that rank has read all that it wants
     state: bool = False  # asks for the optimizer's state
     exact: list[int] = field(default_factory=list)  # pieces whose numbers are asked for as the server has them
     load: list[Loaded] | None = None  # of all of a server's pieces; waits until all workers ask to load
-    shard: int = 0  # that it is about
-    number: int = 0  # of this worker's requests, from 1 on, where they may come twice
+    shard: int = 0  # the shard that it addresses
+    number: int = 0  # this worker's sequence number, from 1, if requests may arrive twice
 
     def copy(self) -> Request:
-        """For a dispatcher in the same process, which takes it apart."""
+        """Returns a shallow copy for a dispatcher in the same process, which clears the fields that it has handled."""
         return replace(self)
 
 
 def rates_of(groups: Sequence[Mapping[str, Any]]) -> list[float]:
-    """The learning rate of each parameter group, or 0 if it has none."""
+    """Returns the learning rate of each parameter group, or 0 if it has none."""
     return [float(group.get("lr") or 0) for group in groups]
 
 
 @dataclass(frozen=True)
 class Forwarded:
-    """A request that another server answers, on its way to the one that has the copy of the shard."""
+    """A request that a shard's primary server answers, and forwards to the shard's backup."""
 
     worker: int
     request: Request
@@ -87,7 +87,7 @@ class Forwarded:
 
 @dataclass(frozen=True)
 class Stored:
-    """That such a request has arrived."""
+    """A backup's acknowledgement that a forwarded request has arrived."""
 
     shard: int
     worker: int
@@ -96,13 +96,13 @@ class Stored:
 
 @dataclass
 class Reply:
-    """What a server answers."""
+    """A server's answer to a Request."""
 
     version: int
     shard: int = 0
     entries: list[Entry] = field(default_factory=list)
     state: dict[int, dict[str, Any]] | None = None
-    options: list[dict[str, Any]] = field(default_factory=list)  # with it, the state in the optimizer's groups
+    options: list[dict[str, Any]] = field(default_factory=list)  # with `state`: what the optimizer's groups keep
     rates: list[float] | None = None  # the learning rates in force, where each push is an update
     working: list[int] = field(default_factory=list)  # the workers from which updates may follow
     buffers: dict[str, Any] | None = None  # of the worker that has pushed last

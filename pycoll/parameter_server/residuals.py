@@ -1,4 +1,4 @@
-"""What encoding leaves out of gradients, kept for the next ones."""
+"""A worker's error feedback: the compression error of its gradients, which is added to the next ones."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -15,7 +15,7 @@ from .protocol import Entry
 
 
 class Residuals:
-    """What encoding left out of each piece, by row, until these rows are sent again."""
+    """Encodes gradients, and keeps each piece's compression error by row until those rows are sent again."""
 
     def __init__(self, codec: Codec | None, stream: int) -> None:
         self._codec, self._stream = codec, stream
@@ -24,11 +24,11 @@ class Residuals:
         self._store.step = -1
 
     def step(self) -> None:
-        """The next entries belong to another step."""
+        """Begins the next step, to which the following entries belong."""
         self._store.step += 1
 
     def state(self, pieces: Sequence[Piece]) -> dict[str, Any]:
-        """For load(): `step`, and of each parameter of which something was left out, by its index, rows of it."""
+        """Returns the state for load(): `step`, and the residual rows of each parameter that has any, by its index."""
         whole: dict[int, np.ndarray] = {}
         for index, kept in self._rows.items():
             rows = max(piece.end for piece in pieces if piece.parameter == pieces[index].parameter)
@@ -38,7 +38,7 @@ class Residuals:
         return {"step": self._store.step, "residuals": whole}
 
     def load(self, state: dict[str, Any], pieces: Sequence[Piece]) -> None:
-        """Takes what state() gave, also where parameters are cut otherwise now."""
+        """Loads the result of state(), also if the parameters are now cut into other pieces."""
         self._store.step = state["step"]
         whole = {parameter: np.asarray(array, np.float32) for parameter, array in state["residuals"].items()}
         self._store.clear()
@@ -49,7 +49,10 @@ class Residuals:
                 self._rows_of(piece, saved.shape)[:] = saved
 
     def entry(self, piece: Piece, values: np.ndarray, rows: np.ndarray | None) -> Entry:
-        """values: float32, flat, of `rows` or all rows of the piece."""
+        """Returns a gradient's Entry for a piece, encoded with error feedback if the piece is compressed.
+
+        values: flat float32, of `rows` or of all rows of the piece.
+        """
         count = piece.end - piece.begin if rows is None else len(rows)
         if self._codec is None or not piece.compressed or count == 0:
             return Entry(piece.index, rows, values)
@@ -70,7 +73,7 @@ class Residuals:
 
 
 class _PieceLayout:
-    """The rows of one piece."""
+    """The layout of one piece's rows in a FeedbackStore."""
 
     def __init__(self, index: int, shape: tuple[int, ...]) -> None:
         self.keys, self._shape = [index], shape

@@ -1,4 +1,4 @@
-"""The loop of a server: requests of any worker in, replies out."""
+"""A server's loop, which receives the workers' requests and sends the replies."""
 
 import copy
 import threading
@@ -18,14 +18,14 @@ from .holders import Holders
 from .meeting import Meeting
 from .protocol import Forwarded, Reply, Request, Stored
 
-_LOOK = 0.02  # seconds between two looks at deadlines
+_POLL_INTERVAL = 0.02  # seconds between two checks of the deadlines
 
 
 class Server:
-    """Serves dispatchers to the workers among the ranks; one of them may be this process's other thread.
+    """Passes the workers' requests to this rank's dispatchers. One worker may be another thread of this process.
 
-    dispatchers: of the shards that this rank has, which it answers for or has the copies of.
-    meeting: where this thread regroups when ranks are lost; None: all raise.
+    dispatchers: one for each shard of which this rank is the primary or the backup.
+    meeting: where this thread regroups when ranks are lost. With None, all ranks raise instead.
     """
 
     def __init__(self, holders: Holders, dispatchers: dict[int, Dispatcher], meeting: Meeting | None) -> None:
@@ -33,9 +33,9 @@ class Server:
         self.dispatchers = dispatchers
         self.copies = Copies()
         self._holders = holders
-        self._lock = threading.Lock()  # of the dispatchers, and of sending
+        self._lock = threading.Lock()  # It guards the dispatchers, and sending.
         self._loss: PeerFailed | None = None  # for this process's worker, while it waits
-        self._called = time.monotonic()
+        self._last_request_at = time.monotonic()
         self._thread: threading.Thread | None = None
         self.connect()
         self._meeting = meeting
@@ -43,12 +43,12 @@ class Server:
             meeting.join(self.connect)
 
     def connect(self) -> None:
-        """Listens to the communicator of now."""
+        """Switches to the current communicator."""
         self._requests, self._others = Responder(self._holders.comm), Requester(self._holders.comm)
         self._loss = None
 
     def start(self) -> None:
-        """Runs in a thread, beside this process's worker."""
+        """Starts run() in a thread, beside this process's worker."""
 
         def serve() -> None:
             with suppress(Exception):  # join() raises it
@@ -57,33 +57,36 @@ class Server:
         self._thread = start_thread(f"ParameterServer: server of rank {self._holders.own}", serve)
 
     def join(self) -> None:
-        """Waits for the thread of start(), if there is one. Raises what went wrong."""
+        """Waits for the thread of start(), if there is one, and raises its error."""
         if self._thread is not None:
             self._thread.join()
         if self.error is not None:
             raise self.error
 
     def await_workers(self) -> None:
-        """Until all have left the shards here, while the thread of start() keeps the deadlines. Raises its error."""
-        pause = _LOOK / 32
+        """Waits until all workers have left this rank's shards.
+
+        Raises the error of start()'s thread, which checks the deadlines meanwhile.
+        """
+        pause = _POLL_INTERVAL / 32
         while self.error is None:
             with self._lock:
-                if not self._workers():
+                if not self._active_workers():
                     return
-            time.sleep(pause := min(2 * pause, _LOOK))
+            time.sleep(pause := min(2 * pause, _POLL_INTERVAL))
         raise self.error
 
     def run(self) -> None:
-        """Serves until no rank needs it any more. Raises what went wrong, which all ranks then raise."""
+        """Serves until no rank needs this server any more. An error is raised on all ranks."""
         try:
-            self._run(self._present)
+            self._run(self._active_ranks)
         finally:
             if self._meeting is not None:
                 self._meeting.leave()
 
     def serve_workers(self) -> None:
-        """As run(), but only until all workers have left. start() must follow."""
-        self._run(self._workers)
+        """Serves as run() does, but only until all workers have left. start() must follow."""
+        self._run(self._active_workers)
 
     def _run(self, awaited: Callable[[], set[int]]) -> None:
         try:
@@ -95,23 +98,23 @@ class Server:
                     if self._meeting is None or self.error is not None:
                         raise
                     self._loss = loss
-                    self._meeting.come()
+                    self._meeting.regroup()
         except BaseException as error:
             self.fail(error)
             raise
 
     def _serve(self, awaited: Callable[[], set[int]]) -> None:
-        while awaited() or self.copies.are_under_way:
-            if self._present() - {self._holders.own} or self.copies.are_under_way or self._has_copies():
-                message = self._next()
-                self._take(self._holders.ranks[message.source], loads(message.content))
+        while awaited() or self.copies.has_unacknowledged:
+            if self._active_ranks() - {self._holders.own} or self.copies.has_unacknowledged or self._has_copies():
+                message = self._next_message()
+                self._on_message(self._holders.ranks[message.source], loads(message.content))
             else:  # this process's worker does not need messages
-                time.sleep(_LOOK)
-                self._check()
+                time.sleep(_POLL_INTERVAL)
+                self._check_deadlines()
         self._requests.flush()
         self._others.flush()
 
-    def _take(self, sender: int, message: Request | Forwarded | Stored) -> None:
+    def _on_message(self, sender: int, message: Request | Forwarded | Stored) -> None:
         if isinstance(message, Request):
             self._handle(sender, message, lambda reply: self._requests.send(dumps(reply), self._holders.place(sender)))
             return
@@ -124,18 +127,19 @@ class Server:
             self.dispatchers[request.shard].take(message.worker, request, lambda reply: None)
 
     def ask_local(self, request: Request, timeout: float) -> Reply:
-        """The reply to a request of this process's worker. Raises what the server fails with."""
+        """Handles a request of this process's worker, and returns the reply. Raises the server's error, if it fails."""
         replies: list[Reply] = []
-        came = threading.Event()
+        answered = threading.Event()
 
         def answer(reply: Reply) -> None:
-            # Of parameters and states that the next update changes.
+            # The next update would change the parameters and states that the reply refers to.
             reply.entries = [entry.copy() for entry in reply.entries]
             reply.state = copy.deepcopy(reply.state)
             replies.append(reply)
-            came.set()
+            answered.set()
 
-        if request.push and request.pull is None:  # a mean may need them after the reply, when the worker changes them
+        # A mean may need the gradients after the reply, when the worker changes them.
+        if request.push and request.pull is None:
             request.push = [entry.copy() for entry in request.push]
         if self.error is None:
             try:
@@ -145,7 +149,7 @@ class Server:
                     raise
                 self.fail(error)
         end = time.monotonic() + timeout
-        while not came.wait(_LOOK):
+        while not answered.wait(_POLL_INTERVAL):
             if self.error is not None or self._loss is not None:
                 raise self.error or self._loss  # type: ignore[misc]
             if time.monotonic() > end:
@@ -162,66 +166,65 @@ class Server:
                 announce(self._holders.comm, error)
 
     def stats(self) -> dict[str, Any]:
-        """What the dispatchers have measured, and the bytes of messages."""
+        """Returns the dispatchers' statistics, and the bytes of messages."""
         with self._lock:
-            mine = self._mine()
+            primaries = self._primary_dispatchers()
             stats: dict[str, Any] = {
-                what: dict(sorted(sum((getattr(each, what) for each in mine), Counter()).items()))
+                what: dict(sorted(sum((getattr(each, what) for each in primaries), Counter()).items()))
                 for what in ("staleness", "lag", "queue")
             }
             return {
                 **stats,
-                "queue_length": sum(each.waiting() for each in mine),
+                "queue_length": sum(each.waiting() for each in primaries),
                 "shard_bytes": sum(each.store.nbytes for each in self.dispatchers.values()),
                 "received_bytes": self._requests.received_bytes,
                 "sent_bytes": self._requests.sent_bytes + self._others.sent_bytes,
             }
 
-    def _mine(self) -> list[Dispatcher]:
-        """Of the shards that this rank answers for."""
+    def _primary_dispatchers(self) -> list[Dispatcher]:
+        """Returns the dispatchers of the shards whose primary is this rank."""
         return [self.dispatchers[shard] for shard in self._holders.primary_shards(self._holders.own)]
 
-    def _workers(self) -> set[int]:
-        """Those that have not left one of the shards here."""
+    def _active_workers(self) -> set[int]:
+        """Returns the workers that have yet to leave one of this rank's shards."""
         return set().union(*(each.present() for each in list(self.dispatchers.values())))
 
-    def _present(self) -> set[int]:
-        """These, and the ranks that have yet to take the final model."""
-        return self._workers().union(*(each.readers for each in self.dispatchers.values()))
+    def _active_ranks(self) -> set[int]:
+        """Returns the active workers, and the ranks that have yet to pull the final model."""
+        return self._active_workers().union(*(each.readers for each in self.dispatchers.values()))
 
     def _has_copies(self) -> bool:
-        """Whether this rank has copies of others' shards, or others of its own."""
-        return any(len(its) > 1 and self._holders.own in its for its in self._holders.replicas.values())
+        """Returns whether this rank is the primary or the backup of a replicated shard."""
+        return any(len(replicas) > 1 and self._holders.own in replicas for replicas in self._holders.replicas.values())
 
-    def _next(self) -> Message:
+    def _next_message(self) -> Message:
         while True:
-            message = self._requests.next(_LOOK)
-            self._check()
+            message = self._requests.next(_POLL_INTERVAL)
+            self._check_deadlines()
             if message is not None:
                 return message
 
     def _handle(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> None:
         with self._lock:
             if request.final != []:  # A rank that only asks whether the others have finished is no sign of their life.
-                self._called = time.monotonic()
-            keeper = self._holders.copy_of(request.shard)
-            if keeper is not None:
+                self._last_request_at = time.monotonic()
+            backup = self._holders.copy_of(request.shard)
+            if backup is not None:
                 answer = self.copies.forwarded(worker, request, answer)
-                self._holders.send(self._others, Forwarded(worker, request), keeper)
+                self._holders.send(self._others, Forwarded(worker, request), backup)
             self.dispatchers[request.shard].take(worker, request, answer)
 
-    def _check(self) -> None:
-        """Raises what the worker's thread has failed with, and Timeout for requests that wait and workers that never
-        call."""
+    def _check_deadlines(self) -> None:
+        """Raises the error of the worker's thread, or Timeout if a request has waited too long or none has arrived."""
         if self.error is not None:
             raise self.error
         timeout = self._holders.comm.timeout
         with self._lock:
-            mine = self._mine()
-            for each in mine:
+            primaries = self._primary_dispatchers()
+            for each in primaries:
                 each.check_deadline(timeout)
-            if not any(each.waiting() for each in mine) and time.monotonic() - self._called > timeout:
-                silent = ", ".join(map(str, sorted(self._workers() or self._present())))
+            if not any(each.waiting() for each in primaries) and time.monotonic() - self._last_request_at > timeout:
+                silent = ", ".join(map(str, sorted(self._active_workers() or self._active_ranks())))
                 raise Timeout(
                     f"parameter server, rank {self._holders.own}: no request from rank {silent} for {timeout:g} s"
                 )

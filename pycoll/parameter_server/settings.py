@@ -1,4 +1,4 @@
-"""How a parameter server is set up, alike on all ranks."""
+"""A parameter server's settings, which are the same on all ranks."""
 
 import operator
 import sys
@@ -20,7 +20,7 @@ from .staleness import Mode, mode_of
 
 @dataclass(frozen=True)
 class Settings:
-    """The arguments of a ParameterServer, checked. See there."""
+    """The validated arguments of a ParameterServer, which documents them."""
 
     servers: list[int]
     workers: list[int]
@@ -42,7 +42,7 @@ class Settings:
         piece_bytes: Any,
         on_failure: Any,
     ) -> Settings:
-        """The settings that arguments mean for so many ranks. Raises InvalidArgument."""
+        """Validates the arguments for a world of `size` ranks, and returns the Settings. Raises InvalidArgument."""
         check_name("ParameterServer", "on_failure", on_failure, ("raise", "continue"))
         if piece_bytes is not None:
             check_whole("ParameterServer", "piece_bytes", piece_bytes, 1)
@@ -69,11 +69,14 @@ class Settings:
         return {0} | (set(self.servers) & set(self.workers))
 
     def facts(self) -> dict[str, str]:
-        """What ranks must agree upon: all of it."""
+        """Returns the settings as texts, on all of which the ranks must agree."""
         return {field.name: str(getattr(self, field.name)) for field in fields(self)}
 
     def cut(self, named: Sequence[Named], optimizer: torch.optim.Optimizer) -> list[Piece]:
-        """The pieces of the parameters, with their servers. They are whole unless the optimizer is elementwise."""
+        """Returns the parameters' pieces, with their servers.
+
+        Parameters stay whole unless the optimizer is elementwise.
+        """
         piece_bytes = self.piece_bytes if is_elementwise(optimizer) else sys.maxsize
         if piece_bytes is None:
             share = 4 * sum(parameter.numel() for _, parameter in named) // len(self.servers)
@@ -83,7 +86,7 @@ class Settings:
 
 
 def _ranks_of(what: str, given: Any, size: int) -> list[int]:
-    """The ranks that an argument means, in order; None: all. Raises InvalidArgument."""
+    """Returns the sorted ranks in an argument, or all ranks for None. Raises InvalidArgument."""
     try:
         ranks = list(range(size) if given is None else given)
         whole = sorted({operator.index(rank) for rank in ranks})

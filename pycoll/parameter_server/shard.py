@@ -16,7 +16,7 @@ from .protocol import Entry, Loaded
 
 
 class Shard:
-    """Parameters in float32, one tensor a piece.
+    """One server's part of the parameters, as one float32 tensor for each piece, and the optimizer that updates it.
 
     version: the number of updates so far. With a codec for pulls, a worker is sent what has changed since its last
     pull, encoded: `held` is what it then has, to the bit, so what encoding leaves out is in the next difference.
@@ -38,7 +38,7 @@ class Shard:
             for i, piece in self.pieces.items()
         }
         self._optimizer = self._rebuild(optimizer, parameters)
-        self._given = [_texts(group) for group in optimizer.param_groups]  # These are the workers' options.
+        self._given = [_option_reprs(group) for group in optimizer.param_groups]  # These are the workers' options.
         self._own: list[set[str]] = [set() for _ in self._given]  # These name what the optimizer changes by itself.
         encoded = [i for i, piece in self.pieces.items() if codec is not None and piece.compressed]
         self._held = {worker: {i: self._rows(i, None).copy() for i in encoded} for worker in workers}
@@ -48,7 +48,7 @@ class Shard:
         self._edited: dict[int, set[int]] = {worker: set() for worker in self._held}  # pieces to be sent unencoded
 
     def _rebuild(self, optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor]) -> torch.optim.Optimizer:
-        """The same optimizer over these pieces, its state cut as the parameters are."""
+        """Returns an optimizer like the given one over this shard's pieces, with its state cut in the same way."""
         numbers = {id(parameter): i for i, parameter in enumerate(parameters)}
         groups, states = [], {}
         for group in optimizer.param_groups:
@@ -59,34 +59,34 @@ class Shard:
                         tensors.append(self.values[i])
                         states[i] = cut_state(optimizer.state.get(parameter, {}), piece, parameter)
             groups.append({**copy.deepcopy(options_of(group)), "params": tensors})
-        mine = rebuild(optimizer, groups)
+        rebuilt = rebuild(optimizer, groups)
         for i, state in states.items():
             if state:
-                mine.state[self.values[i]] = state
-        return mine
+                rebuilt.state[self.values[i]] = state
+        return rebuilt
 
     @property
     def nbytes(self) -> int:
-        """Of the parameters."""
+        """The size of the shard's parameters in bytes."""
         return sum(value.nbytes for value in self.values.values())
 
     def set_options(self, options: Sequence[dict[str, Any]]) -> None:
-        """Learning rates and the like, a dictionary a group. They do not overwrite own_options()."""
+        """Sets the options of each parameter group, such as its learning rate, except for those in own_options()."""
         for group, new, own in zip(self._optimizer.param_groups, options, self.own_options(), strict=True):
             group.update(copy.deepcopy(new) | own)
-        self._given = [_texts(new) for new in options]
+        self._given = [_option_reprs(new) for new in options]
 
     def own_options(self) -> list[dict[str, Any]]:
-        """The state that the optimizer keeps in its groups, such as a count of steps."""
+        """Returns the state that the optimizer keeps in its groups, such as a count of steps."""
         groups = self._optimizer.param_groups
         for group, given, own in zip(groups, self._given, self._own, strict=True):
-            own.update(key for key, _ in _texts(group).items() - given.items())
+            own.update(key for key, _ in _option_reprs(group).items() - given.items())
         return [{key: copy.deepcopy(group[key]) for key in own} for group, own in zip(groups, self._own, strict=True)]
 
     def collect(self, worker: int, entries: Iterable[Entry], tables: Sequence[int]) -> None:
-        """Takes a worker's gradients for the next update.
+        """Stores a worker's gradients for the next update.
 
-        A piece of a table without rows in it gets a gradient of no rows: optimizers count steps.
+        A table's piece with no pushed rows gets an empty sparse gradient, because optimizers count steps.
         """
         gradients = {
             i: torch.sparse_coo_tensor(
@@ -110,11 +110,11 @@ class Shard:
         self._collected[worker] = gradients
 
     def edit(self, worker: int, edits: Sequence[tuple[Entry, str]]) -> None:
-        """Takes a worker's values of pieces for the next update. It must have pulled them since the last one."""
+        """Stores a worker's edited pieces for the next update. The worker must have pulled them since the last one."""
         self._edits[worker] = edits
 
     def _apply_edits(self) -> None:
-        """The lowest rank's edit of a piece holds. Elements that it left alone keep their float32 precision."""
+        """Applies the lowest rank's edit of each piece. Elements that it left alone keep their float32 precision."""
         done = set()
         for worker, edits in sorted(self._edits.items()):
             for entry, dtype in edits:
@@ -130,7 +130,7 @@ class Shard:
         self._edits.clear()
 
     def update(self) -> None:
-        """One step of the optimizer with the mean of what was collected, summed in the order of ranks.
+        """Steps the optimizer with the mean of the collected gradients, which are summed in the order of ranks.
 
         A worker without a gradient for a piece counts as zero; a piece without any gradient is left alone.
         """
@@ -141,15 +141,15 @@ class Shard:
             gradients = [got[i] for _, got in sorted(self._collected.items()) if i in got]
             if not gradients:
                 continue
-            total, own = gradients[0], False  # own: not a worker's memory
+            total, is_copy = gradients[0], False  # The first gradient is in a worker's memory.
             for gradient in gradients[1:]:
-                if own and not total.is_sparse:
+                if is_copy and not total.is_sparse:
                     total += gradient
                 else:
                     total = gradient + total if total.is_sparse else total + gradient
-                own = True
+                is_copy = True
             if count > 1:
-                total = total.div_(count) if own else total / count
+                total = total.div_(count) if is_copy else total / count
             value.grad = total
         if self.values:
             self._optimizer.step()
@@ -158,7 +158,7 @@ class Shard:
         self.version += 1
 
     def read(self, worker: int, wanted: Iterable[tuple[int, np.ndarray | None]]) -> list[Entry]:
-        """What a worker is sent: numbers that no codec encodes are in the parameters' memory."""
+        """Returns the entries for a worker's pull. Those that no codec encodes share the parameters' memory."""
         entries = []
         self._pulls[worker] += 1
         for i, rows in wanted:
@@ -181,27 +181,27 @@ class Shard:
         return entries
 
     def state(self) -> dict[int, dict[str, Any]]:
-        """The optimizer's state of each piece."""
+        """Returns the optimizer's state of each piece."""
         return {i: dict(self._optimizer.state[v]) for i, v in self.values.items() if v in self._optimizer.state}
 
     def exact(self, pieces: Iterable[int]) -> list[Entry]:
-        """These pieces' numbers, in the parameters' memory."""
+        """Returns these pieces' values without encoding, as entries that share the parameters' memory."""
         return [Entry(i, None, self._rows(i, None)) for i in pieces]
 
     def again(self, entries: Iterable[Entry]) -> list[Entry]:
-        """What read() gave, from outlines of it."""
+        """Rebuilds the entries that read() returned from their outlines, for a repeated request."""
         return [
             each if each.encoded else Entry(each.piece, each.rows, self._rows(each.piece, each.rows))
             for each in entries
         ]
 
     def load(self, pieces: Iterable[Loaded], options: Sequence[dict[str, Any]]) -> None:
-        """Goes on from these; workers are sent the numbers as they are now."""
+        """Loads pieces and options from a checkpoint. It assumes that all workers are then sent the exact values."""
         for group, new in zip(self._optimizer.param_groups, options, strict=True):
             for key in options_of(group):
                 del group[key]
             group.update(copy.deepcopy(new))
-        self._given, self._own = [_texts(new) for new in options], [set() for _ in options]
+        self._given, self._own = [_option_reprs(new) for new in options], [set() for _ in options]
         for loaded in pieces:
             value = self.values[loaded.piece]
             value.copy_(torch.from_numpy(loaded.numbers).view(value.shape))
@@ -217,13 +217,13 @@ class Shard:
         return numbers if rows is None else numbers[rows]
 
 
-def _texts(group: dict[str, Any]) -> dict[str, str]:
+def _option_reprs(group: dict[str, Any]) -> dict[str, str]:
     return {key: repr(value) for key, value in options_of(group).items()}
 
 
 @in_codec_span("decode")
 def add_difference(held: np.ndarray, rows: np.ndarray | None, wire: np.ndarray) -> None:
-    """Adds a decoded difference to the rows that it is of: alike on server and worker, so that they agree."""
+    """Adds a decoded difference to its rows of `held`. Server and worker both use it, so that their copies agree."""
     if rows is None:
         decode(wire, held, add=True)
     else:

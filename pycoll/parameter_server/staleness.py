@@ -1,4 +1,4 @@
-"""Who may go on: the clocks of the workers of a parameter server. Nothing here communicates."""
+"""The staleness bound: the workers' clocks, which decide who may proceed. Nothing here communicates."""
 
 import math
 from collections.abc import Iterable
@@ -10,7 +10,10 @@ from ..errors import InvalidArgument
 
 @dataclass(frozen=True)
 class Mode:
-    """How far workers may be apart, and whether their gradients are averaged. Made by `mode_of` and `bounded`."""
+    """A consistency mode: how far workers may be apart, and whether their gradients are averaged.
+
+    `mode_of` and `bounded` make one.
+    """
 
     name: str
     staleness: float  # pushes that a worker may be ahead of the slowest one when it goes on
@@ -25,7 +28,7 @@ class Mode:
 
 
 def bounded(staleness: int) -> Mode:
-    """Asynchronous, but no worker goes on while it is more than `staleness` pushes ahead of the slowest one.
+    """Returns the asynchronous mode in which a worker waits while more than `staleness` pushes ahead of the slowest.
 
     Stale synchronous parallel (Ho et al., NIPS 2013). With 0, workers go in step, each push an update of its own.
     """
@@ -34,7 +37,7 @@ def bounded(staleness: int) -> Mode:
 
 
 def mode_of(mode: str | Mode) -> Mode:
-    """The mode that an argument means. Raises InvalidArgument."""
+    """Returns the Mode for a mode's name, or the given Mode. Raises InvalidArgument."""
     if isinstance(mode, Mode):
         return mode
     known = {"sync": Mode("sync", 0), "async": Mode("async", math.inf)}
@@ -46,9 +49,9 @@ def mode_of(mode: str | Mode) -> Mode:
 
 
 class StalenessBound:
-    """The clock of a worker is the number of its pushes; it may go on, to read or to push once more, only while it is
-    at most `staleness` ahead of the slowest.
+    """Tracks each worker's clock, which is the number of its pushes.
 
+    A worker may pull or push only while it is at most `staleness` ahead of the slowest.
     So clocks never differ by more than staleness + 1, and what a worker reads lacks no push that is more than
     `staleness` behind its own clock.
     """
@@ -59,34 +62,37 @@ class StalenessBound:
         self.left: set[int] = set()
 
     def lead(self, worker: int) -> int:
-        """How many pushes a worker is ahead of the slowest."""
+        """Returns how many pushes a worker is ahead of the slowest."""
         return self.clocks[worker] - self.lowest()
 
     def lowest(self) -> int:
-        """The clock of the slowest worker."""
+        """Returns the clock of the slowest worker."""
         return min(self.clocks.values(), default=0)
 
     def admits(self, worker: int) -> bool:
-        """True if the worker may go on."""
+        """Returns whether the worker may pull or push now."""
         return self.lead(worker) <= self.mode.staleness
 
     def slowest(self) -> list[int]:
-        """Those for whom the others wait."""
+        """Returns the workers with the lowest clock, for which the others wait."""
         lowest = self.lowest()
         return [worker for worker, clock in self.clocks.items() if clock == lowest]
 
     def advance(self, worker: int) -> None:
-        """Counts a push of a worker that may go on."""
+        """Counts a push of a worker that the bound admits."""
         assert self.admits(worker)
         self.clocks[worker] += 1
 
     def leave(self, worker: int) -> None:
-        """Nobody waits for this worker from now on, but where updates are means of all: there it stays the slowest."""
+        """Marks a worker as finished, so that none waits for it.
+
+        In mode "sync" its clock stays, since means need it.
+        """
         self.left.add(worker)
         if not self.mode.averages:
             del self.clocks[worker]
 
     def drop(self, worker: int) -> None:
-        """It was lost: nobody waits for it, and means are those of the others."""
+        """Removes a lost worker, so that none waits for it, and means are taken over the others."""
         self.left.add(worker)
         self.clocks.pop(worker, None)

@@ -1,4 +1,4 @@
-"""What becomes of shards when ranks are lost: their copies answer, and get copies of their own."""
+"""Recovers shards when ranks are lost: their backups become primaries, and get backups of their own."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,18 +17,18 @@ from .server import Server
 
 @dataclass
 class _Arrangement:
-    """Who has which shard from now on, and what this rank gets of them."""
+    """The servers of each shard after a loss, and the shards that this rank has received."""
 
-    comm: Any  # On which it was made.
+    comm: Any  # the communicator on which it was made
     of: dict[int, list[int]]
     received: dict[int, Dispatcher] = field(default_factory=dict)
 
 
 class Survival:
-    """Of one rank's part in a parameter server.
+    """Recovers one rank's part of a parameter server after a loss of ranks.
 
-    No push that was answered is lost: the copy had it. Pushes that were not are made again by their workers; they are
-    numbered, so that none counts twice.
+    No acknowledged push is lost, since the backup had it. Workers repeat their other pushes, which are numbered so
+    that none counts twice.
     """
 
     def __init__(self, holders: Holders, recovery: Recovery) -> None:
@@ -37,11 +37,14 @@ class Survival:
         self._holders, self._recovery = holders, recovery
 
     def _regroup(self) -> None:
-        """Collective over those that are left. Nobody else uses the communicator of this rank meanwhile."""
+        """Shrinks the communicator and reassigns the shards, collectively among the survivors.
+
+        No other thread of this rank uses the communicator meanwhile.
+        """
         self._recovery.shrink()
         self._holders.move(self._recovery.comm)
         arranged = None
-        while arranged is None or arranged.comm is not self._holders.comm:  # One may stand despite a further loss.
+        while arranged is None or arranged.comm is not self._holders.comm:  # A further loss needs another one.
             arranged = self._recovery.run(self._arrange, regroup=self._holders.move)
             self._adopt(arranged)
 
@@ -52,48 +55,50 @@ class Survival:
             self.server.copies.forget()
 
     def _arrange(self) -> _Arrangement:
-        """Brings copies up to date, and makes those that are missing. Collective."""
-        left = self._holders.ranks
+        """Brings the backups up to date, and creates those that are missing. Collective."""
+        survivors = self._holders.ranks
         arranged = _Arrangement(self._holders.comm, {})
         for shard, before in self._holders.replicas.items():
-            its = [rank for rank in before if rank in left]
-            if not its:
+            replicas = [rank for rank in before if rank in survivors]
+            if not replicas:
                 ranks = " and ".join(map(str, before))
                 raise Error(
                     f"ParameterServer: ranks {ranks} are lost, and with them a shard of the parameters; restart from "
                     "a snapshot"
                 )
-            if len(its) == 2:
-                self._send(its, lambda shard=shard: self._here().copies.of(shard), self._catch_up)
-            arranged.of[shard] = its
+            if len(replicas) == 2:
+                self._send(replicas, lambda shard=shard: self._local_server().copies.of(shard), self._catch_up)
+            arranged.of[shard] = replicas
         if self.server:
             for dispatcher in self.server.dispatchers.values():
-                dispatcher.go_on(left)
-        servers = [server for server in self._holders.servers if server in left]
-        for shard, its in arranged.of.items():
-            if len(its) == 1 and len(servers) > 1:
-                its.append(servers[(servers.index(its[0]) + 1) % len(servers)])
-                take = self._send(its, lambda shard=shard: self._here().dispatchers[shard], lambda got: got)
-                if take:
-                    arranged.received[shard] = take
+                dispatcher.keep_only(survivors)
+        servers = [server for server in self._holders.servers if server in survivors]
+        for shard, replicas in arranged.of.items():
+            if len(replicas) == 1 and len(servers) > 1:
+                replicas.append(servers[(servers.index(replicas[0]) + 1) % len(servers)])
+                received = self._send(
+                    replicas, lambda shard=shard: self._local_server().dispatchers[shard], lambda got: got
+                )
+                if received:
+                    arranged.received[shard] = received
         return arranged
 
-    def _here(self) -> Server:
+    def _local_server(self) -> Server:
         assert self.server
         return self.server
 
     def _catch_up(self, requests: list[Forwarded]) -> None:
         for each in requests:
-            self._here().dispatchers[each.request.shard].take(each.worker, each.request, lambda _: None)
+            self._local_server().dispatchers[each.request.shard].take(each.worker, each.request, lambda _: None)
 
-    def _send(self, ranks: list[int], what: Any, take: Any) -> Any:
-        """From the first of two ranks to the other one, who takes it; nothing on all others."""
+    def _send(self, ranks: list[int], make_payload: Any, on_receive: Any) -> Any:
+        """Sends make_payload() from ranks[0] to ranks[1], which returns on_receive() of it. All others return None."""
         comm, own = self._holders.comm, self._holders.own
         if own == ranks[0]:
-            content = dumps(what())
+            content = dumps(make_payload())
             comm.send(np.array([content.size], np.int64), self._holders.place(ranks[1]))
             comm.send(content, self._holders.place(ranks[1]))
         elif own == ranks[1]:
             size = comm.recv(np.empty(1, np.int64), self._holders.place(ranks[0]))
-            return take(loads(comm.recv(np.empty(int(size[0]), np.uint8), self._holders.place(ranks[0]))))
+            return on_receive(loads(comm.recv(np.empty(int(size[0]), np.uint8), self._holders.place(ranks[0]))))
         return None

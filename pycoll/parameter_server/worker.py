@@ -1,4 +1,4 @@
-"""A worker of a parameter server: gradients become requests, and replies the parameters' numbers."""
+"""A parameter server's worker, which turns gradients into requests, and replies into parameter values."""
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -29,7 +29,7 @@ _OVERRULED_FACTOR, _OVERRULED_PUSHES = 100, 10  # A warm-up passes such a ratio 
 
 
 class Pending:
-    """A push or pull under way."""
+    """A push or pull in progress."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class Pending:
         job: Callable[[], dict[int, Reply]],
         finish: Callable[[dict[int, Reply]], None] | None,
     ) -> None:
-        self._what, self._client, self._future, self._finish = what, client, client.submit(job), finish
+        self._error_prefix, self._client, self._future, self._finish = what, client, client.submit(job), finish
 
     def done(self) -> bool:
         """True if wait() would not wait."""
@@ -53,7 +53,7 @@ class Pending:
         refuse_fork("wait", self._future)
         if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout} s and is still running")
-        with error_context(self._what):
+        with error_context(self._error_prefix):
             replies = self._client.result(self._future)
         if self._finish is not None:
             finish, self._finish = self._finish, None
@@ -61,7 +61,7 @@ class Pending:
 
 
 class Worker:
-    """Checks and starts what the user calls; encoding and decoding are jobs of the client's thread."""
+    """Validates and starts the user's pushes and pulls. Encoding and decoding run as jobs in the client's thread."""
 
     def __init__(
         self,
@@ -72,10 +72,10 @@ class Worker:
         optimizer: torch.optim.Optimizer,
         codec: Codec | None,
     ) -> None:
-        """optimizer: servers learn of changes in the options of its groups."""
+        """Keeps `optimizer`, so that changes to the options of its groups can be sent to the servers."""
         self._client, self._named, self._pieces, self._cache = client, named, pieces, cache
         self._by_name = {name: i for i, (name, _) in enumerate(named)}
-        self._of = [[piece for piece in pieces if piece.parameter == i] for i in range(len(named))]
+        self._pieces_of = [[piece for piece in pieces if piece.parameter == i] for i in range(len(named))]
         self._residuals = Residuals(codec, stream=client.rank)
         self._optimizer, self._options = optimizer, ""
         self._changed_options()
@@ -84,21 +84,21 @@ class Worker:
         self._edits: dict[int, list[tuple[Entry, str]]] = {}  # by server
 
     def watch(self) -> EditWatch:
-        """Tracks what pulls write to the parameters."""
+        """Returns the EditWatch that tracks what pulls write to the parameters."""
         return self._cache.watch
 
     def upload(self, written: Mapping[int, torch.dtype]) -> None:
         """Adds the values of these parameters to the next request, a push. written: from EditWatch."""
         self._edits = {}
         for i, dtype in written.items():
-            for piece in self._of[i]:
+            for piece in self._pieces_of[i]:
                 entry = Entry(piece.index, None, flat(piece.of(self._named[i][1])).copy())
                 self._edits.setdefault(piece.server, []).append((entry, str(dtype).removeprefix("torch.")))
 
     def start(self, call: str, gradients: Mapping[str, torch.Tensor | None] | None, wanted: Rows | None) -> Pending:
-        """A push (of `gradients`), a pull (of `wanted`), or both. Raises InvalidArgument."""
-        what = self._what(call)
-        pushed = None if gradients is None else self._checked(gradients)
+        """Starts a push of `gradients`, a pull of `wanted`, or both. Raises InvalidArgument."""
+        what = self._error_prefix(call)
+        pushed = None if gradients is None else self._checked_gradients(gradients)
         options = None if gradients is None else self._changed_options()
         versions, rates = dict(self._cache.versions), rates_of(self._optimizer.param_groups)
         self._warn_if_overruled()
@@ -131,7 +131,7 @@ class Worker:
         return Pending(what, self._client, job, None if wanted is None else self._cache.show)
 
     def wanted(self, names: Iterable[str] | None, rows: Mapping[str, torch.Tensor] | None) -> Rows:
-        """What a pull is about. Raises InvalidArgument."""
+        """Returns the pieces and rows that a pull of these names and rows needs. Raises InvalidArgument."""
         chosen = list(self._by_name) if names is None else list(names)
         wanted: Rows = []
         for name in chosen:
@@ -142,22 +142,22 @@ class Worker:
         for name in chosen:
             i = self._by_name[name]
             if name not in limits:
-                wanted += [(piece.index, None) for piece in self._of[i]]
+                wanted += [(piece.index, None) for piece in self._pieces_of[i]]
                 continue
             limit = limits[name]
-            for piece in self._of[i]:
+            for piece in self._pieces_of[i]:
                 own = limit[(limit >= piece.begin) & (limit < piece.end)] - piece.begin
                 if own.size:
                     wanted.append((piece.index, own))
         return wanted
 
     def optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]]:
-        """The servers' state of each parameter."""
+        """Returns the servers' optimizer state of each parameter."""
         requests = {server: Request(state=True) for server in self._client.servers}
-        return self._joined(self._ask("optimizer_state", requests))
+        return self._joined_states(self._ask("optimizer_state", requests))
 
     def state(self) -> tuple[dict[torch.Tensor, dict[str, Any]], dict[str, Any]]:
-        """The servers' state of each parameter; and for load(), what else a run is made of.
+        """Returns the servers' optimizer state of each parameter, and the rest of a checkpoint, for load().
 
         `step` and `residuals`: of error feedback. `exact`: the servers' float32 numbers of parameters that workers have
         rounded or encoded. State that the optimizer keeps in its groups is written to this worker's.
@@ -179,7 +179,7 @@ class Worker:
             part.copy_(torch.from_numpy(entry.wire).view(part.shape))
         feedback = self._client.result(self._client.submit(lambda: self._residuals.state(self._pieces)))
         residuals = {self._named[i][0]: torch.from_numpy(array) for i, array in feedback["residuals"].items()}
-        return self._joined(replies), {"step": feedback["step"], "residuals": residuals, "exact": exact}
+        return self._joined_states(replies), {"step": feedback["step"], "residuals": residuals, "exact": exact}
 
     def load(
         self,
@@ -187,9 +187,9 @@ class Worker:
         states: Mapping[torch.Tensor, dict[str, Any]],
         saved: Mapping[str, Any] | None,
     ) -> None:
-        """Brings the servers to the parameters' values, their states and options, in step with all other workers.
+        """Loads the parameters' values, states and options into the servers, together with all other workers.
 
-        saved: what state() gave besides, or None.
+        saved: the second result of state(), or None.
         """
         saved = {"step": -1, "residuals": {}, "exact": {}} if saved is None else saved
         residuals = {self._by_name[name]: array.numpy() for name, array in saved["residuals"].items()}
@@ -209,32 +209,32 @@ class Worker:
                 self._cache.take(reply)
             return replies
 
-        with error_context(self._what("load_state_dict")):
+        with error_context(self._error_prefix("load_state_dict")):
             self._cache.show(self._client.result(self._client.submit(job)))
 
     def _ask(self, call: str, requests: dict[int, Request]) -> dict[int, Reply]:
-        with error_context(self._what(call)):
+        with error_context(self._error_prefix(call)):
             return self._client.result(self._client.submit(lambda: self._client.ask(requests)))
 
-    def _what(self, call: str) -> str:
-        """Opens a failure's sentence."""
+    def _error_prefix(self, call: str) -> str:
+        """Returns the beginning of an error message about this call."""
         return f"{call}: rank {self._client.rank}, after {self._pushes} pushes"
 
-    def _joined(self, replies: dict[int, Reply]) -> dict[torch.Tensor, dict[str, Any]]:
+    def _joined_states(self, replies: dict[int, Reply]) -> dict[torch.Tensor, dict[str, Any]]:
         parts = {i: state for reply in replies.values() for i, state in (reply.state or {}).items()}
         states = {}
-        for (_, parameter), pieces in zip(self._named, self._of, strict=True):
+        for (_, parameter), pieces in zip(self._named, self._pieces_of, strict=True):
             found = [(piece, parts[piece.index]) for piece in pieces if piece.index in parts]
             if found:
                 states[parameter] = join_state(parameter, found)
         return states
 
     def stats(self) -> dict[str, Any]:
-        """Bytes to and from other ranks."""
+        """Returns the bytes sent to and received from other ranks."""
         return self._client.stats()
 
     def leave(self, buffers: Mapping[str, torch.Tensor]) -> None:
-        """Tells the servers that this worker has finished, behind all that was started."""
+        """Tells the servers that this worker has finished, after all operations that it has started."""
         requests = {server: Request(leave=True) for server in self._client.servers}
         copies = {key: buffer.detach().to("cpu", copy=True) for key, buffer in buffers.items()}
         requests[self._client.servers[0]].buffers = copies
@@ -248,7 +248,7 @@ class Worker:
                 overruled.clear()
 
     def _warn_if_overruled(self) -> None:
-        """Once, if the first worker's schedule has ended while this one still has steps to make."""
+        """Warns once if the first worker's learning-rate schedule has ended while this one still has steps to make."""
         if len(latest := list(self._overruled or ())) >= _OVERRULED_PUSHES:
             self._overruled = None
             warnings.warn(
@@ -260,22 +260,22 @@ class Worker:
             )
 
     def _entries(self, gradients: list[tuple[int, torch.Tensor]]) -> Iterator[tuple[int, Entry]]:
-        """Each piece's entry, with its server."""
+        """Yields the server and the encoded entry of each piece of these gradients."""
         self._residuals.step()
         for i, gradient in gradients:
             if not gradient.is_sparse:
-                for piece in self._of[i]:
+                for piece in self._pieces_of[i]:
                     yield piece.server, self._residuals.entry(piece, flat(piece.of(gradient)), None)
                 continue
             gradient = gradient.coalesce()
             rows, values = gradient.indices()[0].numpy(), gradient.values()
-            for piece in self._of[i]:
+            for piece in self._pieces_of[i]:
                 first, last = np.searchsorted(rows, [piece.begin, piece.end])
                 if first < last:
                     own = rows[first:last] - piece.begin
                     yield piece.server, self._residuals.entry(piece, flat(values[first:last]), own)
 
-    def _checked(self, gradients: Mapping[str, torch.Tensor | None]) -> list[tuple[int, torch.Tensor]]:
+    def _checked_gradients(self, gradients: Mapping[str, torch.Tensor | None]) -> list[tuple[int, torch.Tensor]]:
         checked = []
         for name, gradient in gradients.items():
             if name not in self._by_name:
@@ -287,7 +287,7 @@ class Worker:
         return checked
 
     def _changed_options(self) -> list[dict[str, Any]] | None:
-        """The options of the groups if a scheduler, say, has changed them since the last call."""
+        """Returns the groups' options if a scheduler, say, has changed them since the last call; else None."""
         now = [options_of(group) for group in self._optimizer.param_groups]
         before, self._options = self._options, repr(now)
         return now if before != self._options else None

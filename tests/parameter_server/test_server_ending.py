@@ -336,7 +336,7 @@ def test_a_fork_cannot_use_it_and_ends_without_closing_it():
                             with pytest.raises(pycoll.Error, match="a fork of a rank is not a rank"):
                                 use()
                         lines = log_lines()
-                        server._end()
+                        server._close_at_exit()
                         code = len(lines())
                     finally:
                         os._exit(bool(code))

@@ -83,8 +83,8 @@ def test_a_failed_one_that_is_not_closed_ends_quietly(caplog):
     with pytest.raises(ValueError, match="what rank 1 said"):
         loopback.run(2, body, timeout=20)
     for ps in kept:
-        atexit.unregister(ps._end)
-        ps._end()
+        atexit.unregister(ps._close_at_exit)
+        ps._close_at_exit()
     assert len(caplog.messages) == 2
     assert all(re.match(r"ParameterServer, at exit: rank .: PeerFailed: close: rank", text) for text in caplog.messages)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("ParameterServer")]
