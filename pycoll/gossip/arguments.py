@@ -1,4 +1,4 @@
-"""What the arguments of a Gossip must be."""
+"""Validates the arguments of a Gossip."""
 
 from typing import Any
 
@@ -10,7 +10,10 @@ from .topology import Topology
 
 
 def default_gamma(codec: Any, rank: int) -> float:
-    """What is known to come to consensus. Raises InvalidArgument for codecs of which that depends on the array."""
+    """Returns a gamma with which the codec is known to reach consensus.
+
+    Raises InvalidArgument for a codec whose safe gamma depends on the array.
+    """
     if not isinstance(codec, Codec):  # check() rejects everything but None.
         return 1.0
     if codec.is_sparse:
@@ -25,7 +28,7 @@ def default_gamma(codec: Any, rank: int) -> float:
 
 
 def check(topology: Any, codec: Any, gamma: Any, push_sum: Any, rank: int) -> None:
-    """Raises InvalidArgument for what is wrong, or does not go together."""
+    """Raises InvalidArgument for an invalid argument, or for arguments that do not go together."""
     if not isinstance(topology, Topology):
         raise InvalidArgument(
             f"Gossip: on rank {rank} topology is {topology!r}, wanted one of pycoll.gossip, Ring() for example"

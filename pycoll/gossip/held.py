@@ -10,7 +10,10 @@ from ..training.state.state_dicts import Entries
 
 
 class Held:
-    """Parameters are named by their index in `flat`. overlap: an exchange is in flight while the script runs."""
+    """Tracks the parameters that an exchange must leave alone: frozen ones, and those that the script has replaced.
+
+    They are named by their index in `flat`. overlap: an exchange is in flight while the script runs.
+    """
 
     def __init__(self, flat: Flat, *, overlap: bool) -> None:
         self._parameters = flat.parameters
@@ -18,23 +21,23 @@ class Held:
         self.restart()
 
     def restart(self) -> None:
-        """Follows an exchange."""
+        """Resets both sets, after an exchange."""
         self.frozen = set(range(len(self._parameters)))  # These were frozen in every step since then.
         self.replaced: set[int] = set()  # For these, the correction in flight belongs to former values.
 
     def follow(self, *, is_step: bool) -> None:
-        """Sees the parameters as the script has left them."""
+        """Updates both sets from the parameters as the script has left them."""
         self.frozen = {i for i in self.frozen if _is_frozen(self._parameters[i])}
         if self._watch:
             self.replaced |= self._watch.accept(set(), is_step=is_step)
 
     def record(self) -> None:
-        """Follows the optimizer's own writes."""
+        """Records the optimizer's own writes, so that they do not count as the script's."""
         if self._watch:
             self._watch.record()
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's state."""
+        """Returns this rank's state."""
         watch = self._watch.state_dict() if self._watch else None
         return {"frozen": sorted(self.frozen), "replaced": sorted(self.replaced), "watch": watch}
 

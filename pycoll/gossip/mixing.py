@@ -20,7 +20,7 @@ from .topology import Topology, checked_peers
 
 _HEADER = 32  # bytes of a message before its elements: docs/wire.md
 
-#: Of a state dict: step, weight, arrays and the pending correction.
+#: A parsed state dict: step, weight, arrays and the pending correction.
 Loaded = tuple[int, float, dict[str, np.ndarray], np.ndarray | None]
 
 
@@ -81,17 +81,21 @@ class Gossip:
         self.step = 0  # number of the next exchange
         self.weight = 1.0  # of push-sum
         self._comm = comm.dup()
-        self._state: dict[str, np.ndarray] = {}  # of a codec: what all know of this rank, and W times that
-        self._correction: np.ndarray | None = None  # of an exchange that has come in
+        self._state: dict[str, np.ndarray] = {}  # with a codec: the public estimate of x, and W times the estimates
+        self._correction: np.ndarray | None = None  # what a completed exchange adds to x
         self._sent: np.ndarray | None = None
         self._receiving: list[tuple[float, np.ndarray, Any]] = []  # weight, message, work
         self._sending: list[Any] = []
-        self._plans: dict[int, tuple[list[tuple[int, float]], Sequence[int]]] = {}  # of steps to come, where they recur
+        # This caches _neighbours() for each step of the topology's period.
+        self._plans: dict[int, tuple[list[tuple[int, float]], Sequence[int]]] = {}
         self._messages = self._wire_bytes = 0
-        self._agreed: str | None = None  # what arrays are
+        self._agreed: str | None = None  # the arrays' dtype and size, once ranks have agreed on them
 
     def mix(self, x: Any) -> Any:
-        """One exchange, in place; returns x. float32 or float64, contiguous; NumPy or a torch tensor on the CPU."""
+        """Runs one exchange in place, and returns x.
+
+        x: contiguous float32 or float64, in NumPy or in a torch tensor on the CPU.
+        """
         self.start(x)
         return self.finish(x)
 
@@ -107,12 +111,12 @@ class Gossip:
         with self._error_context():
             # In calls of their own, two neighbours' long arrays may travel one after the other.
             for peer, (source, weight) in zip(peers, sources, strict=False):
-                place = np.empty_like(message)
-                self._sending.append(self._comm.sendrecv(message, peer, place, source, wait=False))
-                self._receiving.append((weight, place, self._sending[-1]))
+                buffer = np.empty_like(message)
+                self._sending.append(self._comm.sendrecv(message, peer, buffer, source, wait=False))
+                self._receiving.append((weight, buffer, self._sending[-1]))
             for source, weight in sources[len(peers) :]:
-                place = np.empty_like(message)
-                self._receiving.append((weight, place, self._comm.recv(place, source, wait=False)))
+                buffer = np.empty_like(message)
+                self._receiving.append((weight, buffer, self._comm.recv(buffer, source, wait=False)))
             for peer in peers[len(sources) :]:
                 self._sending.append(self._comm.send(message, peer, wait=False))
         self._messages += len(self._sending)
@@ -130,7 +134,7 @@ class Gossip:
         return x
 
     def consensus_distance(self, x: Any) -> float:
-        """Root mean square, over ranks, of the distance of x from the mean over ranks. Collective: an allreduce."""
+        """Returns the root mean square, over ranks, of x's distance from their mean. Collective: an allreduce."""
         values = self._values(x).astype(np.float64)
         mean = self._comm.allreduce(values.copy(), op="avg")
         square = self._comm.allreduce(np.array([np.square(values - mean).sum()]), op="avg")
@@ -159,7 +163,7 @@ class Gossip:
         return self._sent is not None or self._correction is not None
 
     def stats(self) -> dict[str, int]:
-        """``comm.stats``, plus this rank's exchanges and sent messages; wire_bytes includes the message headers.
+        """Returns ``comm.stats``, plus this rank's exchanges and sent messages; wire_bytes includes message headers.
 
         The all-reduces of average() and consensus_distance() are not part of wire_bytes.
         """
@@ -178,7 +182,7 @@ class Gossip:
         return _with_arrays({**owner, **own})
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
-        """The states of all ranks, on rank `root`; None on the others. Collective."""
+        """Returns the states of all ranks, on rank `root`; None on the others. Collective."""
         states = self._comm.gather_object(self.state_dict(), root)
         return None if states is None else {"version": VERSION, "states": [_with_arrays(state) for state in states]}
 
@@ -188,9 +192,9 @@ class Gossip:
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another rank or number of
         ranks.
         """
-        self._take(self._checked(state))
+        self._load_parsed(self._parse_state(state))
 
-    def _checked(self, state: Any) -> Loaded:
+    def _parse_state(self, state: Any) -> Loaded:
         rank, size = self._comm.rank, self._comm.size
         saved = Entries("Gossip", state, rank).versioned()
         if "states" in state:
@@ -208,7 +212,7 @@ class Gossip:
         pending = None if saved.get("pending") is None else saved.array("pending", known.size if arrays else None)
         return saved.whole("step"), saved.positive("weight"), arrays, pending
 
-    def _take(self, loaded: Loaded) -> None:
+    def _load_parsed(self, loaded: Loaded) -> None:
         self._receive()
         self.step, self.weight, self._state, self._correction = loaded
 
@@ -216,7 +220,7 @@ class Gossip:
         """Closes the communicator; collective, in the sense that others' exchanges with this rank then raise."""
         self._comm.close()
 
-    # Inside.
+    # ---- Internals
 
     def _error_context(self) -> AbstractContextManager[None]:
         return error_context(f"Gossip: rank {self._comm.rank} in exchange {self.step}")
@@ -225,26 +229,26 @@ class Gossip:
         return InvalidArgument(f"Gossip: rank {self._comm.rank} got {what}")
 
     def _neighbours(self) -> tuple[list[tuple[int, float]], Sequence[int]]:
-        """Of this step: whom this rank hears, with what weight; and whom it tells."""
+        """Returns this step's sources, each with its mixing weight, and the peers to which this rank sends."""
         rank, size = self._comm.rank, self._comm.size
         period = self.topology.period(size)
         step = self.step if period is None else self.step % period
         if step not in self._plans:
             peers = checked_peers(self.topology, size, step)
-            heard = [(source, 1 / (1 + len(its))) for source, its in enumerate(peers) if rank in its]
+            sources = [(source, 1 / (1 + len(targets))) for source, targets in enumerate(peers) if rank in targets]
             if period is None:
                 self._plans.clear()
-            self._plans[step] = heard, peers[rank]
+            self._plans[step] = sources, peers[rank]
         return self._plans[step]
 
     def _message(self, values: np.ndarray) -> np.ndarray:
-        """What neighbours get: the array, with push-sum's weight behind it, or an encoded difference."""
+        """Returns what neighbours get: the array, followed by any push-sum weight, or an encoded difference."""
         if self.codec is not None:
             if not self._state:
-                # float64: what rounding left different between ranks would pull on x at every step to come.
+                # These are float64, since rounding differences between ranks would bias x in every later step.
                 self._state = {name: np.zeros(values.size) for name in ("known", "sums")}
             codec = self.codec.at(self.step)
-            # Of one length on all ranks, so that a message needs no other to announce it.
+            # The length is the same on all ranks, so that no other message has to announce it.
             wire = np.zeros(most_bytes(codec, values.size), np.uint8)
             with CodecSpan("encode", codec):
                 difference = (values - self._state["known"]).astype(np.float32)
@@ -255,7 +259,7 @@ class Gossip:
         return values.copy()
 
     def _receive(self) -> None:
-        """Waits for an exchange under way, if there is one, and knows then what is to be added."""
+        """Waits for the exchange in flight, if there is one, and computes the correction that finish() adds."""
         if self._sent is None:
             return
         with self._error_context():
@@ -264,13 +268,17 @@ class Gossip:
             for work in self._sending:
                 work.wait()
         message, self._sent = self._sent, None
-        own = 1 / (1 + len(self._sending))
-        self._correction = self._of_known(message, own) if self.codec is not None else self._of_arrays(message, own)
+        own_weight = 1 / (1 + len(self._sending))
+        self._correction = (
+            self._choco_correction(message, own_weight)
+            if self.codec is not None
+            else self._plain_correction(message, own_weight)
+        )
         self._receiving, self._sending = [], []
         self.step += 1
 
-    def _of_arrays(self, message: np.ndarray, own: float) -> np.ndarray:
-        mixed = message * message.dtype.type(own)
+    def _plain_correction(self, message: np.ndarray, own_weight: float) -> np.ndarray:
+        mixed = message * message.dtype.type(own_weight)
         for weight, received, _ in self._receiving:
             received *= received.dtype.type(weight)
             mixed += received
@@ -283,9 +291,9 @@ class Gossip:
         return mixed[:-1] / mixed[-1] - before
 
     @in_codec_span("decode")
-    def _of_known(self, message: np.ndarray, own: float) -> np.ndarray:
+    def _choco_correction(self, message: np.ndarray, own_weight: float) -> np.ndarray:
         known, sums = self._state["known"], self._state["sums"]
-        for weight, wire, _ in [(own, message, None), *self._receiving]:
+        for weight, wire, _ in [(own_weight, message, None), *self._receiving]:
             difference = decode(wire, np.empty(known.size, np.float32))
             if wire is message:
                 known += difference
@@ -293,14 +301,14 @@ class Gossip:
         return ((sums - known) * self.gamma).astype(np.float32)
 
     def _values(self, x: Any) -> np.ndarray:
-        """x as one row of numbers, in place. The first time, ranks compare how many there are, and of what type."""
+        """Returns x as a flat NumPy view. In the first call, the ranks compare its size and dtype."""
         if self._agreed is None:
             with agreement(self._comm, "Gossip") as facts:
-                facts["the array"] = kind = _kind(self._flat(x))
+                facts["the array"] = kind = _describe(self._flat(x))
             self._agreed = kind
         values = self._flat(x)
-        if _kind(values) != self._agreed:
-            raise self._invalid(f"{_kind(values)}, but earlier exchanges had {self._agreed}")
+        if _describe(values) != self._agreed:
+            raise self._invalid(f"{_describe(values)}, but earlier exchanges had {self._agreed}")
         return values
 
     def _flat(self, x: Any) -> np.ndarray:
@@ -308,26 +316,26 @@ class Gossip:
         if hasattr(x, "detach"):  # a torch tensor
             try:
                 values = x.detach().numpy()
-            except TypeError:  # torch's words for bfloat16, and for what is on a device
+            except TypeError:  # torch raises it for bfloat16, and for tensors on a device.
                 values = None
         if not isinstance(values, np.ndarray) or not values.flags.c_contiguous or not values.flags.writeable:
-            came = f"{x.dtype}{list(x.shape)}" if hasattr(x, "shape") else type(x).__name__
+            got = f"{x.dtype}{list(x.shape)}" if hasattr(x, "shape") else type(x).__name__
             raise self._invalid(
-                f"{came}, wanted a contiguous NumPy array, or a torch tensor on the CPU, that can be written to"
+                f"{got}, wanted a contiguous NumPy array, or a torch tensor on the CPU, that can be written to"
             )
         wanted = ("float32",) if self.codec is not None else ("float32", "float64")
         if values.dtype.name not in wanted:
-            raise self._invalid(f"{_kind(values)}, wanted {' or '.join(wanted)}")
+            raise self._invalid(f"{_describe(values)}, wanted {' or '.join(wanted)}")
         return values.reshape(-1)
 
 
 def _with_arrays(state: dict[str, Any]) -> dict[str, Any]:
-    """The state with copies of its arrays, also where pickling has made tensors of them."""
+    """Returns the state with copies of its arrays, also where pickling has made tensors of them."""
     pending = None if state["pending"] is None else stored(state["pending"])
     return {**state, "arrays": {name: stored(array) for name, array in state["arrays"].items()}, "pending": pending}
 
 
-def _kind(values: np.ndarray) -> str:
+def _describe(values: np.ndarray) -> str:
     return f"{values.dtype.name}[{values.size}]"
 
 

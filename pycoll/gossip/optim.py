@@ -27,7 +27,7 @@ from .held import Held
 from .mixing import Gossip
 from .topology import Exponential, Topology
 
-_EXCHANGES = 32  # from one comparison of options to the next
+_OPTION_CHECK_INTERVAL = 32  # exchanges between two comparisons of the ranks' optimizer options
 
 
 class GossipOptimizer(ModelAveragingOptimizer):
@@ -91,13 +91,15 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._overlap, self._sync_every, self._steps = overlap, sync_every, 0
         if self.goes_on:
             self._recovery = Recovery(self._comm, on_members)
-        self._resume = 0  # step before which there are no exchanges any more: others are ahead
-        self._flat = Flat(self._trained, "cpu")  # from where it is sent
+        self._resume_step = 0  # Earlier steps skip their exchanges, because other ranks are past them.
+        self._flat = Flat(self._trained, "cpu")  # Exchanges send from host memory.
         self._held = Held(self._flat, overlap=overlap)
         self._options = OptionWatch("GossipOptimizer", self._comm, optimizer)
-        self._how: dict[str, Any] = {"codec": codec, "gamma": gamma, "push_sum": push_sum}
+        self._gossip_options: dict[str, Any] = {"codec": codec, "gamma": gamma, "push_sum": push_sum}
         try:
-            self.gossip = Gossip(Exponential() if topology is None else topology, comm=self._comm, **self._how)
+            self.gossip = Gossip(
+                Exponential() if topology is None else topology, comm=self._comm, **self._gossip_options
+            )
         except Exception:
             self._comm.close()
             raise
@@ -108,11 +110,11 @@ class GossipOptimizer(ModelAveragingOptimizer):
     def _communicate(self) -> None:
         self._steps += 1
         if self._steps % self._sync_every == 0:
-            self._repeat(self._mix, self._steps, confirmed=self._follower.in_lockstep)
+            self._with_recovery(self._mix, self._steps, confirmed=self._follower.in_lockstep)
         self._held.record()
 
     def _read(self) -> torch.Tensor:
-        """The parameters, with the correction of an exchange in flight."""
+        """Returns the flat parameters, after adding the correction of any exchange in flight."""
         x = self._flat.read()
         if self.gossip.under_way:
             self.gossip.finish(x)
@@ -127,8 +129,8 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self.gossip.mix(x)
         self._flat.write(x, self._held.frozen)
         self._held.restart()
-        if self.gossip.step % _EXCHANGES == 0:
-            self._options.post(self.own_options)  # until the next time, so that no step waits for all ranks
+        if self.gossip.step % _OPTION_CHECK_INTERVAL == 0:
+            self._options.post(self.own_options)  # It completes by the next check, so no step waits for all ranks.
 
     def average(self) -> None:
         """Gives all ranks the mean of their parameters, and rank 0's buffers. Collective; an allreduce."""
@@ -139,48 +141,53 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self._options.wait()
 
         self._held.follow(is_step=False)
-        self._repeat(average, self._steps + 1)
+        self._with_recovery(average, self._steps + 1)
         self._held.record()
-        self._model.synchronize(lambda work: self._repeat(lambda: work(self._comm), self._steps + 1))
+        self._model.synchronize(lambda work: self._with_recovery(lambda: work(self._comm), self._steps + 1))
 
-    def _repeat(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
-        """Until no rank is lost in it. step: what it belongs to; it is left out if the others have done it without
-        this rank. confirmed: no survivor goes on while another one needs it to regroup."""
+    def _with_recovery(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
+        """Runs `work`, and with on_failure="continue" repeats it until no rank is lost during it.
+
+        step: the step that it belongs to; it is skipped if the others have done that step without this rank.
+        confirmed: no survivor continues while another one needs it to regroup.
+        """
         if not self.goes_on:
             return work()
         return self._recovery.run(
-            lambda: work() if step >= self._resume else None,
+            lambda: work() if step >= self._resume_step else None,
             regroup=lambda comm: self._regroup(comm, step),
-            release=lambda: self.gossip.close(),  # Its neighbours hear of the loss, if they have not yet.
+            release=lambda: self.gossip.close(),  # This tells its neighbours of the loss, if they do not know.
             confirmed=confirmed,
         )
 
     def _regroup(self, comm: Communicator, step: int) -> None:
-        """Those that are left gossip on from the latest step that one of them has come to."""
+        """Rebuilds the topology over the survivors, which resume exchanges at the latest step that one has reached."""
         self._comm = comm
-        self._resume = int(comm.allreduce(np.array([step]), "max")[0])
+        self._resume_step = int(comm.allreduce(np.array([step]), "max")[0])
         self._rebuild()
         confirm(comm)
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`; a newcomer then loads a common_state()."""
         if not self.goes_on:
-            super().move(comm)  # which refuses
+            super().move(comm)  # The base class raises an error.
         self.gossip.close()
         self._comm = lineage_of(self._comm).move(comm)
-        self._recovery, self._resume = Recovery(self._comm, self._on_members), 0
+        self._recovery, self._resume_step = Recovery(self._comm, self._on_members), 0
         self._model.restart()
         self._rebuild()
 
     def _barrier(self) -> None:
-        self._repeat(lambda: self._comm.barrier(), self._steps + 1)
+        self._with_recovery(lambda: self._comm.barrier(), self._steps + 1)
 
     def _rebuild(self) -> None:
         self._options.move(self._comm)
-        self.gossip = Gossip(_fitting(self.gossip.topology, self._comm.size), comm=self._comm, **self._how)
+        self.gossip = Gossip(
+            _topology_for_size(self.gossip.topology, self._comm.size), comm=self._comm, **self._gossip_options
+        )
 
     def common_state(self) -> Any:
-        """The wrapped optimizer's state, and how many steps were taken."""
+        """Returns the wrapped optimizer's state, and how many steps were taken."""
         return {**self.optimizer.state_dict(), "steps": self._steps}
 
     def load_common_state(self, state: Any) -> None:
@@ -189,8 +196,13 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self.optimizer.load_state_dict({name: value for name, value in state.items() if name != "steps"})
 
     def consensus_distance(self) -> float:
-        """Root mean square, over ranks, of the distance of parameters from their mean. Collective: an allreduce."""
-        distance: float = self._repeat(lambda: self.gossip.consensus_distance(self._flat.read()), self._steps + 1)
+        """Returns the root mean square, over ranks, of the parameters' distance from their mean.
+
+        Collective: an allreduce.
+        """
+        distance: float = self._with_recovery(
+            lambda: self.gossip.consensus_distance(self._flat.read()), self._steps + 1
+        )
         return distance
 
     @property
@@ -199,8 +211,10 @@ class GossipOptimizer(ModelAveragingOptimizer):
         return self.gossip.spectral_gap
 
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's state, and under the key ``"pycoll"`` that of the exchanges. Both differ from rank to
-        rank, as parameters do, so each rank saves its own."""
+        """Returns the wrapped optimizer's state, and under the key ``"pycoll"`` that of the exchanges.
+
+        Both differ from rank to rank, as parameters do, so each rank saves its own.
+        """
         own = {"version": VERSION, "steps": self._steps, "gossip": self.gossip.state_dict()}
         return self._state_with({**own, "resets": self._held.state_dict()})
 
@@ -214,23 +228,23 @@ class GossipOptimizer(ModelAveragingOptimizer):
         saved = Entries("GossipOptimizer", state_dict, self._comm.rank)
         if "pycoll" in state_dict:
             saved.part("pycoll").versioned()
-        loaded = self.gossip._checked(self._own(state_dict, "gossip")["gossip"])
+        loaded = self.gossip._parse_state(self._own(state_dict, "gossip")["gossip"])
         steps = saved.part("pycoll").whole("steps")
         self._held.check(saved.part("pycoll").part("resets"))
         saved.part("state")
         saved.get("param_groups")
         self.optimizer.load_state_dict(state_dict)
-        self.gossip._take(loaded)
+        self.gossip._load_parsed(loaded)
         self._held.load_state_dict(state_dict["pycoll"]["resets"])
-        self._steps, self._resume = steps, 0
+        self._steps, self._resume_step = steps, 0
 
     def _from_snapshot(self, state: dict[str, Any], readers: object) -> dict[str, Any]:
         """Refuses the state of other ranks before a Snapshot has loaded anything."""
-        self.gossip._checked(self._own(state, "gossip")["gossip"])
+        self.gossip._parse_state(self._own(state, "gossip")["gossip"])
         return state
 
     def stats(self) -> dict[str, Any]:
-        """Exchanges, messages sent by this rank, and their wire_bytes: see Gossip.stats."""
+        """Returns the exchanges, the messages sent by this rank, and their wire_bytes: see Gossip.stats."""
         return dict(self.gossip.stats())
 
     def close(self) -> None:
@@ -239,8 +253,8 @@ class GossipOptimizer(ModelAveragingOptimizer):
         super().close()
 
 
-def _fitting(topology: Topology, size: int) -> Topology:
-    """This one, if it takes so many ranks."""
+def _topology_for_size(topology: Topology, size: int) -> Topology:
+    """Returns the topology if it supports `size` ranks, and otherwise Exponential."""
     try:
         topology.check(size)
         return topology

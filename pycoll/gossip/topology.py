@@ -1,4 +1,4 @@
-"""Who gossips with whom: rank arithmetic only.
+"""Gossip topologies, which compute each rank's peers and do not communicate.
 
 At a step rank i sends to the ranks peers(i), and all that a rank holds is divided evenly: each of its peers takes
 1 / (1 + peers) of it, and so does the rank itself. As a matrix W, x(t + 1) = W x(t); its columns sum to 1, so the sum
@@ -30,7 +30,7 @@ class Topology:
     static: ClassVar[bool] = True
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        """The ranks that `rank` sends to at `step`, each once and never itself; every rank computes the same."""
+        """Returns the ranks that `rank` sends to at `step`, each once and never itself, the same on every rank."""
         raise NotImplementedError
 
     def period(self, size: int) -> int | None:
@@ -49,7 +49,7 @@ class Topology:
         return matrix
 
     def spectral_gap(self, size: int) -> float:
-        """1 - the factor by which the distance from consensus shrinks per step, asymptotically; 0 to 1.
+        """Returns 1 minus the factor by which the distance from consensus shrinks per step, asymptotically; 0 to 1.
 
         A periodic topology uses the second largest eigenvalue of W, or of the product over one period. A random
         topology uses that of the mean of W^T W over 1000 steps (Boyd et al., IEEE Trans. Inf. Theory 52(6), 2006). This
@@ -66,7 +66,7 @@ class Topology:
         # Columns sum to 1, so 1 is an eigenvalue with that left vector; this takes it out and leaves the others.
         rest = product - np.outer(np.full(size, 1 / size), np.ones(size))
         largest = np.abs(np.linalg.eigvals(rest)).max()
-        # Where nothing is left, rounding is: the root of a period would make something of it.
+        # An eigenvalue of 0 comes out as rounding noise, which the root over a period would magnify.
         return float(1 - (largest if largest > size * 1e-12 else 0.0) ** (1 / period))
 
     def mean_square(self, size: int, steps: int = 1000) -> float:
@@ -98,13 +98,13 @@ class Torus(Topology):
         check_whole("Torus", "rows", rows, 0)
         if rows == 1 or (rows and (size % rows or size // rows < 2)):
             raise InvalidArgument(f"Torus: {size} ranks do not make {rows} rows of two or more; wanted a divisor")
-        if not rows and _divisor(size) == 1:
+        if not rows and _divisor_near_root(size) == 1:
             raise InvalidArgument(
                 f"Torus: {size} ranks do not form a grid of two or more rows; use Ring or Exponential"
             )
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        rows = self.rows or _divisor(size)
+        rows = self.rows or _divisor_near_root(size)
         columns = size // rows
         row, column = divmod(rank, columns)
         across = (row * columns + (column + d) % columns for d in (1, -1))
@@ -120,7 +120,7 @@ class Exponential(Topology):
     """
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, ((rank + (1 << k)) % size for k in range(_log2(size))))
+        return _others(rank, ((rank + (1 << k)) % size for k in range(_ceil_log2(size))))
 
 
 @dataclass(frozen=True)
@@ -131,10 +131,10 @@ class OnePeerExponential(Topology):
     static: ClassVar[bool] = False
 
     def period(self, size: int) -> int | None:
-        return max(1, _log2(size))
+        return max(1, _ceil_log2(size))
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, ((rank + (1 << step % max(1, _log2(size)))) % size,))
+        return _others(rank, ((rank + (1 << step % max(1, _ceil_log2(size)))) % size,))
 
 
 @dataclass(frozen=True)
@@ -151,7 +151,7 @@ class RandomMatching(Topology):
         return _others(rank, (_partners(self.seed, size, step)[rank],))
 
     def mean_square(self, size: int, steps: int = 1000) -> float:
-        # Without drawing: W is a projection, so W^T W = W, and any two ranks are as likely to be a pair as any others.
+        # This needs no samples: W is a projection, so W^T W = W, and all pairs of ranks are equally likely.
         return (size - 2) / (2 * size - 2) if size % 2 == 0 else 0.5
 
 
@@ -170,25 +170,27 @@ class RandomPeer(Topology):
         check_whole("RandomPeer", "seed", self.seed, 0)
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, ((rank + _drawn(self.seed, size, step)[rank]) % size,))
+        return _others(rank, ((rank + _random_offsets(self.seed, size, step)[rank]) % size,))
 
 
 def checked_peers(topology: Topology, size: int, step: int) -> list[list[int]]:
-    """Of each rank its peers at a step. Raises InvalidArgument for what topologies must not say, nor claim."""
+    """Returns each rank's peers at a step. Raises InvalidArgument for invalid peers, or a false claim of balance."""
     peers = []
     for rank in range(size):
-        said = list(topology.peers(rank, size, step))
-        if len(set(said)) < len(said) or not all(isinstance(p, Integral) and 0 <= p < size and p != rank for p in said):
+        given = list(topology.peers(rank, size, step))
+        if len(set(given)) < len(given) or not all(
+            isinstance(p, Integral) and 0 <= p < size and p != rank for p in given
+        ):
             raise InvalidArgument(
-                f"{type(topology).__name__}: at step {step} peers of rank {rank} are {said}, wanted others of {size} "
+                f"{type(topology).__name__}: at step {step} peers of rank {rank} are {given}, wanted others of {size} "
                 "ranks, each once"
             )
-        peers.append([int(peer) for peer in said])
-    heard = [1 / (1 + len(its)) for its in peers]
-    for its in peers:
-        for peer in its:
-            heard[peer] += 1 / (1 + len(its))
-    for rank, weight in enumerate(heard):
+        peers.append([int(peer) for peer in given])
+    incoming = [1 / (1 + len(targets)) for targets in peers]
+    for targets in peers:
+        for peer in targets:
+            incoming[peer] += 1 / (1 + len(targets))
+    for rank, weight in enumerate(incoming):
         if topology.balanced and abs(weight - 1) > 1e-9:
             raise InvalidArgument(
                 f"{type(topology).__name__}: at step {step} the incoming weights of rank {rank} sum to {weight:.3g}, "
@@ -201,19 +203,19 @@ def _others(rank: int, ranks: Iterable[int]) -> tuple[int, ...]:
     return tuple(sorted(set(ranks) - {rank}))
 
 
-def _log2(size: int) -> int:
-    """Rounded up."""
+def _ceil_log2(size: int) -> int:
+    """Returns log2(size), rounded up."""
     return (size - 1).bit_length()
 
 
-def _divisor(size: int) -> int:
-    """The largest that is not above the root."""
+def _divisor_near_root(size: int) -> int:
+    """Returns the largest divisor of `size` that is not above its square root."""
     return next(d for d in range(math.isqrt(size), 0, -1) if size % d == 0)
 
 
 @functools.lru_cache(maxsize=8)
 def _partners(seed: int, size: int, step: int) -> list[int]:
-    """Of each rank the other of its pair; the last of an odd number is its own."""
+    """Returns each rank's partner in a random matching. With an odd size, one rank is its own partner."""
     order = np.random.default_rng((seed, step)).permutation(size)
     partners = np.arange(size)
     pairs = order[: size - size % 2].reshape(-1, 2)
@@ -222,7 +224,7 @@ def _partners(seed: int, size: int, step: int) -> list[int]:
 
 
 @functools.lru_cache(maxsize=8)
-def _drawn(seed: int, size: int, step: int) -> list[int]:
+def _random_offsets(seed: int, size: int, step: int) -> list[int]:
     return np.random.default_rng((seed, step)).integers(1, max(2, size), size).tolist()
 
 
