@@ -1,4 +1,4 @@
-"""Master and workers: tasks for whichever rank is free. See docs/task-pool.md."""
+"""A task pool, in which a master hands tasks to whichever worker rank is idle. See docs/task-pool.md."""
 
 from .pool import TaskPool
 

@@ -1,4 +1,4 @@
-"""The calls of one map: some chunks under way, and their results in the inputs' order, or as they come."""
+"""One call of TaskPool.map, which submits chunks ahead and yields results in input order or in completion order."""
 
 import itertools
 import queue
@@ -10,13 +10,16 @@ from typing import Any
 
 from ..base.arguments import wait_limit
 from .outcome import Call, Chunk, RetryOn, chunk
-from .task import Task, as_many
-from .worker import LONG
+from .task import Task, next_batch_size
+from .worker import MAX_BATCH_SECONDS
 
 
 class Mapping:
-    """put: starts a call. ahead: f(), how many chunks may be under way. chunksize: 0: what suits the calls, and a chunk
-    that takes long comes back with what it has not begun."""
+    """The state of one TaskPool.map: its remaining inputs, and its chunks in flight.
+
+    put: submits a call. ahead: returns how many chunks may be in flight. chunksize: with 0 it adapts to the calls, and
+    a chunk that takes long returns early, so that its remaining calls are submitted again.
+    """
 
     def __init__(
         self,
@@ -30,59 +33,61 @@ class Mapping:
         chunksize: int,
         ordered: bool,
     ) -> None:
-        self._put, self._ahead, self._function = put, ahead, function
-        self._columns = _columns(iterables)
-        self._how = retries, retry_on, float("inf") if chunksize else LONG
-        self._many, self._adapts, self._ordered = chunksize or 1, not chunksize, ordered
-        self._open: deque[Task] = deque()  # in the inputs' order
-        self._came: queue.SimpleQueue[Future[Chunk]] = queue.SimpleQueue()
+        self._put, self._max_in_flight, self._function = put, ahead, function
+        self._columns = _column_reader(iterables)
+        self._chunk_options = retries, retry_on, float("inf") if chunksize else MAX_BATCH_SECONDS
+        self._chunksize, self._adapts, self._ordered = chunksize or 1, not chunksize, ordered
+        self._in_flight: deque[Task] = deque()  # in the inputs' order
+        self._completed: queue.SimpleQueue[Future[Chunk]] = queue.SimpleQueue()
 
     def results(self, deadline: float | None) -> Iterator[Any]:
-        """Raises TimeoutError if one is not there at the deadline, a time.monotonic(); what a call raised, where its
-        result would be."""
+        """Yields the results, and raises a call's exception in place of its result.
+
+        Raises TimeoutError if a result is missing at the deadline, a time.monotonic().
+        """
         try:
             while True:
-                while len(self._open) < self._ahead() and (columns := self._columns(self._many)):
-                    self._open.append(self._start(columns))
-                if not self._open:
+                while len(self._in_flight) < self._max_in_flight() and (columns := self._columns(self._chunksize)):
+                    self._in_flight.append(self._start(columns))
+                if not self._in_flight:
                     return
-                task = self._next(deadline)
+                task = self._next_done(deadline)
                 done: Chunk = task.future.result()
                 if self._adapts:
-                    self._many = as_many(len(done.results), done.seconds, task.nbytes, self._many)
+                    self._chunksize = next_batch_size(len(done.results), done.seconds, task.nbytes, self._chunksize)
                 columns = task.call[1][1]
                 if done.raised is None and len(done.results) < len(columns[0]):
-                    self._open.appendleft(self._start([column[len(done.results) :] for column in columns]))
+                    self._in_flight.appendleft(self._start([column[len(done.results) :] for column in columns]))
                 yield from done.results
                 if done.raised is not None:
                     raise done.raised.on(task.rank)
         finally:
-            for task in self._open:
+            for task in self._in_flight:
                 task.future.cancel()
 
     def _start(self, columns: list[Any]) -> Task:
-        task = self._put((chunk, (self._function, columns, *self._how), {}))
+        task = self._put((chunk, (self._function, columns, *self._chunk_options), {}))
         if not self._ordered:
-            task.future.add_done_callback(self._came.put)
+            task.future.add_done_callback(self._completed.put)
         return task
 
-    def _next(self, deadline: float | None) -> Task:
-        """The next chunk that is done, not open any more."""
+    def _next_done(self, deadline: float | None) -> Task:
+        """Waits for the next chunk to finish, and removes it from those in flight."""
         left = None if deadline is None else wait_limit(max(deadline - time.monotonic(), 0))
         try:
             if self._ordered:
-                self._open[0].future.exception(left)
-                return self._open.popleft()
-            future = self._came.get(timeout=left)
+                self._in_flight[0].future.exception(left)
+                return self._in_flight.popleft()
+            future = self._completed.get(timeout=left)
         except TimeoutError, queue.Empty:
             raise TimeoutError("TaskPool.map: timed out waiting for a result") from None
-        task = next(task for task in self._open if task.future is future)
-        self._open.remove(task)
+        task = next(task for task in self._in_flight if task.future is future)
+        self._in_flight.remove(task)
         return task
 
 
-def _columns(iterables: tuple[Iterable[Any], ...]) -> Callable[[int], list[Any]]:
-    """f(count): the next elements of each iterable, as many, up to count; [] at the end. Read as zip reads them."""
+def _column_reader(iterables: tuple[Iterable[Any], ...]) -> Callable[[int], list[Any]]:
+    """Returns a function that reads up to `count` more elements of each iterable, as zip does; [] at the end."""
     if len(iterables) == 1:
         elements = iter(iterables[0])
         return lambda count: [column] if (column := list(itertools.islice(elements, count))) else []

@@ -1,4 +1,4 @@
-"""What became of calls on another rank: their results, or what they raised."""
+"""The outcomes of calls on another rank: their results, or the exceptions that they raised."""
 
 import time
 import traceback
@@ -16,17 +16,17 @@ Call = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 Outcome = tuple[bool, Any]  # True and the result, or False and a Raised
 RetryOn = tuple[type[BaseException], ...]
 
-#: Types that come back from pickle as they were, or whose elements are not looked at.
-_known: set[type] = {type(None), bool, int, float, complex, str, bytes, list, tuple, dict, set, np.ndarray}
+#: Types that are known to survive pickling. The elements of containers are not checked.
+_picklable_types: set[type] = {type(None), bool, int, float, complex, str, bytes, list, tuple, dict, set, np.ndarray}
 
 
 class RemoteTraceback(Exception):
-    """Where an exception was raised on another rank: its cause, so that it is printed with it."""
+    """The traceback of an exception on another rank. It becomes that exception's cause, and is printed with it."""
 
 
 @dataclass
 class Raised:
-    """An exception on its way; its traceback travels as text."""
+    """An exception that is sent to another rank, with its traceback as text."""
 
     error: BaseException
     trace: str = ""
@@ -35,14 +35,14 @@ class Raised:
         self.trace = self.trace or "".join(traceback.format_exception(self.error))
 
     def on(self, rank: int) -> BaseException:
-        """The exception, to be raised again where it was not raised first."""
+        """Returns the exception for the master to raise, with the traceback from `rank` as its cause."""
         if self.error.__traceback__ is None and self.error.__cause__ is None:
             self.error.__cause__ = RemoteTraceback(f"\nOn rank {rank}:\n{self.trace}")
         return self.error
 
     def portable(self) -> Raised:
-        """This, or where its exception does not come through pickle, an Error that says what it was."""
-        why = _why_not(self.error)
+        """Returns this object, or if its exception does not survive pickling, one with an Error that describes it."""
+        why = _pickling_error(self.error)
         if why is None:
             return self
         name = type(self.error).__name__
@@ -50,7 +50,7 @@ class Raised:
 
 
 def attempt(call: Call, retries: int, retry_on: RetryOn) -> Outcome:
-    """Ctrl-C alone is not an outcome."""
+    """Makes a call, with retries after `retry_on`, and returns its outcome. Only KeyboardInterrupt propagates."""
     function, args, kwargs = call
     while True:
         try:
@@ -65,16 +65,16 @@ def attempt(call: Call, retries: int, retry_on: RetryOn) -> Outcome:
 
 @dataclass
 class Chunk:
-    """Of some of map's calls the results, up to the one that raised, or to where time was up."""
+    """The results of some of map's calls, up to the one that raised, or until the time limit."""
 
     results: list[Any]
     raised: Raised | None
     seconds: float
 
     def portable(self) -> Chunk:
-        """This, up to the first result that does not come through pickle."""
+        """Returns this chunk, cut off with an error at the first result that does not survive pickling."""
         for i, result in enumerate(self.results):
-            if why := _why_not(result):
+            if why := _pickling_error(result):
                 return Chunk(self.results[:i], Raised(TypeError(f"the result {why}")), self.seconds)
         return Chunk(self.results, self.raised and self.raised.portable(), self.seconds)
 
@@ -88,10 +88,10 @@ def chunk(function: Callable[..., Any], columns: list[Any], retries: int, retry_
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            right, value = False, Raised(error)
+            succeeded, value = False, Raised(error)
             if retries and isinstance(error, retry_on):
-                right, value = attempt((function, arguments, {}), retries - 1, retry_on)
-            if not right:
+                succeeded, value = attempt((function, arguments, {}), retries - 1, retry_on)
+            if not succeeded:
                 return Chunk(results, value, time.perf_counter() - begin)
             results.append(value)
         if time.perf_counter() - begin > most:
@@ -100,30 +100,30 @@ def chunk(function: Callable[..., Any], columns: list[Any], retries: int, retry_
 
 
 def pack_outcomes(seconds: float, outcomes: list[Outcome] | Exception) -> np.ndarray:
-    """A worker's reply: outcomes of a batch's first calls, or why it could not read the batch."""
+    """Serializes a worker's reply: the outcomes of a batch's first calls, or why it could not read the batch."""
     if isinstance(outcomes, Exception):
         return dumps((seconds, Raised(outcomes).portable()))
     try:
         return dumps((seconds, [_portable(outcome) for outcome in outcomes]))
-    except Exception:  # something inside a list, or such
-        return dumps((seconds, [_portable(outcome, inside=True) for outcome in outcomes]))
+    except Exception:  # An element of a list or another container cannot be pickled.
+        return dumps((seconds, [_portable(outcome, checks_elements=True) for outcome in outcomes]))
 
 
-def _portable(outcome: Outcome, inside: bool = False) -> Outcome:
-    right, value = outcome
+def _portable(outcome: Outcome, checks_elements: bool = False) -> Outcome:
+    succeeded, value = outcome
     if isinstance(value, Raised):
-        return right, value.portable()
+        return succeeded, value.portable()
     if isinstance(value, Chunk):
-        known = _known.issuperset(map(type, value.results)) and not inside
-        return right, value if known and value.raised is None else value.portable()
-    if type(value) in _known and not inside:
+        known = _picklable_types.issuperset(map(type, value.results)) and not checks_elements
+        return succeeded, value if known and value.raised is None else value.portable()
+    if type(value) in _picklable_types and not checks_elements:
         return outcome
-    why = _why_not(value)
+    why = _pickling_error(value)
     return (False, Raised(TypeError(f"the result {why}"))) if why else outcome
 
 
-def _why_not(value: Any) -> str | None:
-    """What is wrong if a value does not come through pickle. Types that do are known from then on."""
+def _pickling_error(value: Any) -> str | None:
+    """Returns why a value does not survive pickling, or None if it does, and then remembers its type."""
     if type(value) in (int, float, str) or (type(value) is np.ndarray and not value.dtype.hasobject):
         return None
     try:
@@ -135,5 +135,5 @@ def _why_not(value: Any) -> str | None:
     except Exception as error:
         return f"cannot be unpickled: {error}"
     if not isinstance(value, BaseException):
-        _known.add(type(value))
+        _picklable_types.add(type(value))
     return None

@@ -68,7 +68,7 @@ class TaskPool(Executor):
         with agreement(comm, "TaskPool") as facts:
             check_whole("TaskPool", "retries", retries, 0)
             check_whole("TaskPool", "waiting", waiting, 1)
-            kinds = _exceptions(retry_on)
+            kinds = _exception_types(retry_on)
             if timeout is not None:
                 check_number("TaskPool", "timeout", timeout, above=0)
             facts.update(retries=retries, retry_on=kinds, waiting=waiting, timeout=timeout)
@@ -97,7 +97,7 @@ class TaskPool(Executor):
         return self._put((function, args, kwargs)).future
 
     def _put(self, call: Call) -> Task:
-        """A task that waits, is being done, or, where there is one rank alone, is done."""
+        """Queues a call, and returns its Task. With a single rank, it runs the call at once."""
         if self._worker:
             raise RuntimeError(f"cannot submit to a TaskPool on rank {self.rank}, which is a worker")
         task = Task(call, Future(), self._retries)
@@ -106,9 +106,9 @@ class TaskPool(Executor):
             task.future.set_running_or_notify_cancel()
             task.finish(attempt(call, self._retries, self._retry_on))
             return task
-        # Of the threads of the pool, which callbacks run in, none may wait for what they themselves would do.
-        own = any(threading.current_thread() is worker.thread for worker in self._workers.values())
-        self._tasks.put(task, waits=not own)
+        # Callbacks run in the pool's threads, which must not wait for room in the queue that they empty.
+        is_pool_thread = any(threading.current_thread() is worker.thread for worker in self._workers.values())
+        self._tasks.put(task, waits=not is_pool_thread)
         return task
 
     def map(
@@ -157,7 +157,10 @@ class TaskPool(Executor):
                 self._watch.join()
 
     def stats(self) -> dict[str, Any]:
-        """``comm.stats``, plus ``"tasks"``, the number each worker has answered. A chunk of `map` counts as one."""
+        """Returns ``comm.stats``, plus ``"tasks"``, the number each worker has answered.
+
+        A chunk of `map` counts as one.
+        """
         every = [pair.stats() for pair in self._pairs]
         names = ("operations", "wire_bytes", "saved_bytes", "failures")
         sums = {what: sum(each[what] for each in every) for what in names}
@@ -179,7 +182,7 @@ class TaskPool(Executor):
         self.shutdown(cancel_futures=kind is not None)
 
 
-def _exceptions(retry_on: Any) -> tuple[type[BaseException], ...]:
+def _exception_types(retry_on: Any) -> tuple[type[BaseException], ...]:
     kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
         raise InvalidArgument(f"TaskPool: retry_on is {retry_on!r}, wanted classes of exceptions")

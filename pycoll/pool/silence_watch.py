@@ -1,4 +1,4 @@
-"""How long the master waits for a worker that is stopped or cut off: not long, as long as another can do its tasks."""
+"""Shortens the master's timeout for a stopped or unreachable worker, as long as another worker can do its tasks."""
 
 import time
 from collections.abc import Sequence
@@ -6,23 +6,23 @@ from collections.abc import Sequence
 from ..comm.internal import is_silent, shorten_patience
 from .remote import RemoteWorker
 
-_LOOK = 0.25  # seconds between two looks at the workers
+_POLL_INTERVAL = 0.25  # seconds between two checks of the workers
 
 
 def watch_silences(workers: Sequence[RemoteWorker]) -> None:
-    """Runs until all workers have ended.
+    """Adjusts the timeout of each worker's communicator, until all workers have ended.
 
-    A master that hears no worker may be the one that is cut off. When an outage ends, workers are heard one after the
-    other, so the short patience begins anew.
+    If all workers are silent, the master may be the one that is cut off. When an outage ends, workers come back one
+    after the other, so the short timeout starts again from then.
     """
-    none_heard = -float("inf")  # when it was last so
+    all_silent_at = -float("inf")  # when all workers were last silent
     while working := [worker for worker in workers if worker.thread.is_alive()]:
-        left = [worker for worker in workers if not worker.is_dead]  # One that was let go counts as heard.
-        if all(worker in working and is_silent(worker.pair, 1) for worker in left):
-            none_heard = time.monotonic()
+        alive = [worker for worker in workers if not worker.is_dead]  # A released one does not count as silent.
+        if all(worker in working and is_silent(worker.pair, 1) for worker in alive):
+            all_silent_at = time.monotonic()
         for worker in working:
-            shorten_patience(worker.pair, time.monotonic() - none_heard if len(left) > 1 else 0)
-        working[0].thread.join(_LOOK)
+            shorten_patience(worker.pair, time.monotonic() - all_silent_at if len(alive) > 1 else 0)
+        working[0].thread.join(_POLL_INTERVAL)
 
 
 __all__ = ["watch_silences"]

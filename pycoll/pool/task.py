@@ -1,4 +1,4 @@
-"""A call that waits for a rank, or is being made by one."""
+"""A task of a pool, which is a queued or running call, and the size of the batches in which tasks are sent."""
 
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -7,38 +7,38 @@ from typing import Any
 from ..base.logger import log
 from .outcome import Call, Outcome
 
-SLICE = 0.002  # seconds that a batch should take: a hundred times what sending it does
-BYTES = 4 << 20  # that a batch and its answer should have at most
-MOST = 16384  # tasks a batch
+TARGET_BATCH_SECONDS = 0.002  # a hundred times as long as it takes to send a batch
+MAX_BATCH_BYTES = 4 << 20  # of a batch together with its reply
+MAX_BATCH_TASKS = 16384
 
 
 @dataclass(eq=False)
 class Task:
     call: Call
     future: Future[Any]
-    deaths: int  # of workers that it may still survive
-    alone: bool = False  # in a batch of its own
-    nbytes: float = 0.0  # that it and its answer travelled as
-    rank: int = 0  # that has it, or had it last
+    deaths: int  # how many more deaths of its worker it may be retried after
+    alone: bool = False  # whether it needs a batch of its own
+    nbytes: float = 0.0  # its share of the bytes of its batch and the reply
+    rank: int = 0  # the worker that has it, or had it last
 
     def finish(self, outcome: Outcome) -> None:
-        """Gives the future what came of the call."""
-        right, value = outcome
+        """Sets the future's result or exception from the call's outcome."""
+        succeeded, value = outcome
         try:
-            if right:
+            if succeeded:
                 self.future.set_result(value)
             else:
                 self.future.set_exception(value.on(self.rank))
-        except BaseException:  # of a callback: concurrent.futures lets SystemExit and the like through
+        except BaseException:  # concurrent.futures lets a callback's SystemExit and the like through.
             log.exception("TaskPool: a callback of a future raised")
 
     def fail(self, error: BaseException) -> None:
-        """The future raises this, unless it was cancelled."""
+        """Sets the future's exception, unless it was cancelled."""
         if self.future.running() or self.future.set_running_or_notify_cancel():
             self.future.set_exception(error)
 
 
-def as_many(done: int, seconds: float, nbytes: float, before: int) -> int:
-    """How many tasks make a batch if `done` of them took so long and so many bytes; grows fourfold at most."""
-    fit = min(SLICE / max(seconds, 1e-9), BYTES / max(nbytes, 1))
-    return min(max(int(done * fit), 1), 4 * before, MOST)
+def next_batch_size(done: int, seconds: float, nbytes: float, before: int) -> int:
+    """Returns the next batch's size, from the seconds and bytes that `done` tasks took. It grows fourfold at most."""
+    fit = min(TARGET_BATCH_SECONDS / max(seconds, 1e-9), MAX_BATCH_BYTES / max(nbytes, 1))
+    return min(max(int(done * fit), 1), 4 * before, MAX_BATCH_TASKS)

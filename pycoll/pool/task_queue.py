@@ -9,27 +9,30 @@ from .task import Task
 
 
 class TaskQueue:
-    """Shared by whoever submits and the master's threads, one a worker.
+    """A queue of tasks that is shared by the submitting threads and the master's threads, one for each worker.
 
-    workers: how many live. room: put() waits while so many tasks do.
+    workers: the number of live workers. capacity: put() blocks while this many tasks are queued.
     """
 
-    def __init__(self, workers: int, room: int) -> None:
+    def __init__(self, workers: int, capacity: int) -> None:
         self.workers = workers
-        self._all, self._room = workers, room
+        self._initial_workers, self._capacity = workers, capacity
         self._tasks: deque[Task] = deque()
-        self._changed = threading.Condition()  # and the lock of all that is here
-        self._batches = 0  # that workers have and have not answered
+        self._changed = threading.Condition()  # Its lock guards all attributes.
+        self._batches = 0  # how many are in flight
         self._closed = False
 
     def put(self, task: Task, waits: bool) -> None:
-        """Waits for room if it `waits`. Raises RuntimeError after close(), PeerFailed if no worker lives."""
+        """Queues a task, first waiting for room if `waits`.
+
+        Raises RuntimeError after close(), and PeerFailed if no worker is alive.
+        """
         with self._changed:
             if waits:
-                self._changed.wait_for(lambda: len(self._tasks) < self._room or self._closed or not self.workers)
+                self._changed.wait_for(lambda: len(self._tasks) < self._capacity or self._closed or not self.workers)
             self.check_open()
             if not self.workers:
-                raise PeerFailed(f"TaskPool: none of its {self._all} workers is left")
+                raise PeerFailed(f"TaskPool: none of its {self._initial_workers} workers is left")
             self._tasks.append(task)
             self._changed.notify_all()
 
@@ -39,7 +42,10 @@ class TaskQueue:
             raise RuntimeError("cannot submit to a TaskPool that is shut down")
 
     def take(self, most: int, seconds: float) -> list[Task]:
-        """A batch for a worker: `most` tasks, or its share of what waits; empty if none came within `seconds`."""
+        """Returns a worker's next batch: up to `most` tasks, or its share of the queue.
+
+        It is empty if no task arrives within `seconds`.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._tasks or self._ended(), seconds)
             most = min(most, -(-len(self._tasks) // max(self.workers, 1)))
@@ -53,14 +59,14 @@ class TaskQueue:
             return batch
 
     def answered(self, rest: Sequence[Task] = ()) -> None:
-        """A batch is done but for `rest`, which go to the head of the queue."""
+        """Marks a batch as answered, and puts its unfinished tasks, `rest`, back at the head of the queue."""
         with self._changed:
             self._batches -= 1
             self._tasks.extendleft(reversed(rest))
             self._changed.notify_all()
 
     def divide(self, batch: list[Task], error: BaseException) -> None:
-        """What failed as a whole is tried again, each task in a batch of its own; what was alone fails."""
+        """Requeues the tasks of a batch that failed as a whole, each in a batch of its own. A single task fails."""
         if len(batch) == 1:
             batch[0].fail(error)
             self.answered()
@@ -70,9 +76,9 @@ class TaskQueue:
         self.answered(batch)
 
     def lose(self, batches: Sequence[list[Task]]) -> tuple[int, list[Task]]:
-        """A worker has died with these. How many of their tasks go to others, and those that fail.
+        """Handles a worker's death with these batches. Returns the number of requeued tasks, and the tasks that fail.
 
-        It had begun the first batch; a task alone in it fails if it has cost more workers than it may.
+        The worker had begun the first batch. A task that is alone in that batch fails if it has used up its retries.
         """
         with self._changed:
             self.workers -= 1
@@ -80,33 +86,36 @@ class TaskQueue:
             for task in begun:
                 task.deaths -= 1
             lost = [task for batch in batches for task in batch]
-            # Of several, any may be the one that it died of.
-            guilty = begun if len(begun) == 1 and begun[0].deaths < 0 else []
-            again = [task for task in lost if self.workers and task not in guilty]
-            for task in again:
+            # In a batch of several tasks, it is unknown which one killed the worker.
+            exhausted = begun if len(begun) == 1 and begun[0].deaths < 0 else []
+            requeued = [task for task in lost if self.workers and task not in exhausted]
+            for task in requeued:
                 task.alone = True
-            failed = [task for task in lost if task not in again]
-            self._tasks.extendleft(reversed(again))
+            failed = [task for task in lost if task not in requeued]
+            self._tasks.extendleft(reversed(requeued))
             if not self.workers:
                 failed += self._tasks
                 self._tasks.clear()
             self._batches -= len(batches)
             self._changed.notify_all()
-        return len(again), failed
+        return len(requeued), failed
 
     def close(self, cancel: bool) -> None:
-        """No task is taken any more. cancel: those that wait are cancelled, but not what a dead worker had begun."""
+        """Refuses further tasks.
+
+        cancel: whether to cancel the queued ones, except those that a dead worker had begun.
+        """
         with self._changed:
             self._closed = True
             if cancel:
                 cancelled = [task for task in self._tasks if task.future.cancel()]
                 self._tasks = deque(task for task in self._tasks if not task.future.cancelled())
                 for task in cancelled:
-                    task.future.set_running_or_notify_cancel()  # whoever waits for it goes on
+                    task.future.set_running_or_notify_cancel()  # This wakes the future's waiters.
             self._changed.notify_all()
 
     def ended(self) -> bool:
-        """True if nothing will be done any more: nobody dies with a task that another would have to take."""
+        """Returns whether the queue is closed and empty, and no batch is in flight that a death could requeue."""
         with self._changed:
             return self._ended()
 

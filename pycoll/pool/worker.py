@@ -1,4 +1,4 @@
-"""The side of a TaskPool that works: handles requests of the master until it is let go."""
+"""A TaskPool's worker, which handles the master's requests until it is released."""
 
 import time
 
@@ -8,7 +8,7 @@ from ..runtime.messages.pickling import dumps, loads
 from ..runtime.messages.requests import Responder, announce
 from .outcome import Outcome, attempt, pack_outcomes
 
-LONG = 0.025  # seconds after which no further task of a batch is begun: others may take them
+MAX_BATCH_SECONDS = 0.025  # After this time, a batch's remaining tasks go back, so that others may take them.
 
 
 class Worker:
@@ -19,7 +19,10 @@ class Worker:
         self._requests = Responder(pair, 0)
 
     def serve(self) -> None:
-        """Works until the master lets it go. Raises PeerFailed if that dies; between nodes, Timeout if it is silent."""
+        """Runs tasks until the master releases this worker.
+
+        Raises PeerFailed if the master dies, and between nodes Timeout if it is silent.
+        """
         try:
             with error_context("TaskPool"):
                 with self._requests.heartbeats():
@@ -34,7 +37,7 @@ class Worker:
         self._pair.close()
 
     def _handle_request(self) -> bool:
-        """Calls the functions of one batch; False if the master has no more."""
+        """Runs one batch, and sends the outcomes. Returns False if the master has no more."""
         message = self._requests.next()
         assert message is not None
         try:
@@ -49,7 +52,7 @@ class Worker:
         outcomes: list[Outcome] = []
         for call in calls:
             outcomes.append(attempt(call, retries, retry_on))
-            if time.perf_counter() - begin > LONG:
+            if time.perf_counter() - begin > MAX_BATCH_SECONDS:
                 break
         self._requests.send(pack_outcomes(time.perf_counter() - begin, outcomes))
         return True

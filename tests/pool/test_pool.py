@@ -16,7 +16,7 @@ from support.pools import over, power
 
 import pycoll
 from pycoll import loopback
-from pycoll.pool.task import Task, as_many
+from pycoll.pool.task import Task, next_batch_size
 from pycoll.runtime.messages import requests
 
 WORKER = Path(__file__).parents[1] / "workers" / "pool.py"
@@ -131,10 +131,10 @@ def test_map_reads_only_buffersize_chunks_ahead():
 
 
 def test_as_many_tasks_as_take_two_milliseconds_and_four_megabytes():
-    assert as_many(1, 0.0, 0.0, 1) == 4  # fourfold at most
-    assert as_many(100, 0.004, 1e3, 100) == 50
-    assert as_many(100, 0.001, 16 << 20, 100) == 25
-    assert as_many(1, 5.0, 1e9, 1) == 1
+    assert next_batch_size(1, 0.0, 0.0, 1) == 4  # fourfold at most
+    assert next_batch_size(100, 0.004, 1e3, 100) == 50
+    assert next_batch_size(100, 0.001, 16 << 20, 100) == 25
+    assert next_batch_size(1, 5.0, 1e9, 1) == 1
 
 
 def dies(_):
