@@ -1,4 +1,4 @@
-"""What a job is asked for: whether it makes sense, and whether ranks ask for the same."""
+"""Validates a job's arguments, and lists those on which the ranks must agree."""
 
 import os
 from collections.abc import Iterable
@@ -14,13 +14,13 @@ from .output import FORMATS
 from .sources.source import Records, Source
 from .sources.text import Text
 
-FOLDS = {"sum": "sum", "count": "sum", "min": "min", "max": "max", "set": "set"}  # of the core, by what reduce says
+FOLDS = {"sum": "sum", "count": "sum", "min": "min", "max": "max", "set": "set"}  # the core's fold for each `reduce`
 
 
 def check(
     comm: Communicator, source: Source, map: Any, reduce: Any, combine: Any, partition: str, output: Any, format: str
 ) -> None:
-    """Raises InvalidArgument for what is wrong."""
+    """Raises InvalidArgument for an invalid argument of run()."""
 
     def refuse(what: str, got: Any, wanted: str) -> None:
         raise InvalidArgument(f"mapreduce: on rank {comm.rank} {what} is {got!r}, wanted {wanted}")
@@ -55,7 +55,7 @@ def check(
 
 
 def encrypts(comm: Communicator, encrypt: bool | Encrypt, output: Any) -> bool:
-    """Whether spills are encrypted. Raises InvalidArgument for what is no key."""
+    """Returns whether spill files are encrypted. Raises InvalidArgument if `encrypt` is neither a bool nor a key."""
     if encrypt is not True:
         if not Keys("mapreduce", None if encrypt is False else encrypt).writer:
             return False
@@ -74,7 +74,10 @@ def encrypts(comm: Communicator, encrypt: bool | Encrypt, output: Any) -> bool:
 def facts(
     source: Source, map: Any, reduce: Any, combine: Any, partition: str, output: Any, format: str
 ) -> dict[str, object]:
-    """What must be the same on all ranks; functions by their names, since what they hold may differ."""
+    """Returns the arguments that must be the same on all ranks.
+
+    Functions count by name, since their data may differ.
+    """
 
     def name(function: Any) -> str:
         return function if isinstance(function, str) else getattr(function, "__qualname__", type(function).__qualname__)

@@ -1,4 +1,4 @@
-"""Values of each key, and the function that reduces them."""
+"""Groups sorted pairs by key, and calls the user's reduce function on each group."""
 
 import collections
 import heapq
@@ -33,8 +33,9 @@ class _Values:
 def reduce_groups(
     pairs: Iterable[tuple[Any, Any]], reducer: Reducer, record_log: RecordLog, check: Callable[[], None]
 ) -> list[tuple[Any, int]]:
-    """What `reducer` makes of each key's values, into `record_log`; equal keys in `pairs` are one object, side by side.
+    """Reduces each key's values with `reducer`, and writes the results to `record_log`.
 
+    Equal keys in `pairs` are adjacent, and are one object.
     check: called for each value and each result. Returns: the most frequent keys, with their numbers of values.
     """
     counts: list[tuple[int, int, Any]] = []  # values, tie-break, key
@@ -42,10 +43,10 @@ def reduce_groups(
     for key, group in itertools.groupby(pairs, key=lambda pair: pair[0]):
         values = _Values(group, check)
         check()
-        for its_key, result in _results(reducer, key, values):
+        for result_key, result in _results(reducer, key, values):
             check()
-            _put(record_log, its_key, result)
-        collections.deque(values, 0)  # what it did not look at counts as well
+            _put(record_log, result_key, result)
+        collections.deque(values, 0)  # Values that the reducer did not read are counted too.
         entry = (values.count, next(tie), key)
         if len(counts) < FREQUENT:
             heapq.heappush(counts, entry)
@@ -55,7 +56,7 @@ def reduce_groups(
 
 
 def _results(reducer: Reducer, key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
-    """Pairs: one of what it returns, or those that it yields."""
+    """Yields a reducer's pairs: the key with its return value, or the pairs that it yields if it is a generator."""
     try:
         result = reducer(key, values)
     except StopIteration as error:

@@ -1,4 +1,4 @@
-"""A job: map, shuffle, reduce."""
+"""run(), which takes a job through its map, shuffle and reduce phases."""
 
 import contextlib
 import functools
@@ -109,7 +109,7 @@ def run(
         return job.until_done(work, source) if job.continues else work()
     except BaseException:
         if out:
-            with contextlib.suppress(Exception):  # the error that counts is the first one
+            with contextlib.suppress(Exception):  # The first error is the one to raise.
                 out.discard()
         with error_context(f"mapreduce: in {job.phase}"):
             raise
@@ -118,7 +118,7 @@ def run(
 
 
 def _reducer(reduce: Any, combine: Any) -> Reducer | None:
-    """None where the core's fold is all."""
+    """Returns the function that reduces a key's values, or None if the core's built-in fold does all the work."""
     if isinstance(reduce, str):
         return None
     if reduce is None:

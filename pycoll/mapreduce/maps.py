@@ -1,4 +1,4 @@
-"""Maps that the core has: as fast as the memory they look words up in."""
+"""Built-in map functions, which run in the C++ core and are limited only by the memory lookups of words."""
 
 from collections.abc import Iterable, Iterator
 
@@ -14,7 +14,7 @@ class Words:
         return self.pairs(line.encode("utf-8", "surrogateescape").split())
 
     def pairs(self, words: Iterable[bytes]) -> Iterator[tuple[str, int]]:
-        """(word, 1) for each word in UTF-8."""
+        """Yields (word, 1) for each word in UTF-8."""
         for word in words:
             yield word.decode("utf-8", "surrogateescape"), 1
 

@@ -1,4 +1,4 @@
-"""The memory of a rank: what of it is taken, and how a job divides the rest."""
+"""A rank's memory budget: how much the process uses already, and how a job divides the rest."""
 
 import os
 import resource
@@ -9,13 +9,13 @@ from .._records import Segments
 from ..base import quantities
 from ..errors import InvalidArgument
 
-_DEFAULT = 1 << 30  # bytes that a job gets beside what the process has
-_LEAST = 16 << 20  # bytes that a job must be left
-_LEAST_BUFFER = 4 << 10
+_DEFAULT_BUDGET = 1 << 30  # bytes that a job gets beside what the process has
+_MIN_BUDGET = 16 << 20  # bytes that a job must be left
+_MIN_BUFFER = 4 << 10
 
 
 def parse_bytes(memory: int | str) -> int:
-    """Bytes of 256_000_000, "256MB" or "244MiB"."""
+    """Returns the number of bytes in a value such as 256_000_000, "256MB" or "244MiB"."""
     try:
         return quantities.parse_bytes(str(memory))
     except ValueError as wanted:
@@ -23,7 +23,7 @@ def parse_bytes(memory: int | str) -> int:
 
 
 def resident() -> int:
-    """Bytes of memory that this process has now; the most that it ever had where /proc is hidden."""
+    """Returns this process's resident memory in bytes, or its peak if /proc is not available."""
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:
@@ -32,62 +32,62 @@ def resident() -> int:
 
 @dataclass(frozen=True)
 class Memory:
-    """What a job may use beside what the process had before it: `left` bytes."""
+    """A job's memory budget of `left` bytes, beyond what the process used before, and its division into buffers."""
 
     left: int
 
     @staticmethod
     def of(budget: int | str | None, rank: int) -> Memory:
         if budget is None:
-            return Memory(_DEFAULT)
+            return Memory(_DEFAULT_BUDGET)
         wanted, taken = parse_bytes(budget), resident()
-        if wanted - taken < _LEAST:
+        if wanted - taken < _MIN_BUDGET:
             raise InvalidArgument(
-                f"mapreduce: rank {rank}: memory is {wanted} bytes, wanted at least {taken + _LEAST}: the process has "
-                f"{taken} already"
+                f"mapreduce: rank {rank}: memory is {wanted} bytes, wanted at least {taken + _MIN_BUDGET}: the "
+                f"process has {taken} already"
             )
         return Memory(wanted - taken)
 
     @property
     def block(self) -> int:
-        """Bytes of input read at once. Two or three are there at a time."""
+        """The bytes of input that are read at once. Two or three such blocks are in memory at a time."""
         return min(max(self.left // 64, 256 << 10), 4 << 20)
 
     @property
     def records(self) -> int:
-        """Bytes for what map emits."""
+        """The bytes for the pairs that map emits."""
         return self.left * 3 // 4 - 3 * self.block
 
     @property
     def record(self) -> int:
-        """Bytes of input that one record may have: it is there several times while it is read."""
+        """The maximum input bytes of one record, of which several copies exist while it is read."""
         return self.left // 8
 
     @property
     def sample(self) -> int:
-        """Bytes of the keys of all ranks that ranges are chosen by."""
+        """The bytes for all ranks' sampled keys, from which the bounds of a range partition are chosen."""
         return self.left // 16
 
     def too_large(self, parts: list[list[Segments]], fold: str) -> bool:
-        """Whether the large records of so many segments do not fit beside each other, one of each.
+        """Returns whether the largest records of these segments, one of each, do not fit in memory together.
 
-        Sets are the exception: merged they have the same bytes.
+        Sets are exempt, since the merged set would take the same bytes.
         """
         return fold != "set" and sum(s.largest for part in parts for s in part) > self.left // 2
 
     def round(self, ranks: int) -> int:
-        """Bytes sent to each rank in a round."""
-        return min(max(self.left // (8 * ranks), _LEAST_BUFFER), 4 << 20)
+        """Returns the bytes sent to each rank in one round of the shuffle."""
+        return min(max(self.left // (8 * ranks), _MIN_BUFFER), 4 << 20)
 
     def buffer(self, files: int) -> int:
-        """Bytes read at once of each of so many files."""
-        return min(max(self.left // (4 * max(files, 1)), _LEAST_BUFFER), 256 << 10)
+        """Returns the size of the read buffer for each of this many files."""
+        return min(max(self.left // (4 * max(files, 1)), _MIN_BUFFER), 256 << 10)
 
     def too_many(self, files: int) -> bool:
-        """Whether so many files cannot be read at once."""
-        return files * _LEAST_BUFFER > self.left // 4
+        """Returns whether this many files are too many to read at once."""
+        return files * _MIN_BUFFER > self.left // 4
 
     @property
     def rows(self) -> int:
-        """Bytes of output written at once."""
+        """The bytes of output that are written at once."""
         return min(max(self.left // 32, 256 << 10), 8 << 20)

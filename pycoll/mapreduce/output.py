@@ -1,4 +1,4 @@
-"""Files that a job writes: one a rank, all of them under their names once all are whole, or none."""
+"""A job's output files, one for each rank, which get their final names only once all are complete."""
 
 import json
 import os
@@ -31,7 +31,7 @@ _SHARD = re.compile(rf"part-\d{{5,}}-of-\d{{5,}}\.({'|'.join(FORMATS)})")
 
 @dataclass(frozen=True)
 class Kinds:
-    """What all ranks' results are: the types of their keys, the kinds of their values."""
+    """The types of keys and the kinds of values in all ranks' results."""
 
     keys: frozenset[str]
     values: frozenset[str]
@@ -42,7 +42,7 @@ class Kinds:
         return one and self.keys <= keys and self.values <= values
 
     def check(self, format: str) -> None:
-        """Raises InvalidArgument where the format cannot hold them."""
+        """Raises InvalidArgument if the format cannot hold these keys and values."""
         if self.fit(format):
             return
         what = f"keys of type {' and '.join(sorted(self.keys))}"
@@ -54,15 +54,15 @@ class Kinds:
 
 
 class Output:
-    """A folder and this rank's file in it."""
+    """A job's output folder, and this rank's file in it."""
 
     def __init__(
         self, comm: Communicator, folder: Any, format: str, overwrite: bool, options: dict[str, Any] | None
     ) -> None:
         self.folder, self.options = os.fspath(folder).rstrip("/"), options
         self.format, self._comm, self._overwrite = format, comm, overwrite
-        self.old: list[str] = []  # shards of a job before
-        self._written: str | None = None  # path of this rank's file as long as it is not the result
+        self.old: list[str] = []  # the shards of an earlier job
+        self._written: str | None = None  # the path of this rank's file, until all ranks have published theirs
 
     @property
     def files(self) -> list[str]:
@@ -70,8 +70,8 @@ class Output:
         return [f"{self.folder}/{self._name(rank)}" for rank in range(self._comm.size)]
 
     def prepare(self) -> None:
-        """On rank 0: makes the folder, raises InvalidArgument if there are shards that are not to be replaced."""
-        system, path = self._place()
+        """Creates the folder, on rank 0. Raises InvalidArgument if it has shards that are not to be replaced."""
+        system, path = self._system_and_path()
         system.makedirs(path, exist_ok=True)
         entries = system.ls(path, detail=True)
         self.old = [e["name"] for e in entries if e["type"] == "file" and _SHARD.fullmatch(basename(e["name"]))]
@@ -81,8 +81,8 @@ class Output:
             )
 
     def write(self, merge: Merge, kinds: Kinds, bytes: int, step: Callable[[], None]) -> None:
-        """All records of `merge` to a draft, about so many bytes at a time, with a call of `step` after each time."""
-        system, path = self._place()
+        """Writes all records of `merge` to a draft file, about `bytes` at a time, and calls `step` after each write."""
+        system, path = self._system_and_path()
         self._written = f"{path}/.{self._name(self._comm.rank)}.draft"
         with system.open(self._written, "wb") as file:
             if self.format == "parquet":
@@ -93,8 +93,8 @@ class Output:
                 step()
 
     def publish(self) -> None:
-        """Gives all ranks' drafts their names; then shards of a job before are deleted. Collective."""
-        system, path = self._place()
+        """Renames all ranks' drafts to their final names, and then deletes an earlier job's shards. Collective."""
+        system, path = self._system_and_path()
         name = f"{path}/{self._name(self._comm.rank)}"
         with agreement(self._comm, "mapreduce"):
             system.mv(self._written, name)
@@ -104,15 +104,15 @@ class Output:
             new = {self._name(rank) for rank in range(self._comm.size)}
             for old in self.old:
                 if basename(old) not in new and system.exists(old):
-                    with suppress(FileNotFoundError):  # another rank that sees this folder was first
+                    with suppress(FileNotFoundError):  # Another rank that shares the folder has deleted it.
                         system.rm(old)
 
     def move(self, comm: Communicator, *, begun: bool) -> None:
-        """Begins anew with the ranks that are left, and deletes what any of those before has written. Collective.
+        """Restarts on the survivors' communicator, and deletes what any rank of the old one has written. Collective.
 
-        begun: all know which shards are of a job before. Until then nothing was written.
+        begun: all ranks know which shards are of an earlier job. Before that, nothing was written.
         """
-        system, path = self._place()
+        system, path = self._system_and_path()
         written = [self._name(rank) for rank in range(self._comm.size) if begun]
         with agreement(comm, "mapreduce"):
             self._written, kept = None, set(map(basename, self.old))
@@ -122,17 +122,17 @@ class Output:
         self._comm = comm
 
     def discard(self) -> None:
-        """Deletes what this rank has written, unless it is the result."""
+        """Deletes this rank's file, unless it has been published."""
         if not self._written:
             return
-        system, _ = self._place()
+        system, _ = self._system_and_path()
         if system.exists(self._written):
             system.rm(self._written)
 
     def _name(self, rank: int) -> str:
         return f"part-{rank:05}-of-{self._comm.size:05}.{self.format}"
 
-    def _place(self) -> tuple[Any, str]:
+    def _system_and_path(self) -> tuple[Any, str]:
         system, path = file_system(self.folder, self.options)
         return system, path.rstrip("/")
 
@@ -145,7 +145,7 @@ def _lines(merge: Merge, bytes: int) -> Iterator[Any]:
 def _json_lines(merge: Merge, bytes: int) -> Iterator[Any]:
     def line(key: Any, value: Any) -> str:
         try:
-            return json.dumps([key, value], default=_plain, allow_nan=False) + "\n"
+            return json.dumps([key, value], default=_json_default, allow_nan=False) + "\n"
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"mapreduce: cannot write the result of key {key!r} as JSON: {error}") from None
 
@@ -153,7 +153,7 @@ def _json_lines(merge: Merge, bytes: int) -> Iterator[Any]:
         yield "".join(line(key, value) for key, value in pairs).encode()
 
 
-def _plain(value: Any) -> Any:
+def _json_default(value: Any) -> Any:
     if isinstance(value, (np.ndarray, np.generic)):
         return value.tolist()
     raise TypeError(f"a {type(value).__name__} has no JSON form")

@@ -1,4 +1,4 @@
-"""What map gives: pairs of key and value, and those that combine folds."""
+"""Calls the user's map and combine functions, and checks the pairs of key and value that they give."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -6,11 +6,11 @@ from typing import Any
 from ..errors import Error, InvalidArgument
 
 Pairs = Iterable[tuple[Any, Any]]
-_KEYS = 65536  # that combine folds before they are collected
+_MAX_COMBINED_KEYS = 65536  # With this many keys, combined() passes its pairs on to the collector.
 
 
 def mapped(map: Callable[[Any], Pairs], records: Iterable[Any], check: Callable[[], None]) -> Iterator[Pairs]:
-    """What `map` gives for each record, with a call of `check` before it."""
+    """Yields the pairs that `map` gives for each record, and calls `check` before each."""
     for record in records:
         check()
         try:
@@ -23,7 +23,7 @@ def mapped(map: Callable[[Any], Pairs], records: Iterable[Any], check: Callable[
 
 
 def combined(pairs: Pairs, combine: Callable[[Any, Any], Any]) -> Iterator[tuple[Any, Any]]:
-    """Pairs with those of equal keys folded, as far as some tens of thousands of keys go."""
+    """Yields the pairs with the values of equal keys folded by `combine`, in a table of a limited number of keys."""
     values: dict[Any, Any] = {}
     for pair in pairs:
         if not isinstance(pair, tuple) or len(pair) != 2:
@@ -38,7 +38,7 @@ def combined(pairs: Pairs, combine: Callable[[Any, Any], Any]) -> Iterator[tuple
         if known:
             values[key] = combine(values[key], value)
         else:
-            if len(values) == _KEYS:
+            if len(values) == _MAX_COMBINED_KEYS:
                 yield from values.items()
                 values.clear()
             values[key] = value

@@ -1,4 +1,4 @@
-"""Results as the columns of a Parquet file."""
+"""Writes a job's results as the columns of a Parquet file."""
 
 from collections.abc import Callable, Set
 from typing import Any
@@ -12,10 +12,10 @@ from ..errors import InvalidArgument
 def write_parquet(
     file: Any, merge: Merge, keys: Set[str], values: Set[str], bytes: int, step: Callable[[], None]
 ) -> None:
-    """All records of `merge`, about so many bytes at a time, with a call of `step` after each time.
+    """Writes all records of `merge`, about `bytes` at a time, and calls `step` after each write.
 
-    keys, values: what all ranks' results have, one type, one kind, or whole numbers and floats, which become floats: so
-    that the schema is the same in all files, also of a rank that has no result.
+    keys, values: the key type and value kind of all ranks' results; integers mixed with floats become floats. So all
+    files have the same schema, even that of a rank without results.
     """
     try:
         import pyarrow as pa
@@ -39,7 +39,10 @@ def write_parquet(
 
 
 def _key_array(columns: dict[str, Any]) -> Any:
-    """Keys are written as the core orders them: numbers as eight bytes, the highest first, the sign turned."""
+    """Returns the keys as an Arrow array, decoded from the core's order-preserving form.
+
+    In that form, a number is eight big-endian bytes with the sign bit flipped.
+    """
     import pyarrow as pa
 
     kind, count = columns["key_type"], len(columns["key_ends"])

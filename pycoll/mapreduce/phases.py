@@ -1,4 +1,4 @@
-"""The phases of a job on one rank: what is read, mapped, shuffled, reduced and written."""
+"""The phases of a job on one rank: prepare, map, shuffle, reduce and output."""
 
 import functools
 import itertools
@@ -42,7 +42,7 @@ class Phases:
         progress: Any,
         continues: bool,
     ) -> None:
-        self.comm = comm.dup() if continues else comm  # which changes when ranks are lost
+        self.comm = comm.dup() if continues else comm  # It is replaced when ranks are lost.
         if continues:
             self._recovery = Recovery(self.comm)
         self.fold, self.order, self.output = fold, order, output
@@ -50,24 +50,24 @@ class Phases:
         self.stats = Stats()
         self.continues = continues
         self.watchdog = self._make_watchdog()
-        self._dealt: dict[int, list[Split]] = {}  # which member has mapped what, or is to
-        self._splits: list[Split] = []  # that this rank is to map
-        self._total = 0  # bytes of all splits
+        self._assigned: dict[int, list[Split]] = {}  # the splits that each member has mapped or is to map
+        self._splits: list[Split] = []  # those that this rank has yet to map
+        self._total_bytes = 0  # bytes of all splits
         self.phase, self.prepared = "prepare", False
-        self._done = 0
+        self._done_bytes = 0
         self._budget = memory
 
     def prepare(self, source: Source, map: Any) -> None:
-        """Shares out the splits. What is wrong with files is wrong on all ranks."""
+        """Finds the splits, and assigns them to the ranks. An error about the files is raised on all ranks."""
         begin = time.perf_counter()
         splits: list[Split] = []
-        self._dealt, self._splits = {}, []
+        self._assigned, self._splits = {}, []
         with agreement(self.comm, "mapreduce"):
             self.memory = Memory.of(self._budget, self.comm.rank)
-            RecordLog(self.folder)  # raises where nothing can be written to it
+            RecordLog(self.folder)  # This raises if the folder cannot be written.
             self._collector = Collector(self.fold, self.order, self.memory.records, self.folder)
             if self.comm.rank == 0:
-                splits = self._find(source, map)
+                splits = self._find_splits(source, map)
         if self.output:
             self.output.old = self.comm.broadcast_object(self.output.old)
         splits = self.comm.broadcast_object(splits)
@@ -75,53 +75,56 @@ class Phases:
         if isinstance(source, Records):
             self._splits = [Split("", 0, 0)]
         else:
-            self._deal(splits)
+            self._assign(splits)
         self.prepared = True
 
-    def _deal(self, splits: list[Split]) -> None:
-        """Shares them out. All ranks have the same ones."""
-        self._total = sum(split.nbytes for split in splits)
-        for rank, (member, its) in enumerate(zip(self.comm.members, share(splits, self.comm.size), strict=True)):
-            self._dealt.setdefault(member, []).extend(its)
+    def _assign(self, splits: list[Split]) -> None:
+        """Divides these splits among the ranks, all of which pass the same list."""
+        self._total_bytes = sum(split.nbytes for split in splits)
+        for rank, (member, member_splits) in enumerate(
+            zip(self.comm.members, share(splits, self.comm.size), strict=True)
+        ):
+            self._assigned.setdefault(member, []).extend(member_splits)
             if rank == self.comm.rank:
-                self._splits += its
+                self._splits += member_splits
 
     def close(self) -> None:
-        """Collective, but for failed ranks."""
+        """Closes the watchdog and the job's own communicator. Collective among the ranks that have not failed."""
         self.watchdog.close()
         if self.continues:
             self.comm.close()
 
     def until_done(self, work: Callable[[], Result], source: Source) -> Result:
-        """Does again what lost ranks had done, until all survivors have their results. Collective."""
+        """Runs `work`, and redoes the work of lost ranks, until all survivors have their results. Collective."""
         recovery = self._recovery
 
         def attempt() -> Result:
-            if self.comm is not recovery.comm:  # Not as regroup: it deletes the files of a result that stands.
+            # This is not passed as `regroup`, which would also delete the files of a result that is kept.
+            if self.comm is not recovery.comm:
                 self._redistribute(recovery.comm, source)
             result = work()
-            if not self.output:  # Ranks keep their results, so none stands unless a lost rank had its own.
+            if not self.output:  # Each rank keeps its results, so they count only once all have theirs.
                 self.comm.barrier()
             return result
 
         result = recovery.run(attempt, release=lambda: self.watchdog.close())
-        # Nobody leaves whom another rank may have to ask whether all have their results.
+        # No rank may leave while another may still have to ask it whether all have their results.
         recovery.run(lambda: recovery.comm.barrier(), confirmed=False)
         return result
 
     def _redistribute(self, comm: Communicator, source: Source) -> None:
-        """After a loss: those that are left map what the lost ones had, and shuffle anew. Collective."""
+        """Assigns the lost ranks' splits to the survivors, which map them and shuffle again. Collective."""
         self.comm = comm
-        lost = [member for member in self._dealt if member not in comm.members]
+        lost = [member for member in self._assigned if member not in comm.members]
         if isinstance(source, Records):
             raise Error("mapreduce: lost ranks held the only copy of some records")
         log.info("mapreduce: in %s, ranks %s were lost; continuing with world size %d", self.phase, lost, comm.size)
         if self.watchdog.error:  # It has given up and stopped the collector, perhaps in the middle of a split.
             self._collector = Collector(self.fold, self.order, self.memory.records, self.folder)
-            self._splits = list(self._dealt[comm.members[comm.rank]])
-        self._deal([split for member in lost for split in self._dealt.pop(member)])
+            self._splits = list(self._assigned[comm.members[comm.rank]])
+        self._assign([split for member in lost for split in self._assigned.pop(member)])
         self.watchdog = self._make_watchdog()
-        # Where one has not heard of the splits, all begin anew.
+        # If any rank has not received the splits, all start over.
         self.prepared = bool(comm.allreduce(np.array([self.prepared]), "min")[0])
         if self.output:
             self.output.move(comm, begun=self.prepared)
@@ -131,8 +134,8 @@ class Phases:
         repeat = functools.partial(Recovery(own).run, confirmed=False) if self.continues else None
         return Watchdog(own, "mapreduce", repeat)
 
-    def _find(self, source: Source, map: Any) -> list[Split]:
-        """All ranks' splits, once the output is known to have room for them."""
+    def _find_splits(self, source: Source, map: Any) -> list[Split]:
+        """Returns all ranks' splits, after checking that the output folder can take the results."""
         splits: list[Split] = []
         if not isinstance(source, Records):
             splits.extend(source.splits())
@@ -145,9 +148,9 @@ class Phases:
         return splits
 
     def map(self, source: Source, map: Any, combine: Any, counts: bool) -> None:
-        """What this rank has not mapped yet."""
+        """Maps the splits that this rank has not mapped yet."""
         begin, self.phase = time.perf_counter(), "map"
-        collector, self._done = self._collector, 0
+        collector, self._done_bytes = self._collector, 0
 
         def work() -> None:
             collector.resume()
@@ -157,19 +160,22 @@ class Phases:
                     self._map_text(source, split, map, collector)
                 else:
                     self._map_records(source, split, map, combine, counts, collector)
-                self._done += split.nbytes
+                self._done_bytes += split.nbytes
                 del self._splits[0]
             collector.finish()
 
-        self.watchdog.run("map", work, lambda: self._done, self._report("map", self._total), collector.stop)
+        self.watchdog.run(
+            "map", work, lambda: self._done_bytes, self._progress_callback("map", self._total_bytes), collector.stop
+        )
         self.stats.records, self.stats.spilled, self.stats.runs = collector.records, collector.spilled, collector.runs
         record(spilled_bytes=collector.spilled)
         self.stats.seconds["map"] = self.stats.seconds.get("map", 0) + time.perf_counter() - begin
 
     def _map_text(self, source: Text, split: Split, map: Words | Positions, collector: Collector) -> None:
-        """Bytes of text that the core, or else no decoder, looks at."""
+        """Maps a split of UTF-8 text as bytes, without decoding its lines, in the core where it can."""
         folds = self.fold != "none"
-        block = self.memory.block if folds else max(self.memory.block // 8, 64 << 10)  # words take several times theirs
+        # As Python objects, words take several times their bytes.
+        block = self.memory.block if folds else max(self.memory.block // 8, 64 << 10)
         for position, data in source.blocks(split, block, self.memory.record, words=isinstance(map, Words)):
             self.watchdog.check()
             if isinstance(map, Positions):
@@ -189,13 +195,16 @@ class Phases:
             collector.add_pairs(combined(pairs, combine) if combine else pairs, check, counts)
 
     def shuffle(self, keeps_keys: bool) -> list[Segments]:
-        """What this rank reduces. keeps_keys: a key of map's is the key of its result."""
+        """Shuffles the mapped records, and returns those that this rank reduces.
+
+        keeps_keys: whether each result has the key that map emitted.
+        """
         begin, self.phase = time.perf_counter(), "shuffle"
         collector = self._collector
         self._agree_on_keys(collector, keeps_keys)
         by_key = self.order == "key"
         cut = cut_by_range(self.comm, collector, self.memory) if by_key else cut_by_hash(self.comm, collector)
-        parts = self.watchdog.run("shuffle", lambda: self._parts(collector, cut), lambda: 0, stop=collector.stop)
+        parts = self.watchdog.run("shuffle", lambda: self._partition(collector, cut), lambda: 0, stop=collector.stop)
         sources, self.stats.sent = shuffle(self.comm, parts, self.fold, self.order, self.folder, self.memory)
         self.stats.reduced = sum(segments.bytes for source in sources for segments in source)
         reduced = self.comm.allgather(np.array([self.stats.reduced], np.int64))
@@ -206,22 +215,22 @@ class Phases:
         return [segments for source in sources for segments in source]
 
     def _agree_on_keys(self, collector: Collector, keeps_keys: bool) -> None:
-        """Raises InvalidArgument on all ranks where keys are of several types, or of one that no file can hold."""
-        every = self.comm.allgather_object((collector.key_types, collector.kinds))
-        types = [(key_type, rank) for rank, (key_types, _) in enumerate(every) for key_type in key_types]
+        """Raises InvalidArgument on all ranks if keys have several types, or one that the output cannot hold."""
+        gathered = self.comm.allgather_object((collector.key_types, collector.kinds))
+        types = [(key_type, rank) for rank, (key_types, _) in enumerate(gathered) for key_type in key_types]
         for key_type, rank in types:
             if key_type != types[0][0]:
                 raise InvalidArgument(
                     f"mapreduce: keys are of type {types[0][0]} on rank {types[0][1]} and of type {key_type} on rank "
                     f"{rank}, wanted one type in a job"
                 )
-        self._kinds = _kinds_of(every)
+        self._kinds = _kinds_of(gathered)
         if keeps_keys and self.output:
             values = self._kinds.values if self.fold != "none" else frozenset("")
             Kinds(self._kinds.keys, values).check(self.output.format)
 
-    def _parts(self, collector: Collector, cut: Cut) -> list[list[Segments]]:
-        """For each rank, what it gets; of one run only, where more could not be merged in the memory there is."""
+    def _partition(self, collector: Collector, cut: Cut) -> list[list[Segments]]:
+        """Returns the segments for each rank. It first merges the runs into one, if they would not fit in memory."""
         parts = cut(collector)
         large = self.memory.too_large(parts, self.fold)
         if collector.runs > 1 and (large or self.memory.too_many(collector.runs * self.comm.size)):
@@ -233,58 +242,58 @@ class Phases:
         begin, self.phase = time.perf_counter(), "reduce"
         merge = Merge(self.fold, self.order, sources, self.memory.buffer(len(sources)))
         total = self.comm.allreduce(np.array([self.stats.reduced], np.int64)).item()
-        self._done = 0
+        self._done_bytes = 0
         record_log: RecordLog | None = None
         if reducer or not self.output:
             record_log = RecordLog(self.folder)
-            work = functools.partial(self._fill, record_log, merge, reducer)
-            self.watchdog.run("reduce", work, lambda: self._done, self._report("reduce", total))
+            work = functools.partial(self._reduce_into, record_log, merge, reducer)
+            self.watchdog.run("reduce", work, lambda: self._done_bytes, self._progress_callback("reduce", total))
             self.stats.results = record_log.count
         if self.output:
             if record_log:
                 self._kinds = _kinds_of(self.comm.allgather_object((record_log.key_types, record_log.kinds)))
                 merge, record_log = Merge("none", "hash", [record_log.segments()], self.memory.buffer(1)), None
-            self._write(self.output, merge, None if reducer else self._report("reduce", total))
+            self._write(self.output, merge, None if reducer else self._progress_callback("reduce", total))
         if reducer:
             self._warn_of_frequent()
         self.stats.peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         self.stats.seconds["reduce"] = time.perf_counter() - begin
         return Result(record_log, self.output.files if self.output else [], self.stats)
 
-    def _fill(self, record_log: RecordLog, merge: Merge, reducer: Reducer | None) -> None:
+    def _reduce_into(self, record_log: RecordLog, merge: Merge, reducer: Reducer | None) -> None:
         if reducer:
             self.stats.frequent = reduce_groups(self._pairs(merge), reducer, record_log, self.watchdog.check)
             return
         while record_log.take(merge, self.memory.rows):
-            self._step(merge)
+            self._note_progress(merge)
 
     def _pairs(self, merge: Merge) -> Iterator[tuple[Any, Any]]:
         while pairs := merge.pairs(min(self.memory.rows, 1 << 20) // 4):
-            self._step(merge)
+            self._note_progress(merge)
             yield from pairs
 
-    def _step(self, merge: Merge) -> None:
-        self._done = merge.read
+    def _note_progress(self, merge: Merge) -> None:
+        self._done_bytes = merge.read
         self.watchdog.check()
 
     def _write(self, output: Output, merge: Merge, report: Callable[[int], None] | None) -> None:
-        """The results of all ranks get their names, or none do."""
+        """Writes and publishes the output: all ranks' files get their final names, or none does."""
         self.phase = "output"
         self._kinds.check(output.format)
 
         def work() -> None:
-            output.write(merge, self._kinds, self.memory.rows, lambda: self._step(merge))
+            output.write(merge, self._kinds, self.memory.rows, lambda: self._note_progress(merge))
 
-        self.watchdog.run("output", work, lambda: self._done, report)
+        self.watchdog.run("output", work, lambda: self._done_bytes, report)
         self.stats.results = merge.taken
         output.publish()
 
     def _warn_of_frequent(self) -> None:
-        """The most frequent keys of all ranks; rank 0 warns where one of them is what a rank mainly reduces."""
-        all_ = self.comm.allgather_object((self.stats.frequent, self.stats.records))
-        frequent = [entry for entries, _ in all_ for entry in entries]
+        """Gathers the most frequent keys of all ranks. Rank 0 warns if one of them dominates a rank's work."""
+        per_rank = self.comm.allgather_object((self.stats.frequent, self.stats.records))
+        frequent = [entry for entries, _ in per_rank for entry in entries]
         self.stats.frequent = sorted(frequent, key=lambda entry: -entry[1])[:FREQUENT]
-        records = sum(count for _, count in all_)
+        records = sum(count for _, count in per_rank)
         if self.comm.rank == 0 and self.comm.size > 1 and self.stats.frequent:
             key, count = self.stats.frequent[0]
             if count > 1000 and count > 1.5 * records / self.comm.size:
@@ -296,12 +305,14 @@ class Phases:
                     records,
                 )
 
-    def _report(self, phase: str, total: int) -> Callable[[int], None] | None:
+    def _progress_callback(self, phase: str, total: int) -> Callable[[int], None] | None:
         if not self.progress or self.comm.rank:
             return None
         return lambda done: self.progress(phase, done, total)
 
 
-def _kinds_of(every: list[tuple[list[str], str]]) -> Kinds:
-    """Of all ranks' types of keys and kinds of values."""
-    return Kinds(frozenset().union(*(keys for keys, _ in every)), frozenset().union(*(kinds for _, kinds in every)))
+def _kinds_of(gathered: list[tuple[list[str], str]]) -> Kinds:
+    """Returns the union of all ranks' key types and value kinds."""
+    return Kinds(
+        frozenset().union(*(keys for keys, _ in gathered)), frozenset().union(*(kinds for _, kinds in gathered))
+    )

@@ -1,4 +1,4 @@
-"""What a job leaves: results, and what it took."""
+"""A job's results and statistics."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -39,7 +39,7 @@ class Result:
         self._record_log, self.files, self.stats = record_log, files, stats
 
     def __len__(self) -> int:
-        """Results of this rank."""
+        """Returns the number of this rank's results."""
         return self.stats.results
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:

@@ -1,4 +1,4 @@
-"""From where records were emitted to the rank that reduces them: who gets what, and the way there."""
+"""The shuffle, which partitions the mapped records and sends them to the ranks that reduce them."""
 
 from collections.abc import Callable
 
@@ -11,19 +11,19 @@ from ..errors import Error, InvalidArgument
 from ..runtime.messages.agreement import agreement
 from .memory import Memory
 
-_SAMPLE = 4096  # keys of all ranks together, of which the bounds of ranges are chosen
+_SAMPLE_KEYS = 4096  # over all ranks; the bounds of the ranges are chosen from them
 
 #: Cuts a collector's records into a part for each rank: segments of each of its runs.
 Cut = Callable[[Collector], list[list[Segments]]]
 
 
 def cut_by_hash(comm: Communicator, collector: Collector) -> Cut:
-    """Each rank gets buckets of hashes, dealt out so that bytes are even.
+    """Returns a partitioner that assigns hash buckets to the ranks so that their bytes are even.
 
     A bucket that is large by one frequent key makes its rank get fewer of the others. Collective.
     """
-    mine = collector.bucket_bytes()
-    total = comm.allreduce(mine.astype(np.int64))
+    local_bytes = collector.bucket_bytes()
+    total = comm.allreduce(local_bytes.astype(np.int64))
     masks = []
     for buckets in by_size(total.tolist(), comm.size):
         wanted = np.zeros(total.size, bool)
@@ -33,14 +33,16 @@ def cut_by_hash(comm: Communicator, collector: Collector) -> Cut:
 
 
 def cut_by_range(comm: Communicator, collector: Collector, memory: Memory) -> Cut:
-    """Each rank gets a range of keys, in order of ranks, so that bytes are about even. Collective.
+    """Returns a partitioner that gives each rank a range of keys, in rank order, with about even bytes. Collective.
 
-    Ranges are cut at keys of a sample, taken of each rank's records at even distances of bytes.
+    The bounds are keys of a sample, which is taken from each rank's records at even distances in bytes.
     """
-    mine = collector.sample()  # keys, each with the bytes that it stands for
-    thin = max(len(mine) * comm.size // _SAMPLE, sum(len(key) for key, _ in mine) * comm.size // memory.sample)
-    step = max(min(thin, len(mine)), 1)  # a rank that has records sends a key
-    thinned = [(key, nbytes * step) for key, nbytes in mine[step // 2 :: step]]
+    sample = collector.sample()  # keys, each with the bytes that it stands for
+    stride = max(
+        len(sample) * comm.size // _SAMPLE_KEYS, sum(len(key) for key, _ in sample) * comm.size // memory.sample
+    )
+    step = max(min(stride, len(sample)), 1)  # a rank that has records sends a key
+    thinned = [(key, nbytes * step) for key, nbytes in sample[step // 2 :: step]]
     everything = [entry for entries in comm.allgather_object(thinned) for entry in entries]
     everything.sort(key=lambda entry: (entry[0][1:], entry[0][:1]))  # a sampled key has its type in front
     bounds: list[bytes] = []
@@ -62,11 +64,11 @@ def shuffle(
 
     Raises: on all ranks, if one cannot read or write its files, or has no room for the largest records that come.
     """
-    _check_room(comm, parts, fold, memory)
+    _check_memory(comm, parts, fold, memory)
     most = memory.round(comm.size)
     buffer = memory.buffer(sum(len(part) for part in parts))
     merges = [Merge(fold, order, part if rank != comm.rank else [], buffer) for rank, part in enumerate(parts)]
-    came = [RecordLog(folder) for _ in range(comm.size)]
+    received = [RecordLog(folder) for _ in range(comm.size)]
     outgoing = np.empty((comm.size, most), np.uint8)
     sent, failure = 0, None
     while True:
@@ -76,7 +78,7 @@ def shuffle(
                 counts[rank] = merge.fill(outgoing[rank]) if rank != comm.rank else 0
         except Exception as error:
             failure = error
-        incoming_counts = _incoming(comm, counts, failure)
+        incoming_counts = _exchange_counts(comm, counts, failure)
         if incoming_counts is None:
             break
         packed = np.concatenate([outgoing[rank, :count] for rank, count in enumerate(counts)])
@@ -85,16 +87,16 @@ def shuffle(
         sent += packed.size
         try:
             begin = 0
-            for record_log, count in zip(came, incoming_counts.tolist(), strict=True):
+            for record_log, count in zip(received, incoming_counts.tolist(), strict=True):
                 record_log.append(incoming[begin : begin + count])
                 begin += count
         except Exception as error:
             failure = error
-    return [parts[rank] if rank == comm.rank else [came[rank].segments()] for rank in range(comm.size)], sent
+    return [parts[rank] if rank == comm.rank else [received[rank].segments()] for rank in range(comm.size)], sent
 
 
-def _check_room(comm: Communicator, parts: list[list[Segments]], fold: str, memory: Memory) -> None:
-    """Raises InvalidArgument on all ranks if one could not hold the records that it merges, one of each source."""
+def _check_memory(comm: Communicator, parts: list[list[Segments]], fold: str, memory: Memory) -> None:
+    """Raises InvalidArgument on all ranks if a rank's merge could not hold the largest record of each source."""
     largest = np.array([max((s.largest for s in part), default=0) for part in parts], np.int64)
     others = comm.alltoall(largest)
     others[comm.rank] = 0
@@ -109,12 +111,15 @@ def _check_room(comm: Communicator, parts: list[list[Segments]], fold: str, memo
             )
 
 
-def _incoming(comm: Communicator, counts: np.ndarray, failure: Exception | None) -> np.ndarray | None:
-    """Bytes that every rank sends this one in this round; None if nobody sends more. Raises if a rank has failed."""
-    mine = np.stack([counts, np.full(comm.size, -1 if failure else int(counts.sum()))], axis=1)
-    heard = comm.alltoall(mine).reshape(comm.size, 2)
+def _exchange_counts(comm: Communicator, counts: np.ndarray, failure: Exception | None) -> np.ndarray | None:
+    """Returns the bytes that each rank sends this one in this round, or None if all are done.
+
+    Raises if a rank has failed.
+    """
+    outgoing_pairs = np.stack([counts, np.full(comm.size, -1 if failure else int(counts.sum()))], axis=1)
+    incoming_pairs = comm.alltoall(outgoing_pairs).reshape(comm.size, 2)
     if failure:
         raise failure
-    if failed := np.flatnonzero(heard[:, 1] < 0).tolist():
+    if failed := np.flatnonzero(incoming_pairs[:, 1] < 0).tolist():
         raise Error(f"mapreduce: rank {failed[0]} failed in the shuffle; its own error says why")
-    return np.ascontiguousarray(heard[:, 0]) if heard[:, 1].any() else None
+    return np.ascontiguousarray(incoming_pairs[:, 0]) if incoming_pairs[:, 1].any() else None

@@ -1,1 +1,1 @@
-"""Where records come from: files of text and tables, and what ranks have already."""
+"""The sources of a job's records: text files, tables, and data that the ranks have already."""

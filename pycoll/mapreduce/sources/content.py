@@ -1,4 +1,4 @@
-"""What the first bytes of a file tell: whether it is text at all, its encoding, and how its lines end."""
+"""Detects from a file's first bytes whether it is text, which encoding it has, and how its lines end."""
 
 import codecs
 import functools
@@ -12,7 +12,7 @@ from typing import Any
 from ...base import files
 from ...errors import InvalidArgument
 
-_HEAD = 64 << 10  # bytes that are looked at, and that are recoded at once
+_HEAD = 64 << 10  # bytes that are inspected, and that are transcoded at once
 _LONE_CR = re.compile(rb"\r(?!\n)")
 
 
@@ -42,33 +42,33 @@ def check_encoding(kind: str, encoding: str) -> None:
 
 
 def lines_of(kind: str, url: str, file: io.BufferedReader, encoding: str, *, seekable: bool) -> Content:
-    """For a reader of lines. A byte order mark of UTF-8 stays, so that positions are those of the file."""
+    """Returns a file's Content for reading by lines. A UTF-8 byte order mark stays, so positions are the file's."""
     head = file.read(_HEAD)
     stored = _encoding_of(kind, url, head, encoding)
     pieces, wide = _pieces(head, file), "\n".encode(stored).removeprefix(codecs.BOM_UTF8) != b"\n"
     if wide:
-        pieces = _recoded(kind, url, pieces, stored)
+        pieces = _transcoded(kind, url, pieces, stored)
         head = next(pieces, b"")
         pieces = itertools.chain([head], pieces)
     # Beside line feeds, a carriage return is part of its line, as in a log with progress bars.
-    returns = b"\n" not in head and b"\r" in head[:-1]
-    if returns:
-        pieces = _returns_as_feeds(pieces)
-    divisible = seekable and not (wide or returns) and stored == encoding
+    has_cr_line_ends = b"\n" not in head and b"\r" in head[:-1]
+    if has_cr_line_ends:
+        pieces = _cr_to_lf(pieces)
+    divisible = seekable and not (wide or has_cr_line_ends) and stored == encoding
     if divisible:
         file.seek(0)
     return Content(file if divisible else _reader(pieces), "utf-8" if wide else stored, stored, divisible)
 
 
 def text_of(kind: str, url: str, file: io.BufferedReader, encoding: str) -> io.TextIOWrapper:
-    """Without a byte order mark, and with the line ends that it has."""
+    """Returns a file as a text stream, without a byte order mark and with its line ends unchanged."""
     head = file.read(_HEAD)
     stored = _encoding_of(kind, url, head, encoding)
     return io.TextIOWrapper(_reader(_pieces(head.removeprefix(codecs.BOM_UTF8), file)), stored, newline="")
 
 
 def _encoding_of(kind: str, url: str, head: bytes, named: str) -> str:
-    """A byte order mark overrules `named`. Raises InvalidArgument unless the file is text."""
+    """Returns a file's encoding; a byte order mark overrules `named`. Raises InvalidArgument unless it is text."""
     found = files.encoding_of(head)
     if found == "utf-8-sig":
         return named if is_utf8(named) else "utf-8"
@@ -76,7 +76,7 @@ def _encoding_of(kind: str, url: str, head: bytes, named: str) -> str:
         return found
     if what := files.binary_format(head):
         raise InvalidArgument(f"{kind}: {url} is {what}, wanted text{_advice(url, what)}")
-    if codecs.lookup(named).name in ("utf-16", "utf-32"):  # which leave the byte order to a mark
+    if codecs.lookup(named).name in ("utf-16", "utf-32"):  # These names leave the byte order to a mark.
         return f"{codecs.lookup(named).name}-le" if found == "utf-8" else found
     if not is_utf8(named):
         return named
@@ -99,8 +99,8 @@ def _pieces(head: bytes, file: io.BufferedReader) -> Iterator[bytes]:
     return itertools.chain([head], iter(functools.partial(file.read, _HEAD), b""))
 
 
-def _recoded(kind: str, url: str, pieces: Iterator[bytes], encoding: str) -> Iterator[bytes]:
-    """In UTF-8."""
+def _transcoded(kind: str, url: str, pieces: Iterator[bytes], encoding: str) -> Iterator[bytes]:
+    """Yields the pieces, converted from `encoding` to UTF-8."""
     decoder, at = codecs.getincrementaldecoder(encoding)(), 0
     try:
         for piece in pieces:
@@ -112,7 +112,7 @@ def _recoded(kind: str, url: str, pieces: Iterator[bytes], encoding: str) -> Ite
         raise InvalidArgument(f"{kind}: {url} is not {error.encoding} at byte {where}: {error.reason}") from None
 
 
-def _returns_as_feeds(pieces: Iterator[bytes]) -> Iterator[bytes]:
+def _cr_to_lf(pieces: Iterator[bytes]) -> Iterator[bytes]:
     held = b""  # a line feed may follow it in the next piece
     for piece in pieces:
         data = held + piece
@@ -122,10 +122,10 @@ def _returns_as_feeds(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _reader(pieces: Iterator[bytes]) -> io.BufferedReader:
-    return io.BufferedReader(_Pieces(pieces), _HEAD)
+    return io.BufferedReader(_IteratorStream(pieces), _HEAD)
 
 
-class _Pieces(io.RawIOBase):
+class _IteratorStream(io.RawIOBase):
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces, self._left = filter(None, pieces), memoryview(b"")
 

@@ -12,43 +12,48 @@ from ...base.logger import counted
 from ...errors import InvalidArgument
 
 _DELIMITERS = "\t;|,"  # the comma is last, since it may be a decimal one
-_SAMPLE_LINES, _SAMPLE_CHARACTERS = 20, 1 << 20  # by which the delimiter is found
+_SAMPLE_LINES, _SAMPLE_CHARACTERS = 20, 1 << 20  # limits of the sample that decides the delimiter
 _SEP_LINE = re.compile(r'("?)sep=(.)\1[,;\t ]*[\r\n]*', re.IGNORECASE)  # by which Excel is told the delimiter
-_TITLE = "; the first row is taken for the header, so remove any title above it"
+_TITLE_HINT = "; the first row is taken for the header, so remove any title above it"
 
 
 class Rows:
-    """Dicts of the rows below the header. most: characters of a row. options: of Python's csv.reader."""
+    """An iterable of a CSV file's rows below the header, as dicts.
+
+    most: the maximum characters of a row. options: for Python's csv.reader.
+    """
 
     def __init__(self, url: str, file: io.TextIOWrapper, most: int, options: dict[str, Any]) -> None:
         self._url, self._file, self._most, self._options = url, file, most, dict(options)
-        self._read = 0  # lines taken from the file
-        self._line = 1  # in which the row under way begins; a quoted field may have ends of lines in it
+        self._lines_read = 0  # lines taken from the file
+        self._line = 1  # the line on which the current row begins; a quoted field may span lines
         self._text: list[str] = []  # the lines of that row
         self._first_row = True  # below the header
         self._guessed = self._doubtful_quotes = False
 
     def __iter__(self) -> Iterator[dict[str, str]]:
         try:
-            yield from self._dicts(csv.reader(self._noted(self._begin()), **{"strict": True, **self._options}))
+            yield from self._dicts(
+                csv.reader(self._recorded_lines(self._detect_delimiter()), **{"strict": True, **self._options})
+            )
         except csv.Error as error:
-            raise self._refusal(str(error)) from None
+            raise self._error(str(error)) from None
         except UnicodeDecodeError as error:
-            # What was to be decoded begins in the line that comes next, and may have many.
+            # The block that failed to decode begins in the next line, and may span many lines.
             before = error.object[: error.start].decode(error.encoding, "replace")
-            line = self._read + 1 + len(re.findall("\r\n|\r|\n", before))
+            line = self._lines_read + 1 + len(re.findall("\r\n|\r|\n", before))
             raise InvalidArgument(
                 f"csv: {self._url}, line {line}, is not {self._file.encoding}: {error.reason}; name its encoding="
             ) from None
 
     def _lines(self) -> Iterator[str]:
         while line := self._file.readline(self._most + 1):
-            self._read += 1
+            self._lines_read += 1
             if len(line) > self._most:
-                raise self._too_long(self._read)
+                raise self._too_long(self._lines_read)
             yield line
 
-    def _noted(self, lines: Iterator[str]) -> Iterator[str]:
+    def _recorded_lines(self, lines: Iterator[str]) -> Iterator[str]:
         characters = 0
         for line in lines:
             characters = len(line) + (characters if self._text else 0)
@@ -57,12 +62,12 @@ class Rows:
             self._text.append(line)
             yield line
 
-    def _begin(self) -> Iterator[str]:
-        """Settles the delimiter, and returns the lines from the header on."""
+    def _detect_delimiter(self) -> Iterator[str]:
+        """Determines the delimiter, and returns the lines from the header on."""
         lines, options = self._lines(), self._options
         named = "delimiter" in options or "dialect" in options
         sample = list(itertools.islice(itertools.dropwhile(str.isspace, lines), 1))
-        self._line = self._read
+        self._line = self._lines_read
         if sample and (sep := _SEP_LINE.fullmatch(sample[0])):
             sample, self._line = [], self._line + 1
             if not named:
@@ -96,7 +101,7 @@ class Rows:
             if names and len(row) == len(names):
                 record = dict(zip(names, row, strict=True))
                 if self._first_row and len(names) == 2 and row[1] and not (unnamed or names[1]):  # A padded title.
-                    raise self._refusal(f"column 2 has a value, wanted a name for it{_TITLE}")
+                    raise self._error(f"column 2 has a value, wanted a name for it{_TITLE_HINT}")
                 if unnamed:
                     self._check_empty(row, unnamed)
                     del record[""]
@@ -104,7 +109,7 @@ class Rows:
                 yield record
             elif any(map(str.strip, map(str, row))):
                 if names:
-                    raise self._refusal(
+                    raise self._error(
                         f"a row has {counted(len(row), 'field')}, wanted {len(names)}{self._advice(row, names)}"
                     )
                 names = self._header(row)
@@ -124,17 +129,20 @@ class Rows:
         for place in unnamed:
             if str(row[place]).strip():
                 cause = f"column {place + 1} has a value, but no name, like others of the header"
-                raise self._refusal(cause + (_TITLE if self._first_row else ""))
+                raise self._error(cause + (_TITLE_HINT if self._first_row else ""))
 
     def _advice(self, row: list[str], names: list[str]) -> str:
         if len(row) < len(names):
             return ""
         if not self._options.get("skipinitialspace") and any(str(field).startswith(' "') for field in row):
             return "; if spaces stand between delimiters and quotation marks, pass skipinitialspace=True"
-        return _TITLE if self._first_row or len(names) == 1 else ""
+        return _TITLE_HINT if self._first_row or len(names) == 1 else ""
 
     def _check_joined(self, columns: int) -> None:
-        """Most tab-separated files quote nothing, and there a field may well begin with a quotation mark."""
+        """Raises InvalidArgument if quotation marks have joined lines that each look like a row.
+
+        Most tab-separated files quote nothing, and there a field may well begin with a quotation mark.
+        """
         if columns > 1 and all(line.count("\t") == columns - 1 for line in self._text if line.strip("\r\n")):
             raise InvalidArgument(
                 f"csv: {self._url}, line {self._line}: quotation marks join {len(self._text)} lines that each look "
@@ -146,7 +154,7 @@ class Rows:
             f"csv: {self._url}, line {line}: a row has more than {self._most} characters, which does not fit in memory="
         )
 
-    def _refusal(self, cause: str) -> InvalidArgument:
+    def _error(self, cause: str) -> InvalidArgument:
         if self._doubtful_quotes and any('"' in line for line in self._text):
             cause += "; if quotation marks are text in this file, pass quoting=csv.QUOTE_NONE"
         elif self._guessed:
@@ -155,14 +163,14 @@ class Rows:
 
 
 def _without_trailing_separator(row: list[str], names: list[str]) -> list[str]:
-    """Some programs end the header with a separator and not the rows, or the other way round."""
+    """Fits a row to the header if only one of the two ends with a separator, as some programs write them."""
     if row[len(names) :] == [""]:
         return row[:-1]
     return [*row, ""] if names[len(row) :] == [""] and len(names) > 2 else row
 
 
 def find_delimiters(sample: list[str], options: dict[str, Any]) -> dict[str, int]:
-    """The delimiters that fit a sample of lines, each with its number of columns. options: of Python's csv.reader.
+    """Returns the delimiters that fit a sample of lines, each with its number of columns. options: for csv.reader.
 
     One fits if it splits the first row and, unless that is alone, some other row alike. The comma comes last.
     csv.Sniffer misses a delimiter that also ends the rows, and it and CleverCSV guess where several fit.

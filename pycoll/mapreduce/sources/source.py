@@ -1,4 +1,4 @@
-"""Where records come from: splits of files that ranks share out, or what each rank has."""
+"""The Source base class, rank-local records, and the files and splits that the ranks divide among themselves."""
 
 import contextlib
 import glob
@@ -19,7 +19,7 @@ from typing import Any
 from ...errors import Error, InvalidArgument
 
 Urls = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
-#: Ends of names, what fsspec calls them, and the package that has them where it is not Python's own.
+#: For each file suffix, fsspec's name of the compression, and the package that it needs if Python lacks it.
 _COMPRESSED = {
     ".gz": ("gzip", ""),
     ".tgz": ("gzip", ""),
@@ -38,12 +38,12 @@ _NO_DATA = re.compile(
 
 @dataclass(frozen=True)
 class Split:
-    """A part of a file that one rank reads: of bytes, or of row groups."""
+    """A part of a file that one rank reads: a range of bytes, or of row groups."""
 
     url: str
     begin: int
     end: int
-    position: int = 0  # of its begin, in all files
+    position: int = 0  # the offset of its first byte, counted over all files
     nbytes: int = 0
     path: str = ""  # of the file, in the file system of `root`
     root: str = ""  # the URL that was asked for
@@ -97,16 +97,16 @@ class Files:
     def __init__(self, urls: Urls, options: dict[str, Any] | None) -> None:
         self._urls = [urls] if isinstance(urls, (str, os.PathLike)) else list(urls)
         self._options = options
-        self._systems: dict[str, tuple[Any, str]] = {}  # of URLs; an archive is open as long as its system lives
+        self._systems: dict[str, tuple[Any, str]] = {}  # by URL; an archive stays open while its system lives
 
     def splits(self) -> list[Split]:
-        """Each file as one split, in order."""
+        """Returns each file as one split, in order."""
         splits: list[Split] = []
         for named in self._urls:
             url = os.fspath(named)
             system, path = self._system(url)
             chain = "::" + url.partition("::")[2] if "::" in url else ""
-            found = _found(system, path)
+            found = _list_files(system, path)
             if not found:
                 raise InvalidArgument(f"mapreduce: {url!r} matches no file")
             splits += [
@@ -119,13 +119,13 @@ class Files:
         return splits
 
     def open(self, split: Split) -> Any:
-        """The split's file, of bytes, as it lies there."""
+        """Opens the split's file in binary mode, without decompressing it."""
         system, _ = self._system(split.root)
         return system.open(split.path, "rb")
 
     @contextlib.contextmanager
     def open_plain(self, split: Split) -> Iterator[io.BufferedReader]:
-        """The split's file, of bytes, decompressed if its name says that it is compressed.
+        """Opens the split's file in binary mode, and decompresses it if its name says that it is compressed.
 
         Raises Error that names the file, if it cannot be read, or is not what its name says.
         """
@@ -138,10 +138,10 @@ class Files:
     def check_outside(self, splits: list[Split], folder: str, options: dict[str, Any] | None) -> None:
         """Raises InvalidArgument if one of the files lies in `folder`, where a job writes."""
         system, path = file_system(folder, options)
-        begin = _real(system, path).rstrip("/") + "/"
+        begin = _real_path(system, path).rstrip("/") + "/"
         for split in splits:
-            its, _ = self._system(split.root)
-            if type(its) is type(system) and _real(its, split.path).startswith(begin):
+            input_system, _ = self._system(split.root)
+            if type(input_system) is type(system) and _real_path(input_system, split.path).startswith(begin):
                 raise InvalidArgument(f"mapreduce: the input {split.url} is inside output={folder!r}")
 
     def _system(self, url: str) -> tuple[Any, str]:
@@ -151,7 +151,7 @@ class Files:
 
 
 def file_system(url: str, options: dict[str, Any] | None) -> tuple[Any, str]:
-    """The file system of a URL, and the path in it."""
+    """Returns the file system of a URL, and the path in it."""
     try:
         from fsspec.core import url_to_fs
     except ImportError:
@@ -161,11 +161,11 @@ def file_system(url: str, options: dict[str, Any] | None) -> tuple[Any, str]:
     return url_to_fs(url, **packed | (options or {}))
 
 
-def _found(system: Any, path: str) -> list[tuple[str, int]]:
-    """Name and bytes of the files. Raises InvalidArgument if a folder among the matches would stay unread."""
+def _list_files(system: Any, path: str) -> list[tuple[str, int]]:
+    """Returns the name and size of each file. Raises InvalidArgument if a matched folder would stay unread."""
     parts = PurePosixPath(path).parts
     if glob.has_magic(path) and not system.exists(path):
-        found, given = _matches(system, path), next(place for place, part in enumerate(parts) if glob.has_magic(part))
+        found, given = _glob(system, path), next(place for place, part in enumerate(parts) if glob.has_magic(part))
     elif system.isdir(path):
         found, given = system.find(path, detail=True), len(parts)
     elif system.exists(path):
@@ -174,7 +174,7 @@ def _found(system: Any, path: str) -> list[tuple[str, int]]:
         return []
 
     def is_wanted(part: str) -> bool:
-        """A pattern asks for what is no data by spelling out its first sign, as .* does."""
+        """Returns False for a hidden or marker name, unless the pattern spells out its first character, as .* does."""
         return not _NO_DATA.fullmatch(part) or any(p[0] == part[0] and fnmatchcase(part, p) for p in parts[given:])
 
     entries = {
@@ -186,18 +186,23 @@ def _found(system: Any, path: str) -> list[tuple[str, int]]:
     folders = [name for name, info in entries.items() if info["type"] == "directory"]
     read = {parent for name, _ in files for parent in PurePosixPath(name).parents} if folders else set()
     for folder in folders:
-        if PurePosixPath(folder) not in read and _found(system, folder):
+        if PurePosixPath(folder) not in read and _list_files(system, folder):
             raise InvalidArgument(
                 f"mapreduce: {path!r} would leave out the files in the folder {folder!r}; wanted ** to read folders "
                 "too, a pattern that matches only files, or a list of names"
             )
     if "**" in path:  # Links may lead it into a folder twice.
-        files = sorted({(_real(system, dirname(name)), basename(name)): (name, size) for name, size in files}.values())
+        files = sorted(
+            {(_real_path(system, dirname(name)), basename(name)): (name, size) for name, size in files}.values()
+        )
     return files
 
 
-def _matches(system: Any, pattern: str) -> dict[str, dict[str, Any]]:
-    """Names, with what a listing says of them. Unlike the shell, fsspec would not follow links to folders."""
+def _glob(system: Any, pattern: str) -> dict[str, dict[str, Any]]:
+    """Returns a pattern's matches with their listing details.
+
+    Unlike fsspec's glob, it follows local links to folders.
+    """
     from fsspec.implementations.local import LocalFileSystem
 
     if isinstance(system, LocalFileSystem):
@@ -206,7 +211,10 @@ def _matches(system: Any, pattern: str) -> dict[str, dict[str, Any]]:
 
 
 def compression(url: str) -> str | None:
-    """What fsspec calls a file's compression, by its name. Raises InvalidArgument if it cannot be undone here."""
+    """Returns fsspec's name for a file's compression, by its suffix.
+
+    Raises InvalidArgument if its package is missing.
+    """
     known = _COMPRESSED.get(PurePosixPath(url.partition("::")[0]).suffix.lower())
     if not known:
         return None
@@ -245,15 +253,15 @@ def _only_member(file: Any, url: str) -> Any:
         raise OSError(str(error)) from None
 
 
-def _real(system: Any, path: str) -> str:
-    """One path a file, where links may lead to it as well."""
+def _real_path(system: Any, path: str) -> str:
+    """Returns a file's canonical path, with local symbolic links resolved."""
     from fsspec.implementations.local import LocalFileSystem
 
     return os.path.realpath(path) if isinstance(system, LocalFileSystem) else path
 
 
 def share(splits: list[Split], ranks: int) -> list[list[Split]]:
-    """Each rank's: consecutive ones, of about as many bytes as every other rank's."""
+    """Divides the splits among the ranks, in consecutive runs of about equal bytes."""
     total = sum(split.nbytes for split in splits) or 1
     shares: list[list[Split]] = [[] for _ in range(ranks)]
     before = 0

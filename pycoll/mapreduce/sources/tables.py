@@ -11,7 +11,7 @@ from .content import check_encoding, text_of
 from .csv_rows import Rows
 from .source import Files, Source, Split, Urls
 
-_ROWS = 1024  # at most at a time
+_MAX_BATCH_ROWS = 1024
 _BUFFER = 256 << 10  # bytes read at once of each column
 
 
@@ -30,7 +30,7 @@ class Csv(Source):
             standard.reader([], **self._options)
         except (standard.Error, TypeError, ValueError) as error:
             raise InvalidArgument(f"csv: {error}") from None
-        # A quoted field may have ends of lines in it, so where a row begins is known from the file's begin only.
+        # A quoted field may span lines, so rows can be found only by reading a file from its start.
         return self.files.splits()
 
     def read(self, split: Split, block: int, most: int) -> Iterator[Iterable[Any]]:
@@ -43,9 +43,9 @@ class Csv(Source):
 
 
 class _FieldLimit:
-    """How many characters a field may have: Python's csv has one number, 131,072, for all readers of a process.
+    """Raises the field size limit of Python's csv, which is one number, 131,072, for all readers of a process.
 
-    It is raised while any reader of ours is open, and the last one puts it back.
+    It stays raised while any of pycoll's readers is open, and the last one restores it.
     """
 
     def __init__(self) -> None:
@@ -96,9 +96,9 @@ class Parquet(Source):
         with self._open(split) as file:
             rows = sum(file.metadata.row_group(group).num_rows for group in range(split.begin, split.end))
             # Rows as objects take several times the bytes.
-            some = min(max(block * rows // (8 * max(split.nbytes, 1)), 1), _ROWS)
+            batch_rows = min(max(block * rows // (8 * max(split.nbytes, 1)), 1), _MAX_BATCH_ROWS)
             groups = list(range(split.begin, split.end))
-            for batch in file.iter_batches(some, row_groups=groups, columns=self._columns, use_threads=False):
+            for batch in file.iter_batches(batch_rows, row_groups=groups, columns=self._columns, use_threads=False):
                 yield batch.to_pylist()
 
     @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Sources whose records are lines of text, and what is written in lines."""
+"""Sources whose records are lines: plain text, JSON Lines and libsvm."""
 
 import codecs
 import contextlib
@@ -14,11 +14,11 @@ from ...errors import InvalidArgument
 from .content import Content, check_encoding, is_utf8, lines_of
 from .source import Files, Source, Split, Urls, compression
 
-_SPLIT = 32 << 20  # bytes of a file that are one rank's
+_SPLIT = 32 << 20  # the bytes of one split
 _SPACE = re.compile(rb"[ \n\t\r\v\f]")
-_DEPTH = 900  # of a JSON record; Python's parser overflows its stack at about 1000
-_COUNTED = 1 << 30  # bytes that are read again to find the number of a faulty line
-_NO_RECORD = object()  # None is a record of JSON
+_MAX_JSON_DEPTH = 900  # Python's parser overflows its stack at about 1000
+_MAX_RECOUNT_BYTES = 1 << 30  # bytes that are read again to find the number of a faulty line
+_NO_RECORD = object()  # None cannot mark this, since it is a valid JSON record.
 
 Parse = Callable[[str], Any]
 
@@ -38,7 +38,7 @@ class Text(Source):
         return is_utf8(self._encoding)
 
     def splits(self, nbytes: int | None = None) -> list[Split]:
-        """nbytes: of a split, where a file can be divided; default: 32 MiB."""
+        """Returns all splits, in order. nbytes: the size of a split, if a file can be divided; by default 32 MiB."""
         nbytes = nbytes or _SPLIT
         check_encoding(self.kind, self._encoding)
         splits, position = [], 0
@@ -51,7 +51,7 @@ class Text(Source):
         return splits
 
     def blocks(self, split: Split, block: int, most: int, words: bool = False) -> Iterator[tuple[int, Any]]:
-        """Lines that begin in the split, whole and in UTF-8, with their position. Only for a source that `is_utf8`.
+        """Yields the lines that begin in the split, in blocks of UTF-8 with their positions. Needs `is_utf8`.
 
         words: blocks may end behind any word. Raises InvalidArgument for a line, or word, of more than `most` bytes.
         """
@@ -72,7 +72,7 @@ class Text(Source):
                 except UnicodeDecodeError as error:
                     raise InvalidArgument(
                         f"{self.kind}: {split.url} is not {content.encoding} at byte {at + error.start} "
-                        f"({self._place(split, at + error.start)}); name its encoding="
+                        f"({self._line_label(split, at + error.start)}); name its encoding="
                     ) from None
                 if not lines[-1]:
                     lines.pop()
@@ -94,12 +94,12 @@ class Text(Source):
                 yield lines_of(self.kind, split.url, file, self._encoding, seekable=seekable)
 
     def _blocks(self, split: Split, content: Content, block: int, most: int, words: bool) -> Iterator[tuple[int, Any]]:
-        """With their places in the content. What is not divisible is one split."""
+        """Yields the split's blocks, each with its offset in the content. A file that is not divisible is one split."""
         file, whole, at = content.file, not content.divisible, split.begin
-        if at:  # the line that is under way belongs to the split before, unless it ends right here
+        if at:  # A line that began earlier belongs to the previous split, so it is skipped.
             file.seek(at - 1)
             at -= 1
-            for piece in _rest(file, words, block):
+            for piece in _rest_of_line(file, words, block):
                 at += len(piece)
                 if at >= split.end:
                     return
@@ -115,13 +115,13 @@ class Text(Source):
                     data = memoryview(data)[:cut]
                 else:
                     pieces, nbytes = [data], len(data)
-                    for piece in _rest(file, words, block):
+                    for piece in _rest_of_line(file, words, block):
                         pieces.append(piece)
                         nbytes += len(piece)
                         if nbytes > most:
                             raise InvalidArgument(
                                 f"{self.kind}: {split.url} has a {'word' if words else 'line'} of more than {most} "
-                                f"bytes ({self._place(split, at + cut)}), which does not fit in memory="
+                                f"bytes ({self._line_label(split, at + cut)}), which does not fit in memory="
                             )
                     data = b"".join(pieces)
                     if at == 0 and b"\n" not in data:  # its first line was too long to show that lines end with CR
@@ -138,14 +138,14 @@ class Text(Source):
             except (ValueError, OverflowError) as error:
                 shown = line if len(line) <= 80 else line[:77] + "..."
                 raise InvalidArgument(
-                    f"{self.kind}: {split.url} has a line {shown!r} ({self._place(split, at, later)}): {error}"
+                    f"{self.kind}: {split.url} has a line {shown!r} ({self._line_label(split, at, later)}): {error}"
                 ) from None
             if record is not _NO_RECORD:
                 yield record
 
-    def _place(self, split: Split, at: int, later: int = 0) -> str:
-        """ "line 7", for the line that comes `later` lines after the one at a place in the content."""
-        if at > _COUNTED:
+    def _line_label(self, split: Split, at: int, later: int = 0) -> str:
+        """Returns a label such as "line 7" for the line that is `later` lines after the one at offset `at`."""
+        if at > _MAX_RECOUNT_BYTES:
             return f"line {later + 1} from byte {at} on"
         with self._open(split.part(0, split.end, 0, 0)) as content:
             while at and (data := content.file.read(min(at, 1 << 20))):
@@ -153,8 +153,8 @@ class Text(Source):
         return f"line {later + 1}"
 
 
-def _rest(file: io.BufferedReader, words: bool, block: int) -> Iterator[bytes]:
-    """What is left of the line, or word, that is under way, and what ends it, in pieces."""
+def _rest_of_line(file: io.BufferedReader, words: bool, block: int) -> Iterator[bytes]:
+    """Yields in pieces the rest of the current line, or word, including the character that ends it."""
     while piece := file.peek(1)[:block] if words else file.readline(block):
         if not words:
             yield piece
@@ -168,7 +168,7 @@ def _rest(file: io.BufferedReader, words: bool, block: int) -> Iterator[bytes]:
 
 
 def check_positions(source: Source, splits: list[Split]) -> None:
-    """Raises InvalidArgument for files whose bytes cannot be searched, or whose lines have no place in them."""
+    """Raises InvalidArgument if Positions cannot index the files, since they are not UTF-8 or are compressed."""
     if isinstance(source, Text) and not source.is_utf8():
         raise InvalidArgument("mapreduce: Positions() takes text in UTF-8, and source has another encoding")
     for split in splits:
@@ -200,7 +200,7 @@ def jsonl(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any
 
     A line ``null`` is the record None. Values may nest 900 levels deep.
     """
-    return Text("jsonl", urls, _value, encoding, storage_options)
+    return Text("jsonl", urls, _parse_jsonl, encoding, storage_options)
 
 
 def libsvm(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
@@ -208,19 +208,19 @@ def libsvm(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, An
 
     Indices are those of the file. Comments after # and qid fields are ignored.
     """
-    return Text("libsvm", urls, _sample, encoding, storage_options)
+    return Text("libsvm", urls, _parse_libsvm, encoding, storage_options)
 
 
-def _value(line: str) -> Any:
+def _parse_jsonl(line: str) -> Any:
     if not line or line.isspace():
         return _NO_RECORD
     try:
-        return parse_json(line, _DEPTH)
+        return parse_json(line, _MAX_JSON_DEPTH)
     except ValueError as error:
         raise ValueError(f"wanted one JSON value a line, and this one {error}") from None
 
 
-def _sample(line: str) -> Any:
+def _parse_libsvm(line: str) -> Any:
     fields = line.partition("#")[0].split()
     if not fields:
         return _NO_RECORD
