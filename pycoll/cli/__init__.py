@@ -34,7 +34,7 @@ COMMANDS = (
     "audit",
     "federate",
 )
-_START_PROGRAMS = ("run", "federate")
+_COMMANDS_WITH_PROGRAM = ("run", "federate")
 
 
 def __getattr__(name: str) -> ModuleType:
@@ -49,17 +49,17 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--version", action="version", version=f"pycoll {VERSION}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     words = sys.argv[1:] if argv is None else list(argv)
-    # To import the other commands would take a fifth of the time in which this one starts.
+    # Importing the other commands would take a fifth of this command's start-up time.
     for name in words[:1] if words and words[0] in COMMANDS else COMMANDS:
         importlib.import_module(f".{name}", __name__).add_parser(commands)
-    own = _own_words(parser, words) if words and words[0] in _START_PROGRAMS else len(words)
-    # Commands that start themselves as ranks need the words.
-    args = parser.parse_args(words[:own], argparse.Namespace(words=words))
-    if words[own:]:
+    own_count = _count_own_words(parser, words) if words and words[0] in _COMMANDS_WITH_PROGRAM else len(words)
+    # Commands that start themselves as ranks need their command line.
+    args = parser.parse_args(words[:own_count], argparse.Namespace(words=words))
+    if words[own_count:]:
         # As under torchrun, the command's first `--` is a separator if it comes right before or after the program.
-        # A launcher that starts its parts on other hosts has dropped that already.
-        is_separator = words[own] == "--" and "--" not in words[:own] and not getattr(args, "part", None)
-        args.arguments = words[own + 1 :] if is_separator else words[own:]
+        # A launcher has dropped the separator already when it starts this command on another host.
+        is_separator = words[own_count] == "--" and "--" not in words[:own_count] and not getattr(args, "part", None)
+        args.arguments = words[own_count + 1 :] if is_separator else words[own_count:]
     for name, value in vars(args).items():
         if isinstance(value, Path):  # a shell leaves the ~ of --option=~/file as it is
             setattr(args, name, Path(os.path.expanduser(value)))  # noqa: PTH111 (Path's raises for an unknown user)
@@ -70,22 +70,22 @@ def main(argv: Sequence[str] | None = None) -> int:
     except (CommandError, Error) as error:
         sys.stderr.write(f"pycoll {args.command}: {error}\n")  # One write, so that the lines of ranks stay whole.
         if isinstance(error, Error) and _is_rank():
-            end_with(error)  # Its peers learn of it at once, and it does not wait for them at exit.
+            end_with(error)  # The peers learn of the error at once, and this rank does not wait for them at exit.
         return 2
 
 
 def _is_rank() -> bool:
-    from ..runtime.environment.launcher import is_launched  # Most commands start faster without it.
+    from ..runtime.environment.launcher import is_launched  # Most commands start faster without this import.
 
-    with suppress(Error):  # With a launcher's variables that are wrong, it has joined no job.
+    with suppress(Error):  # If the launcher's variables are invalid, this process has joined no job.
         return is_launched()
     return False
 
 
-def _own_words(parser: argparse.ArgumentParser, words: list[str]) -> int:
-    """How many words the command has up to its program's name, which is the shortest complete command.
+def _count_own_words(parser: argparse.ArgumentParser, words: list[str]) -> int:
+    """Returns how many words belong to the command, up to and including the name of the user's program.
 
-    The rest is kept from argparse, which would look for abbreviations in it.
+    They are the shortest prefix that parses. The rest is kept from argparse, which would look for abbreviations in it.
     """
     for count in range(2, len(words)):
         try:
@@ -93,6 +93,6 @@ def _own_words(parser: argparse.ArgumentParser, words: list[str]) -> int:
                 parser.parse_known_args(words[:count])
             return count
         except SystemExit as end:
-            if not end.code:  # It has shown the help or the version.
+            if not end.code:  # argparse has shown the help or the version.
                 raise
     return len(words)

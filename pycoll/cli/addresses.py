@@ -1,4 +1,4 @@
-"""The network address behind a host's name for ssh, which may be an alias or `localhost`."""
+"""Finds the network address behind an ssh host name, which may be an alias or `localhost`."""
 
 import re
 import socket
@@ -13,21 +13,26 @@ from ..runtime.environment.hostlist import Host, is_local
 
 
 def host_name(host: Host, ssh: Sequence[str]) -> str:
-    """The HostName that ssh's configuration gives it. ssh: the words before a host's name. Nothing is connected to."""
+    """Returns the HostName that ssh's configuration gives the host, without connecting to it.
+
+    ssh: the remote shell command, up to the host's name.
+    """
     if is_local(host):
         return host.address
-    # A script in the place of ssh may take its first argument for the host.
+    # A script that stands in for ssh may take its first argument for the host.
     program, *options = [word for word in ssh if word != "--"] if Path(ssh[0]).name == "ssh" else ["ssh"]
     with suppress(OSError, subprocess.SubprocessError):
-        line = [program, "-G", *options, "--", host.name]
-        said = subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=10).stdout
-        if (found := re.search(r"^hostname (\S+)$", said, re.MULTILINE)) and found[1] != host.address.lower():
+        command = [program, "-G", *options, "--", host.name]
+        output = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=10
+        ).stdout
+        if (found := re.search(r"^hostname (\S+)$", output, re.MULTILINE)) and found[1] != host.address.lower():
             return found[1]
     return host.address
 
 
 def first_address(hosts: Sequence[Host], ssh: Sequence[str]) -> str:
-    """Where the other hosts reach the first, also those that do not know its name."""
+    """Returns an address at which all other hosts reach the first host, even if they cannot resolve its name."""
     first = host_name(hosts[0], ssh)
     if not is_loopback((address := _resolved(first)).lower()):  # Debian gives a machine's own name 127.0.1.1.
         return address if first == hosts[0].address else first
@@ -38,7 +43,7 @@ def first_address(hosts: Sequence[Host], ssh: Sequence[str]) -> str:
 
 
 def _resolved(name: str) -> str:
-    """Its first address here, of IPv4 if it has one; the name itself if it has none."""
+    """Returns the name's first address, preferring IPv4, or the name itself if it does not resolve."""
     with suppress(OSError, UnicodeError):
         found = min(socket.getaddrinfo(name, 0), key=lambda each: each[0] != socket.AF_INET)
         return socket.getnameinfo(found[4], socket.NI_NUMERICHOST)[0]
@@ -46,7 +51,10 @@ def _resolved(name: str) -> str:
 
 
 def preferred(name: str, address: str) -> str:
-    """The name if this machine knows it: a cluster may have a faster network for it than the one that ssh takes."""
+    """Returns the name if it resolves on this machine, and otherwise the address.
+
+    In a cluster, the name may lead to a faster network than the one that ssh uses.
+    """
     if name != address and not is_loopback(name.lower()):
         with suppress(OSError, UnicodeError):
             socket.getaddrinfo(name, None)

@@ -29,25 +29,25 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Exit code 1 if the log was altered."""
+    """Verifies the audit log, and returns exit code 1 if it was altered."""
     try:
         authorities = _authorities(args.ca or variables.path("PYCOLL_IDENTITY"))
-        found = verify(args.file, *authorities, head=args.head)
+        verified = verify(args.file, *authorities, head=args.head)
     except Altered as altered:
         print(f"{args.file}: {altered}")
         return 1
-    except InvalidArgument as wrong:
-        raise CommandError(str(wrong).removeprefix("audit: ")) from None
+    except InvalidArgument as error:
+        raise CommandError(str(error).removeprefix("audit: ")) from None
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
-    print(f"{args.file}: {counted(found.events, 'event')} in {counted(found.lines, 'line')} are intact")
-    print(f"signed by {', '.join(sorted(found.parties))}; the last hash is {found.hash.decode()}")
-    if not found.is_closed:
+    print(f"{args.file}: {counted(verified.events, 'event')} in {counted(verified.lines, 'line')} are intact")
+    print(f"signed by {', '.join(sorted(verified.parties))}; the last hash is {verified.hash.decode()}")
+    if not verified.is_closed:
         print("the log is not closed: its job is still running, or was killed")
-    if found.lost:
-        print(f"{counted(found.lost, 'event')} could not be written")
+    if verified.lost:
+        print(f"{counted(verified.lost, 'event')} could not be written")
     if not authorities:
-        print(f"its CA, {' and '.join(sorted(found.authorities))}, is not checked without --ca or PYCOLL_SECRET")
+        print(f"its CA, {' and '.join(sorted(verified.authorities))}, is not checked without --ca or PYCOLL_SECRET")
     return 0
 
 
@@ -56,6 +56,7 @@ def _authorities(path: Path | None) -> list[Any]:
         return read_certificates("audit", path / AUTHORITY if path.is_dir() else path)
     if not (secret := os.environ.get("PYCOLL_SECRET")):
         return []
-    # In a log of an earlier release, nothing links the CA of a secret with a line end to that of the trimmed one.
+    # In an earlier release's log, nothing links the CA of a secret that ends in a newline to that of the trimmed
+    # secret.
     forms = dict.fromkeys([trimmed(secret), secret, trimmed(secret) + "\n"])
     return [Authority.of_secret(form).certificate for form in forms]

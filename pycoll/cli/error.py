@@ -1,5 +1,5 @@
-"""How a command fails."""
+"""The exception with which a command fails."""
 
 
 class CommandError(Exception):
-    """It cannot do what it was asked to; the message says why, and what to do. Exit code 2."""
+    """A command cannot do what was asked, and exits with code 2. The message says why, and what to do."""

@@ -11,7 +11,7 @@ from ..runtime.security.credentials import HOLDER
 from .error import CommandError
 from .top import choice
 
-_ANSWER = 10.0  # seconds for all ranks
+_REPLY_TIMEOUT = 10.0  # seconds for all ranks to reply
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
@@ -22,29 +22,29 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Exit code 1 if some rank has not confirmed it."""
+    """Evicts the party, and returns exit code 1 if some rank has not confirmed the eviction."""
     party = args.party
     if not 0 < len(party) <= 64 or not party.isprintable() or party == HOLDER:
         raise CommandError(
             f"the party is {party!r}, wanted the name in a certificate that is not derived from PYCOLL_SECRET"
         )
     with closing(choice.choose(args, certified=True)) as job:
-        answers = job.ask(b"evict " + party.encode(), _ANSWER)
-        # One that has joined meanwhile may have inherited the members' verdicts just before this one.
+        answers = job.ask(b"evict " + party.encode(), _REPLY_TIMEOUT)
+        # A rank that has joined meanwhile may have copied the members' evictions just before this one.
         if others := [rank for rank, answer in answers.items() if not answer]:
             asked = dict(job.ranks)
-            job.update(others[0], _ANSWER)
+            job.update(others[0], _REPLY_TIMEOUT)
             job.ranks = {rank: address for rank, address in job.ranks.items() if rank not in asked}
-            answers |= job.ask(b"evict " + party.encode(), _ANSWER)
+            answers |= job.ask(b"evict " + party.encode(), _REPLY_TIMEOUT)
             job.ranks |= asked
         if not answers:
             raise CommandError(f"no rank accepted the eviction: {job.denial or 'no rank of a secure job answered'}")
-        own = {rank for rank, answer in answers.items() if answer}
-        outcome = f"had {named_ranks(own)}" if own else "has none of the ranks that answered"
+        party_ranks = {rank for rank, answer in answers.items() if answer}
+        outcome = f"had {named_ranks(party_ranks)}" if party_ranks else "has none of the ranks that answered"
         print(f"party {party!r} is evicted by {counted(len(answers), 'rank')}; it {outcome}")
-        if silent := job.ranks.keys() - answers.keys():
+        if unconfirmed := job.ranks.keys() - answers.keys():
             print(
-                f"no confirmation from {named_ranks(silent)}; run this again unless only the evicted party's ranks "
-                "are listed"
+                f"no confirmation from {named_ranks(unconfirmed)}; run this again unless only the evicted party's "
+                "ranks are listed"
             )
-        return int(bool(silent))
+        return int(bool(unconfirmed))

@@ -42,7 +42,7 @@ def main(args: argparse.Namespace) -> int:
         raise CommandError(f"{folder} has flight records that contradict each other ({error})") from None
     if verdict is None and unread:
         raise CommandError(f"no diagnosis is possible, because {unread[0]}")
-    verdict = verdict or _nothing(reports)
+    verdict = verdict or _verdict_without_culprit(reports)
     print(json.dumps(verdict._asdict()) if args.json else verdict.sentence)
     if args.last > 0 and not args.json:
         rows = [row for report in reports for row in _rows(report, args.last)]
@@ -51,18 +51,18 @@ def main(args: argparse.Namespace) -> int:
 
 
 def read(folder: Path) -> tuple[list[Report], list[str]]:
-    """Of the newest job that has records there, by rank; and why other records cannot be read."""
+    """Returns the newest job's flight records in the folder, by rank, and why any other records are unreadable."""
     reports, unread = [], []
     for path in sorted(folder.glob("rank_*")):
         try:
-            if not path.is_file():  # a pipe would be waited for without end
+            if not path.is_file():  # Reading a pipe would block forever.
                 raise InvalidArgument(f"{path} is not a regular file")
             reports.append(flight.read(path))
         except (OSError, InvalidArgument) as error:
             cause = f"{path} cannot be read: {error.strerror}" if isinstance(error, OSError) else str(error)
             cause = cause.removeprefix("explain: ")
             print(f"pycoll explain: {cause}; skipping it", file=sys.stderr)
-            if re.fullmatch(r"rank_\d+", path.name):  # and not a log beside them, for example
+            if re.fullmatch(r"rank_\d+", path.name):  # Other files, such as logs, do not count as unreadable records.
                 unread.append(cause)
     if not reports and unread:
         raise CommandError(f"{folder} has no flight record that can be read: {unread[0]}")
@@ -72,7 +72,7 @@ def read(folder: Path) -> tuple[list[Report], list[str]]:
     return sorted((report for report in reports if report.job == job), key=lambda report: report.rank), unread
 
 
-def _nothing(reports: list[Report]) -> Verdict:
+def _verdict_without_culprit(reports: list[Report]) -> Verdict:
     events = max(sum(len(group.events) for group in report.groups) for report in reports)
     sentence = f"found no straggler or mismatched call in the last {counted(events, 'operation')} of "
     sentence += named_ranks(report.rank for report in reports)
@@ -80,10 +80,10 @@ def _nothing(reports: list[Report]) -> Verdict:
     return Verdict("none", [], "", sentence + (f", but this was raised: {raised[0]}" if raised else ""))
 
 
-def _rows(report: Report, most: int) -> list[list[object]]:
-    events = [(group.id, event) for group in report.groups for event in [*group.events[-most:], *group.under_way]]
+def _rows(report: Report, limit: int) -> list[list[object]]:
+    events = [(group.id, event) for group in report.groups for event in [*group.events[-limit:], *group.under_way]]
     rows = []
-    for name, event in sorted(events, key=lambda each: each[1]["started"])[-most:]:
+    for name, event in sorted(events, key=lambda each: each[1]["started"])[-limit:]:
         times = [(event["ended"] or report.now) - event["started"], report.now - event["started"]]
         rows.append([report.rank, name, describe(event), OUTCOMES[event["outcome"]], *map(duration, times)])
     return rows

@@ -86,14 +86,14 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """This process becomes the script, so signals and the exit code are the script's own."""
+    """Replaces this process with the script, so that signals and the exit code are the script's own."""
     try:
         deployment = _deployment(args)
-    except InvalidArgument as wrong:
-        raise CommandError(str(wrong).partition(": ")[2]) from None
+    except InvalidArgument as error:
+        raise CommandError(str(error).partition(": ")[2]) from None
     if not Path(args.script).exists():
         raise CommandError(f"the script {args.script} does not exist, wanted a Python file")
-    # A script may call init() for its simulation. That makes a job of one rank, which these are not meant for.
+    # A script may call init() for its simulation. These variables are not meant for the one-rank job that it creates.
     env = {name: value for name, value in os.environ.items() if name not in ("PYCOLL_IDENTITY", "PYCOLL_AUDIT")}
     env |= {VARIABLE: as_text(deployment), "PYCOLL_LOG": variables.text("PYCOLL_LOG") or "info"}
     os.execve(sys.executable, [sys.executable, "-u", args.script, *args.arguments], env)

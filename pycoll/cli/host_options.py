@@ -1,4 +1,4 @@
-"""--hosts, --hostfile and --ssh, for every command that takes hosts."""
+"""The options --hosts, --hostfile and --ssh, for every command that takes hosts."""
 
 import argparse
 import shlex
@@ -20,22 +20,22 @@ def add_to(parser: argparse.ArgumentParser, purpose: str) -> None:
 
 
 def entries_of(args: argparse.Namespace) -> list[Host]:
-    """What the options name; nothing means this machine."""
+    """Returns the hosts that --hosts or --hostfile names. An empty list means this machine."""
     try:
         if args.hostfile:
             return read_hostfile("--hostfile", args.hostfile)
         return parse_hosts("--hosts", args.hosts) if args.hosts else []
-    except InvalidArgument as wrong:
-        raise CommandError(str(wrong)) from None
+    except InvalidArgument as error:
+        raise CommandError(str(error)) from None
 
 
 def remote_shell(ssh: str) -> list[str]:
-    """The words before a host's name."""
+    """Returns the words of the --ssh command, to which a host's name is appended."""
     try:
         words = shlex.split(ssh)
-    except ValueError as wrong:
-        raise CommandError(f"--ssh {ssh!r}: {str(wrong).lower()}") from None
+    except ValueError as error:
+        raise CommandError(f"--ssh {ssh!r}: {str(error).lower()}") from None
     if not words:
         raise CommandError(f"--ssh is empty, wanted a command such as {SSH!r}")
-    # A script in the place of ssh may take its first argument for the host.
+    # A script that stands in for ssh may take its first argument for the host.
     return [*words, "--"] if words[0] in ("ssh", shutil.which("ssh")) and words[-1] != "--" else words

@@ -1,4 +1,4 @@
-"""What this machine has for ranks: cores, memory; and how many of them are asked for."""
+"""Reads this machine's cores and memory limits, and parses the number of ranks that a command asks for."""
 
 import argparse
 import os
@@ -9,7 +9,7 @@ from ..runtime.environment import cgroup
 
 
 def ranks_from(least: int) -> Callable[[str], int]:
-    """For argparse: a number of ranks, at least so many."""
+    """Returns an argparse type for a number of ranks that is at least `least`."""
 
     def parse(text: str) -> int:
         if not text.isdigit() or int(text) < least:
@@ -20,15 +20,15 @@ def ranks_from(least: int) -> Callable[[str], int]:
 
 
 def read_if_there(path: str | Path) -> str:
-    """What the kernel says in a file of /proc or /sys, or "" where it is hidden or not there."""
+    """Returns the text of a file in /proc or /sys, or "" if the file is hidden or missing."""
     try:
         return Path(path).read_text().strip()
-    except OSError:  # also the speed of a virtual or unplugged interface
+    except OSError:  # Reading the speed of a virtual or unplugged interface fails too.
         return ""
 
 
 def cores() -> list[set[int]]:
-    """The CPUs this process may use, one set a physical core (its hardware threads), in order."""
+    """Returns the CPUs that this process may use, as one set of hardware threads for each physical core, in order."""
     seen: dict[str, set[int]] = {}
     for cpu in sorted(os.sched_getaffinity(0)):
         siblings = read_if_there(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")
@@ -37,17 +37,17 @@ def cores() -> list[set[int]]:
 
 
 def quota() -> float | None:
-    """How many CPUs' worth of time the control group grants, or None for no limit."""
+    """Returns the cgroup's CPU quota as a number of CPUs, or None if there is no limit."""
     return min((cpus for _, cpus in cgroup.cpu_quotas()), default=None)
 
 
 def memory_limit() -> int | None:
-    """Bytes that the control group grants, or None for no limit."""
+    """Returns the cgroup's memory limit in bytes, or None if there is no limit."""
     return min((limit for limit, _ in cgroup.memory_limits()), default=None)
 
 
 def meminfo(name: str) -> int:
-    """A line of /proc/meminfo: bytes, or a plain count where the line has no unit; 0 if there is none."""
+    """Returns a field of /proc/meminfo in bytes, or as a plain count if it has no unit, or 0 if it is missing."""
     for line in read_if_there("/proc/meminfo").splitlines():
         if line.startswith(name + ":"):
             words = line.split()

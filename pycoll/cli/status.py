@@ -17,7 +17,7 @@ from .run.members import states
 from .top.job import running_jobs
 from .top.view import View, views
 
-_STOPPED = "T"  # as Linux calls the state
+_STOPPED = "T"  # the process state in /proc
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
@@ -26,48 +26,50 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Exit code 1 if there is no job."""
+    """Lists the jobs, and returns exit code 1 if there is none."""
     jobs = [job for folder in sorted(Path(tempfile.gettempdir()).glob("pycoll-run-*")) if (job := describe(folder))]
     print("\n\n".join(jobs) if jobs else "no job of `pycoll run` on this machine")
     return int(not jobs)
 
 
 def describe(folder: Path) -> str:
-    """A job in lines; "" if it has ended, or is somebody else's."""
+    """Returns a text that describes the job, or "" if the job has ended or belongs to another user."""
     try:
         history, running = read(folder), states(folder)
     except OSError:
         return ""
-    except InvalidArgument as newer:
-        return str(newer) if states(folder) else ""
+    except InvalidArgument as version_error:
+        return str(version_error) if states(folder) else ""
     if not history or not running:
         return ""
-    begin = history[0]
-    if begin["event"] == "started":
-        lines = [f"{' '.join(begin['program'])}: pid {begin['pid']}, since {_clock(begin)}"]
+    first_event = history[0]
+    if first_event["event"] == "started":
+        lines = [f"{' '.join(first_event['program'])}: pid {first_event['pid']}, since {_time_of_day(first_event)}"]
     else:
         lines = [f"the job in {folder}, whose history lacks its first line"]
-    view = _last_second(folder)
+    view = _view_of_last_second(folder)
     rows = {row["rank"]: row for row in view.get("ranks", ()) if "shares" in row}
     for rank, state in sorted(running.items()):
-        known = "is stopped" if state == _STOPPED else said(folder, rank) or "has started"
+        activity = "is stopped" if state == _STOPPED else said(folder, rank) or "has started"
         member = member_of(folder, rank)
-        who = f"rank {rank}" if member == rank else f"rank {rank}, now member {member},"
-        lines.append(f"  {who} {_status_of(rows[member]) if member in rows else known}")
+        label = f"rank {rank}" if member == rank else f"rank {rank}, now member {member},"
+        lines.append(f"  {label} {_status_of(rows[member]) if member in rows else activity}")
     if view.get("verdict"):
         lines.append(f"  {view['verdict']['sentence']}")
     for event in history:
         if event["event"] == "rank ended":
             words = event["last_words"]
-            lines.append(f"  rank {event['rank']} {event['how']} at {_clock(event)}{': ' + words[-1] if words else ''}")
+            lines.append(
+                f"  rank {event['rank']} {event['how']} at {_time_of_day(event)}{': ' + words[-1] if words else ''}"
+            )
     ended = [event["rank"] for event in history if event["event"] == "rank ended"]
     if addresses := join_addresses(folder, ended):
         lines.append(f"  others may join with PYCOLL_JOIN={','.join(addresses)}")
     return "\n".join(lines)
 
 
-def _last_second(folder: Path) -> View:
-    """As `pycoll top` sees it; empty if no rank has a communicator."""
+def _view_of_last_second(folder: Path) -> View:
+    """Returns the `pycoll top` view of one second of the job. It is empty if no rank has a communicator."""
     for job in running_jobs():
         if job.run_dir == str(folder):
             with closing(job):
@@ -81,5 +83,5 @@ def _status_of(row: dict[str, Any]) -> str:
     return f"{now}{place}; {1 - row['shares']['compute']:.0%} of the last second in collectives and codecs"
 
 
-def _clock(event: dict[str, Any]) -> str:
+def _time_of_day(event: dict[str, Any]) -> str:
     return f"{datetime.fromisoformat(event['time']):%H:%M:%S}"

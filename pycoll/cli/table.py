@@ -1,11 +1,11 @@
-"""The one way in which commands print tables: a line of names, then rows, without rules."""
+"""Formats the tables of all commands: a header line, then rows, without borders."""
 
 from collections.abc import Iterable, Sequence
 
 
 def table(names: Sequence[str], rows: Iterable[Sequence[object]], align: str) -> str:
-    """align: "<" or ">" for each column. A cell may have several lines."""
-    from tabulate import tabulate  # not for those who start ranks
+    """Returns the rows as a plain-text table. `align` has "<" or ">" for each column. Cells may have several lines."""
+    from tabulate import tabulate  # Commands that only start ranks do without this import.
 
     cells = list(rows)
     sides = ["left" if side == "<" else "right" for side in align] if cells else None

@@ -41,21 +41,24 @@ from .machine import ranks_from
 from .run import launch
 from .table import table
 
-# Closer to each other than this is noise.
+# Two times count as a tie, within noise, unless their ratio is below this.
 TIE = 0.97
 ROUNDS = 7
 Call = Callable[[str | None], object]
 
 
 class Arrays(NamedTuple):
-    """zeros(count) is a new array of float32; finish() waits until those who compute with such arrays are done."""
+    """The array operations of one device.
+
+    zeros(count) allocates a float32 array, and finish() waits until the device has finished its work.
+    """
 
     zeros: Callable[[int], Any]
     finish: Callable[[], object]
 
     @staticmethod
     def on(device: str, rank: int) -> Arrays:
-        """rank: among those of its machine, whose GPUs they share out."""
+        """Returns the operations for "cpu" or "cuda". `rank` is the local rank, which selects the GPU."""
         if device == "cpu":
             import numpy as np
 
@@ -71,7 +74,10 @@ class Arrays(NamedTuple):
 
 
 class Row(NamedTuple):
-    """One choice; `default` and `seconds` are seconds a call by default and as chosen."""
+    """The algorithm chosen for one collective and size.
+
+    `default` and `seconds` are the seconds per call with the default algorithm and with the chosen one.
+    """
 
     kind: str
     bytes: int
@@ -123,7 +129,7 @@ def main(args: argparse.Namespace) -> int:
 
 
 def refusal(args: argparse.Namespace, ranks: int) -> str:
-    """Why measuring would be in vain, or "". For the machine that has the table."""
+    """Returns why the measurement would be useless, or "". It runs on the machine that stores the table."""
     if not sizes(args, ranks):
         return f"--most is {args.most} bytes, but the smallest size to measure is {max(args.least, 4 * ranks)}"
     if args.output.is_dir():
@@ -134,13 +140,13 @@ def refusal(args: argparse.Namespace, ranks: int) -> str:
         return ""
     try:
         check_table_version("--output", args.output, table)
-    except InvalidArgument as newer:
-        return f"{newer}, or name another file"
+    except InvalidArgument as version_error:
+        return f"{version_error}, or name another file"
     return ""
 
 
 def calls(comm: Any, zeros: Callable[[int], Any], count: int) -> dict[str, Call]:
-    """One call of each collective with `count` float32 elements a chunk, by name; its argument is algo=."""
+    """Returns a function for each collective, which takes an algorithm and runs it on chunks of `count` float32."""
     part, full, out = zeros(count), zeros(count * comm.size), zeros(count * comm.size)
     return {
         "allreduce": lambda algo: comm.allreduce(full, algo=algo),
@@ -163,16 +169,17 @@ def slowest(comm: Any, seconds: float) -> float:
 def measure(
     comm: Any, call: Call, finish: Callable[[], object], names: Sequence[str | None], seconds: float
 ) -> dict[str | None, float]:
-    """Seconds a call, by algorithm (None: the default): median over batches, slowest rank.
+    """Returns the seconds per call of each algorithm: the median over batches on the slowest rank.
 
-    All take turns, batch by batch, so that changes in the machine's load affect them alike.
+    The key None is the default. Algorithms take turns, batch by batch, so that changes in load affect them alike.
     """
     batches: dict[str | None, int] = {}
     times: dict[str | None, list[float]] = {}
     for name in names:
         try:
             call(name)
-        except InvalidArgument:  # not here, and so on no rank: "direct" without shared memory, or a missing library
+        # The algorithm is unavailable on all ranks: "direct" lacks shared memory, or a library is missing.
+        except InvalidArgument:
             continue
         first = slowest(comm, time_batch(comm, partial(call, name), 3, finish))
         batches[name] = max(1, min(5000, int(seconds / ROUNDS / max(first, 1e-7))))
@@ -183,7 +190,7 @@ def measure(
 
 
 def time_batch(comm: Any, call: Callable[[], object], count: int, finish: Callable[[], object] = lambda: None) -> float:
-    """Seconds a call, of `count` in a row."""
+    """Returns the mean seconds per call of `count` consecutive calls."""
     comm.barrier()
     start = time.perf_counter()
     for _ in range(count):
@@ -193,7 +200,7 @@ def time_batch(comm: Any, call: Callable[[], object], count: int, finish: Callab
 
 
 def sizes(args: argparse.Namespace, ranks: int) -> list[int]:
-    """Bytes that all ranks' float32 chunks have together."""
+    """Returns the sizes to measure, each in bytes of all ranks' float32 chunks together."""
     found, size = [], max(args.least, 4 * ranks)
     while size <= args.most:
         found.append(size // (4 * ranks) * (4 * ranks))
@@ -202,7 +209,7 @@ def sizes(args: argparse.Namespace, ranks: int) -> list[int]:
 
 
 def fastest(times: dict[str | None, float], before: str | None) -> str | None:
-    """The algorithm to store for one size, or None unless one is clearly faster than the default.
+    """Returns the algorithm to store for one size, or None unless one is clearly faster than the default.
 
     `before`, the choice for the next smaller size, wins a tie among those that are.
     """
@@ -212,7 +219,7 @@ def fastest(times: dict[str | None, float], before: str | None) -> str | None:
 
 
 def measure_all(comm: Any, args: argparse.Namespace) -> list[Row]:
-    """Every collective at every size, on all ranks at once."""
+    """Measures every collective at every size. Collective."""
     arrays = Arrays.on(args.device, comm.node_rank)
     others = ["nccl" if args.device == "cuda" else "mpi"]
     rows: list[Row] = []
@@ -233,7 +240,7 @@ def measure_all(comm: Any, args: argparse.Namespace) -> list[Row]:
 
 
 def show(rows: list[Row]) -> None:
-    """The choices beside the defaults."""
+    """Prints a table of the chosen algorithms' times beside the default ones."""
     cells = [
         (r.kind, r.bytes, f"{r.default * 1e6:.1f}", f"{r.seconds * 1e6:.1f}", f"{r.default / r.seconds:.2f}x", r.algo)
         for r in sorted(rows)
@@ -242,19 +249,23 @@ def show(rows: list[Row]) -> None:
 
 
 def write(path: Path, rows: list[Row], transport: str, ranks: int, device: str) -> None:
-    """Replaces what the file says of this transport, number of ranks and device, at once or not at all."""
+    """Atomically replaces the file's entries for this transport, number of ranks and device."""
     old: list[tuple[dict[str, Any], Rule]] = []
     if path.is_file():
         try:
             content, is_intact = read_checked_json("--output", path)
             rules = rules_of(content, is_intact)
             old = list(zip(content["entries"], rules, strict=True))
-        except ValueError as wrong:
-            print(f"pycoll tune: {path} is replaced because it is not a valid table: {wrong}", file=sys.stderr)
+        except ValueError as error:
+            print(f"pycoll tune: {path} is replaced because it is not a valid table: {error}", file=sys.stderr)
     key = {"transport": transport, "ranks": ranks} | ({"device": device} if device != "cpu" else {})
     new = [{"collective": r.kind, **key, "bytes": r.bytes, "algo": r.algo, "seconds": r.seconds} for r in sorted(rows)]
     measured = (transport, ranks, device == "cuda")
-    kept = [entry for entry, (_, over, size, _, _, on_device) in old if (over, size, on_device) != measured]
+    kept = [
+        entry
+        for entry, (_, entry_transport, size, _, _, on_device) in old
+        if (entry_transport, size, on_device) != measured
+    ]
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as file:
         file.write(with_checksum(json.dumps({"version": VERSION, "entries": [*kept, *new]}, indent=1)))

@@ -1,4 +1,4 @@
-"""Types of options for argparse, which puts the option's name before their sentences."""
+"""Option types for argparse, which puts the option's name before their error messages."""
 
 import argparse
 from collections.abc import Callable
@@ -7,13 +7,13 @@ from ..base import quantities
 
 
 def option_type[T](parse: Callable[[str], T]) -> Callable[[str], T]:
-    """Of a function whose ValueError says what was wanted; argparse would drop that."""
+    """Returns an argparse type that keeps the message of `parse`'s ValueError, which argparse would drop."""
 
     def typed(text: str) -> T:
         try:
             return parse(text)
-        except ValueError as wanted:
-            raise argparse.ArgumentTypeError(f"{text[:100]!r}: {wanted}") from None
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(f"{text[:100]!r}: {error}") from None
 
     return typed
 
@@ -27,12 +27,12 @@ deadline = option_type(quantities.parse_seconds)
 
 @option_type
 def duration(text: str) -> float:
-    """Seconds that something lasts, which unlike a deadline cannot be infinite."""
+    """Parses a duration in seconds, which unlike a deadline cannot be infinite."""
     if (seconds := quantities.parse_seconds(text)) > 1e9:
         raise ValueError("wanted a finite number of seconds, at most 1e9")
     return seconds
 
 
 def names(text: str) -> list[str]:
-    """Of a list with commas, in lower case."""
+    """Splits a comma-separated list into lower-case names."""
     return [name for part in text.split(",") if (name := part.strip().lower())]

@@ -158,7 +158,7 @@ def test_ranks_measure_themselves():
     def body(comm):
         ticks = itertools.count(step=0.016 if comm.rank == 1 else 0.004)
         ranks.time = SimpleNamespace(perf_counter=lambda: next(ticks), thread_time=time.thread_time)
-        figures, odd = check.look_at_ranks(comm, 0.05)
+        figures, odd = check.measure_ranks(comm, 0.05)
         assert len(figures) == 4 and all(value > 0 for each in figures for value in each)
         assert any(said.startswith("rank 1 on host") and "computes at 0." in said for said in odd), odd
 

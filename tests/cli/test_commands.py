@@ -105,7 +105,7 @@ def test_what_the_doctor_says_helps(setting, wrong):
 
 def test_the_doctor_does_not_miss_an_mpi(monkeypatch):
     monkeypatch.setattr(check_mpi, "find_mpirun", lambda: None)
-    assert [(check.status, check.fix) for check in check_mpi.everything()] == [("ok", "")]
+    assert [(check.status, check.fix) for check in check_mpi.run_checks()] == [("ok", "")]
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_the_doctor_does_not_compare_mvapich_with_its_launcher(monkeypatch):
 def test_the_doctor_only_notes_a_low_thread_level(monkeypatch):
     monkeypatch.setenv("MPI4PY_RC_THREAD_LEVEL", "single")
     monkeypatch.setattr(check_mpi, "gpu", lambda: "")
-    checks = {check.name: check for check in check_mpi.everything()}
+    checks = {check.name: check for check in check_mpi.run_checks()}
     assert checks["MPI threads"].status == "ok" and checks["MPI threads"].found.startswith("single: "), checks
     assert re.match(r"(Open MPI|MPICH) [\d.]+, \w+", checks["MPI network"].found), checks
 

@@ -18,7 +18,7 @@ def roster_after(*reports, least=2, grace=0.0):
     """Three ranks have begun, and the launcher looks after each report."""
     roster = Roster(range(3), least, grace)
     for report in (*(("member", rank, rank) for rank in range(3)), *reports):
-        roster.hear(report)
+        roster.record(report)
         roster.cannot_go_on()
     return roster
 

@@ -227,7 +227,7 @@ def two_sources():
     ],
 )
 def test_an_unfinished_line_is_shown_and_never_mixed(patience, begun, other, wanted, monkeypatch):
-    monkeypatch.setattr(lines, "PATIENCE", patience)
+    monkeypatch.setattr(lines, "LINE_TIMEOUT", patience)
     with two_sources() as write:
         write(0, begun)
         until(said)

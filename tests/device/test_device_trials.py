@@ -207,7 +207,7 @@ def test_the_torch_backend_then_goes_through_the_host(tmp_path):
 DOCTOR = """
 import dataclasses, json
 from pycoll.cli.doctor import check_gpu
-print(json.dumps({check.name: dataclasses.asdict(check) for check in check_gpu.everything()}))
+print(json.dumps({check.name: dataclasses.asdict(check) for check in check_gpu.run_checks()}))
 """
 
 

@@ -27,11 +27,11 @@ from . import evidence, groups, local_methods, report, scaling, speeds, verify, 
 from .cost import MOST_RANKS, Bucket
 
 CODECS = f"bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4,elias:3,elias:2,{','.join(FACTORED)}"
-MOST_PARAMETERS = 10**13  # every matrix of a million is listed
-# What a list of ranks is predicted with where the command line leaves it open: each with the words for it.
+MOST_PARAMETERS = 10**13  # The limit exists because each matrix of a million parameters is listed.
+# These are the defaults for a list of --ranks, each with its spelling on the command line.
 ASSUMED = {"parameters": (25 * 10**6, "25e6"), "compute": (1.0, "1")}
 ASSUMED_LINK = {"bandwidth": (1.25e9, "10Gbit"), "latency": (50e-6, "50us")}
-HOW = """started alone, so there is no network to measure. Run it under a launcher:
+NEEDS_LAUNCHER = """started alone, so there is no network to measure. Run it under a launcher:
     pycoll run -n 4 -m pycoll.cli advise --parameters 25e6
     mpirun -n 4 pycoll advise --parameters 25e6
 or describe the network, so that only the kernels are measured:
@@ -74,11 +74,11 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    assumed = assume(args) if is_list(args) else []
+    assumed = fill_in_defaults(args) if is_list(args) else []
     if not (args.parameters is not None or args.buckets or args.model):
         raise CommandError("one of the arguments --parameters --buckets --from is required")
     if not is_launched() and None in (args.ranks, args.bandwidth, args.latency):
-        raise CommandError(HOW)
+        raise CommandError(NEEDS_LAUNCHER)
     check(args)
 
     codecs, methods = codecs_of(args.codecs), methods_of(args)
@@ -94,10 +94,10 @@ def main(args: argparse.Namespace) -> int:
         speed_of = dict(zip(timed, speeds.speeds_of(comm, timed, largest, args.seconds), strict=True))
         add = speeds.add_speed(comm, args.seconds)
         training = report.Training(buckets, codecs, methods, speed_of, add, args.compute, benchmark, bool(args.methods))
-        asked = groups.asked(args, measured, add)
+        requested = groups.asked(args, measured, add)
         if comm.rank != 0 and not args.verify:
             return 0
-        predictions = [scaling.predict(training, group) for group in asked]
+        predictions = [scaling.predict(training, group) for group in requested]
         last = predictions[-1]
         if is_list(args):
             origin = "measured" if (args.bandwidth, args.latency) == (None, None) else "as specified"
@@ -143,8 +143,8 @@ def is_list(args: argparse.Namespace) -> bool:
     return len(args.ranks or ()) > 1
 
 
-def assume(args: argparse.Namespace) -> list[str]:
-    """Fills in what is missing, and returns it as options."""
+def fill_in_defaults(args: argparse.Namespace) -> list[str]:
+    """Fills in the defaults for a list of --ranks, and returns them as command-line options."""
     given = vars(args) | {"compute": args.compute or None}
     given |= {"parameters": True} if args.buckets or args.model else {}
     wanted = ASSUMED if is_launched() else ASSUMED | ASSUMED_LINK
@@ -154,7 +154,7 @@ def assume(args: argparse.Namespace) -> list[str]:
 
 
 def check_files(args: argparse.Namespace) -> None:
-    """On the machine that writes them."""
+    """Checks that the output files can be written. It runs on the machine that writes them."""
     if args.plot and not importlib.util.find_spec("matplotlib"):
         raise CommandError("--plot needs the package matplotlib: pip install matplotlib")
     for file in filter(None, (args.json, args.plot)):
@@ -207,7 +207,7 @@ def methods_of(args: argparse.Namespace) -> list[evidence.Result]:
 
 
 def workload_of(args: argparse.Namespace) -> tuple[list[Bucket], str | None]:
-    """The buckets, and the optimizer if it is known."""
+    """Returns the gradient buckets, and the optimizer's name if it is known."""
     if args.model:
         buckets, optimizer = workload.of_script(args.model)
         return buckets, args.optimizer or optimizer
@@ -216,7 +216,7 @@ def workload_of(args: argparse.Namespace) -> tuple[list[Bucket], str | None]:
 
 
 def finite(value: Any) -> Any:
-    """JSON has no infinity: None."""
+    """Returns the value with every infinity replaced by None, since JSON has no infinity."""
     if isinstance(value, dict):
         return {key: finite(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):

@@ -1,4 +1,4 @@
-"""What an allreduce costs, before it is run: seconds and bytes from a link, the speed of kernels, and an array.
+"""Predicts the seconds and bytes of an allreduce from the link, the speed of the kernels, and the array's size.
 
 The core chooses the algorithm, and records what rank 0 would send, receive and compute in it (csrc/predict).
 Nothing here communicates. The schedule is timed as if all ranks ran it at once:
@@ -33,8 +33,8 @@ from ...training.gradients.feedback_rule import VECTOR_CODEC, rounds_vectors
 
 MOST_RANKS = 1 << 20
 MOST_RECORDED = 1 << 26  # elements; a longer array counts as several calls
-MOST_KEPT = 4 << 20  # events of the schedules that are kept, 24 bytes each
-# Where ranks differ, as in a tree, all are simulated: up to so many, on at least so many nodes.
+MAX_CACHED_EVENTS = 4 << 20  # events in all cached schedules, 24 bytes each
+# Where ranks have different roles, as in a tree, all are simulated: up to 64 ranks, but on at least 8 nodes.
 MOST_REPLAYED, LEAST_REPLAYED_NODES = 64, 8
 TWO_LEVELS = {name for name, kind, two_levels, _ in _core.algorithm_rows() if kind == "allreduce" and two_levels}
 REPLAYED = {name for name, kind, _, uniform in _core.algorithm_rows() if kind == "allreduce" and not uniform}
@@ -43,10 +43,10 @@ UNPREDICTED = ("direct",)  # Long arrays need shared memory for it.
 
 @dataclass(frozen=True)
 class Link:
-    """What a rank has of the network while all ranks use it: a message of b bytes takes latency + b / bandwidth.
+    """One rank's share of the network while all ranks use it. A message of b bytes takes latency + b / bandwidth.
 
-    bandwidth: to one neighbour, while another one sends. spread: to all others at once, as they all do: no more than
-    that, for streams that meet at a receiver wait for each other.
+    bandwidth: to one neighbour, while receiving from another. spread: the bandwidth when all ranks send to all others
+    at once. It is never higher, since streams that meet at a receiver wait for each other.
     """
 
     latency: float
@@ -56,12 +56,13 @@ class Link:
 
 @dataclass(frozen=True)
 class Group:
-    """Ranks of which `nodes` meet over the link, `per_node` on each node. Between one node's ranks: per_node is 1.
+    """The topology of a job: `nodes` nodes that communicate over the link, with `per_node` ranks on each.
 
-    inside: seconds a byte of the array, for the copies of its reduce-scatter and its allgather inside a node. memory:
-    seconds a byte of an allreduce where all ranks share memory, and so no link is used by dense ones; 0 if they do not.
-    per_host: if not 0, the nodes are sites, whose hosts have so many ranks and share a link.
-    sites: the nodes of each site, if the first is a single node. Its rank 0 then stands for all, as the slowest.
+    In a job on a single node, each rank counts as a node. inside: seconds per byte of the array for the copies of the
+    reduce-scatter and allgather within a node. memory: seconds per byte of a dense allreduce if all ranks share memory,
+    and so use no link; otherwise 0. per_host: if not 0, the nodes are sites, whose hosts have this many ranks and share
+    a link. sites: the number of nodes in each site, if the first site is a single node. Its rank 0, as the slowest,
+    then stands for all ranks.
     """
 
     link: Link
@@ -82,21 +83,21 @@ class Group:
 
     @property
     def inside_message(self) -> float:
-        """Seconds a byte that a rank sends to another of its node."""
+        """The seconds per byte of a message between two ranks of one node."""
         return self.inside / sent_inside(self.per_node) if self.per_node > 1 else 0.0
 
 
 def sent_inside(ranks: int) -> float:
-    """Bytes that a rank sends for each of an array's, in a reduce-scatter and an allgather."""
+    """Returns the bytes that a rank sends per byte of the array, in a reduce-scatter and an allgather."""
     return 2 * (ranks - 1) / ranks
 
 
 @dataclass(frozen=True)
 class Speed:
-    """Seconds an element of a codec's kernels while all ranks run them, and bytes an element of what they make.
+    """The seconds per element of a codec's kernels while all ranks run them, and its encoded bytes per element.
 
-    add: of decoding into a sum. select: of choosing exactly among sums (top-k). Of codecs that do not encode by
-    themselves (shared scales, random k, PowerSGD) encode is everything.
+    add: decoding into a sum. select: exact top-k selection among sums. For codecs without a separate encoding step
+    (shared scales, random k, PowerSGD), `encode` covers all work.
     """
 
     encode: float
@@ -106,17 +107,20 @@ class Speed:
     select: float = 0.0
 
     def tasks(self, add: float) -> tuple[float, ...]:
-        """In the order of csrc/core/dry_run.h. add: seconds to add one float32, which moves 12 bytes."""
+        """Returns the kernels' times in the order of csrc/core/dry_run.h.
+
+        add: seconds to add one float32, which moves 12 bytes.
+        """
         return add / 12, self.encode, self.decode, self.add, self.select
 
 
 @dataclass(frozen=True)
 class Bucket:
-    """Arrays of float32 that travel together."""
+    """The shapes of the float32 gradients that are reduced together."""
 
     shapes: tuple[tuple[int, ...], ...]
-    compressed: bool = True  # False: too small, or of one dimension
-    is_given: bool = True  # False: between hosts, a codec takes smaller ones in its place
+    compressed: bool = True  # False if the arrays are too small or one-dimensional
+    is_given: bool = True  # False if the user did not set its size, so that a codec may split it between hosts
 
     @property
     def count(self) -> int:
@@ -125,9 +129,9 @@ class Bucket:
 
 @dataclass(frozen=True)
 class Cost:
-    """Seconds on the wire and in kernels, their sum but for what overlaps, and bytes that a rank sends.
+    """The predicted seconds of a collective, and the bytes that a rank sends.
 
-    algorithm: of the part that sends most.
+    seconds: the sum of `wire` and `kernels`, less their overlap. algorithm: that of the part that sends most.
     """
 
     wire: float = 0.0
@@ -150,7 +154,7 @@ class Cost:
 
 
 class Call(NamedTuple):
-    """A collective on so many elements a rank. algo: None for the default choice."""
+    """A collective call with `elements` elements per rank. `algo` is None for the default choice."""
 
     elements: int
     dtype: str = "f32"
@@ -159,33 +163,33 @@ class Call(NamedTuple):
     kind: str = "allreduce"
 
 
-def _speed_of(group: Group) -> LinkSpeed:
-    """What a job on this link would choose by. A node's ranks share the rate."""
+def _link_speed(group: Group) -> LinkSpeed:
+    """Returns the link speed by which a job on this link would choose algorithms. A node's ranks share the rate."""
     return LinkSpeed.rounded(group.link.bandwidth * group.per_node, 2 * group.link.latency)
 
 
 def record(call: Call, group: Group, rank: int = 0) -> _core.Schedule:
-    """Raises InvalidArgument where the call would."""
+    """Returns the schedule of one rank in the call. Raises InvalidArgument if the real call would."""
     core, round_trip = call.codec.core if call.codec else None, 2 * group.link.latency
-    job = group.nodes, group.per_node, round_trip, rank, group.per_host, _speed_of(group), group.sites
+    job = group.nodes, group.per_node, round_trip, rank, group.per_host, _link_speed(group), group.sites
     return _core.Schedule(call.kind, call.elements, call.dtype, call.algo, core, *job)
 
 
-_kept: dict[tuple[Call, int, int, int, tuple[int, ...], float, LinkSpeed], _core.Schedule] = {}
+_schedule_cache: dict[tuple[Call, int, int, int, tuple[int, ...], float, LinkSpeed], _core.Schedule] = {}
 
 
 def schedule_of(call: Call, group: Group) -> _core.Schedule:
-    """Rank 0's. The search for a break-even times the same ones again and again."""
-    key = call, group.nodes, group.per_node, group.per_host, group.sites, group.link.latency, _speed_of(group)
-    if key not in _kept:
-        if sum(map(len, _kept.values())) > MOST_KEPT:
-            _kept.clear()
-        _kept[key] = record(call, group)
-    return _kept[key]
+    """Returns rank 0's schedule. It is cached, since the search for a break-even times the same ones repeatedly."""
+    key = call, group.nodes, group.per_node, group.per_host, group.sites, group.link.latency, _link_speed(group)
+    if key not in _schedule_cache:
+        if sum(map(len, _schedule_cache.values())) > MAX_CACHED_EVENTS:
+            _schedule_cache.clear()
+        _schedule_cache[key] = record(call, group)
+    return _schedule_cache[key]
 
 
 def algorithms(group: Group) -> list[str]:
-    """Of a dense allreduce, those that can be predicted."""
+    """Returns the dense allreduce algorithms that can be predicted for the group."""
     left_out = {*UNPREDICTED, *(TWO_LEVELS if group.per_node == 1 else ())}
     if group.per_node > MOST_REPLAYED:
         left_out |= REPLAYED
@@ -193,14 +197,17 @@ def algorithms(group: Group) -> list[str]:
 
 
 def is_replayed(count: int, group: Group) -> bool:
-    """Whether the default allreduce of so many float32 is predicted by simulating all ranks."""
+    """Returns whether the default allreduce of `count` float32 is predicted by simulating all ranks."""
     if group.memory or group.ranks == 1 or count == 0:
         return False
     return schedule_of(Call(math.ceil(count / math.ceil(count / MOST_RECORDED))), group).algo in REPLAYED
 
 
 def dense(count: int, group: Group, add: float, itemsize: int = 4, algo: str | None = None) -> Cost:
-    """Allreduce of `count` elements as they are: float32, or bf16 of 2 bytes. add: seconds to add one."""
+    """Returns the cost of an uncompressed allreduce of float32, or of bf16 if `itemsize` is 2.
+
+    add: seconds to add one element.
+    """
     if group.ranks == 1 or count == 0:
         return Cost()
     if group.memory:
@@ -208,45 +215,47 @@ def dense(count: int, group: Group, add: float, itemsize: int = 4, algo: str | N
         return Cost(wire=seconds, seconds=seconds, algorithm="direct")
     # Rank 0 skips the empty chunks of a shorter array, though it waits as long as the others pass theirs on.
     count = max(count, group.ranks) if algo else count
-    return _timed(Call(count, "f32" if itemsize == 4 else "bf16", algo=algo), group, Speed(0.0), add)
+    return _predict(Call(count, "f32" if itemsize == 4 else "bf16", algo=algo), group, Speed(0.0), add)
 
 
 def compressed(codec: Codec, bucket: Bucket, group: Group, speed: Speed, add: float) -> Cost:
-    """Allreduce of a bucket with a codec. add: seconds to add one float32."""
+    """Returns the cost of an allreduce of the bucket with a codec. `add` is the seconds to add one float32."""
     if not bucket.compressed:
         if rounds_vectors(codec) and bucket.count:
-            return _timed(Call(bucket.count, codec=VECTOR_CODEC), group, Speed(0.0), add)
+            return _predict(Call(bucket.count, codec=VECTOR_CODEC), group, Speed(0.0), add)
         return dense(bucket.count, group, add)
     if not isinstance(codec, PowerSGD):  # The sizes of its factors follow from its rank.
-        return _timed(Call(bucket.count, codec=codec), group, speed, add)
-    thin = [(rank, shape[0], math.prod(shape[1:])) for shape in bucket.shapes if (rank := codec._rank_for(shape))]
-    whole = bucket.count - sum(rows * columns for _, rows, columns in thin)
+        return _predict(Call(bucket.count, codec=codec), group, speed, add)
+    factored = [(rank, shape[0], math.prod(shape[1:])) for shape in bucket.shapes if (rank := codec._rank_for(shape))]
+    unfactored = bucket.count - sum(rows * columns for _, rows, columns in factored)
     products = Cost(kernels=speed.encode * bucket.count, seconds=speed.encode * bucket.count)
     if codec.bits is None:
-        p, q = sum(rank * rows for rank, rows, _ in thin), sum(rank * columns for rank, _, columns in thin)
-        return dense(p + whole, group, add) + dense(q, group, add) + products
-    short = sum((rank + 1) * min(sides) for rank, *sides in thin)  # One more row has the weights.
-    calls = [Call(count, codec=FACTOR_CODEC) for count in (short, sum(rank * max(sides) for rank, *sides in thin))]
-    calls.append(Call(whole, codec=NARROW_CODEC))
-    return sum((_timed(call, group, Speed(0.0), add) for call in calls if call.elements), products)
+        p, q = sum(rank * rows for rank, rows, _ in factored), sum(rank * columns for rank, _, columns in factored)
+        return dense(p + unfactored, group, add) + dense(q, group, add) + products
+    short = sum((rank + 1) * min(sides) for rank, *sides in factored)  # One more row has the weights.
+    calls = [Call(count, codec=FACTOR_CODEC) for count in (short, sum(rank * max(sides) for rank, *sides in factored))]
+    calls.append(Call(unfactored, codec=NARROW_CODEC))
+    return sum((_predict(call, group, Speed(0.0), add) for call in calls if call.elements), products)
 
 
 def total(buckets: Iterable[Bucket], cost: Callable[[Bucket], Cost]) -> Cost:
-    """Of buckets that travel one after the other."""
+    """Returns the total cost of buckets that are sent one after the other."""
     return sum((cost(bucket) * times for bucket, times in Counter(buckets).items()), Cost())
 
 
-def _timed(call: Call, group: Group, speed: Speed, add: float) -> Cost:
+def _predict(call: Call, group: Group, speed: Speed, add: float) -> Cost:
     calls = math.ceil(call.elements / MOST_RECORDED)
     call = call._replace(elements=math.ceil(call.elements / calls))
     # The replay names the algorithm, because the smaller jobs that it simulates may have another default.
     if (algo := call.algo or schedule_of(call, group).algo) in REPLAYED:
         return replayed(call._replace(algo=algo), group, speed, add) * calls
     schedule = schedule_of(call, group)
-    return replace(_cost(schedule.timing, group, speed, add), algorithm=schedule.algo) * calls
+    return replace(_cost_from_timing(schedule.timing, group, speed, add), algorithm=schedule.algo) * calls
 
 
-def _cost(timing: Callable[..., tuple[float, float, float]], group: Group, speed: Speed, add: float) -> Cost:
+def _cost_from_timing(
+    timing: Callable[..., tuple[float, float, float]], group: Group, speed: Speed, add: float
+) -> Cost:
     link = group.link.latency, group.link.bandwidth, group.link.spread
     seconds, kernels, bytes = timing(*link, group.inside_message, speed.tasks(add))
     wire, _, _ = timing(*link, 0.0, Speed(0.0).tasks(0.0))
@@ -255,31 +264,39 @@ def _cost(timing: Callable[..., tuple[float, float, float]], group: Group, speed
 
 @lru_cache(maxsize=256)
 def replayed(call: Call, group: Group, speed: Speed, add: float) -> Cost:
-    """From the schedules of all ranks. In a larger job, each doubling adds what the last simulated one added."""
+    """Returns the cost from a simulation of all ranks' schedules.
+
+    A larger job is extrapolated: each doubling adds the time that the last simulated doubling added.
+    """
     nodes = max(MOST_REPLAYED // group.per_node // 2 * 2, LEAST_REPLAYED_NODES)
     if group.nodes <= nodes:
         schedules = [record(call, group, rank) for rank in range(group.ranks)]
-        return replace(_cost(partial(_core.Schedule.replay, schedules), group, speed, add), algorithm=schedules[0].algo)
+        return replace(
+            _cost_from_timing(partial(_core.Schedule.replay, schedules), group, speed, add), algorithm=schedules[0].algo
+        )
     half, whole = (replayed(call, replace(group, nodes=each, sites=()), speed, add) for each in (nodes // 2, nodes))
     added = max(whole.seconds - half.seconds, 0.0) * math.log2(group.nodes / nodes)
     return whole + Cost(wire=added, seconds=added)
 
 
-def crossing(falls: Callable[[float], float], low: float, high: float) -> float:
-    """Where a falling function of a positive number passes zero: low or high if it does not in between."""
-    if falls(low) <= 0:
+def crossing(function: Callable[[float], float], low: float, high: float) -> float:
+    """Returns the zero of a decreasing function between positive `low` and `high`, or else the nearer bound."""
+    if function(low) <= 0:
         return low
-    if falls(high) >= 0:
+    if function(high) >= 0:
         return high
     while high > 1.002 * low:
         middle = math.sqrt(low * high)
-        low, high = (middle, high) if falls(middle) > 0 else (low, middle)
+        low, high = (middle, high) if function(middle) > 0 else (low, middle)
     return math.sqrt(low * high)
 
 
 def exposed(seconds: list[float], compute: float, latency: float = 0.0) -> float:
-    """Seconds a step beyond `compute`: buckets become ready evenly over its last two thirds, the backward pass, and
-    share the link beside it. latency: the part of each one's seconds that passes while earlier ones travel."""
+    """Returns the seconds of communication per step that `compute` does not hide.
+
+    Buckets become ready evenly over its last two thirds, the backward pass, and share the link. latency: the part of
+    each bucket's seconds that overlaps with earlier buckets.
+    """
     end = 0.0
     for i, taken in enumerate(seconds):
         ready = compute / 3 + compute * 2 / 3 * (i + 1) / len(seconds)
@@ -288,8 +305,8 @@ def exposed(seconds: list[float], compute: float, latency: float = 0.0) -> float
 
 
 def in_small_buckets(buckets: Sequence[Bucket], seconds: list[float], group: Group, latency: float) -> list[float]:
-    """The seconds of the buckets that a codec takes in place of these."""
-    size = bucket_bytes(4 * sum(bucket.count for bucket in buckets), least_bytes(_speed_of(group)))
+    """Returns the seconds of each of the smaller buckets into which a codec splits these."""
+    size = bucket_bytes(4 * sum(bucket.count for bucket in buckets), least_bytes(_link_speed(group)))
     small = []
     for bucket, taken in zip(buckets, seconds, strict=True):
         most = 1 if bucket.is_given or not bucket.compressed else len(bucket.shapes)

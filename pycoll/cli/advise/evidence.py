@@ -1,4 +1,4 @@
-"""What compression cost in the training benchmarks, as the table of `pycoll advise` shows it."""
+"""The loss of quality from compression in the training benchmarks, as the table of `pycoll advise` shows it."""
 
 from typing import Any, NamedTuple
 
@@ -10,9 +10,12 @@ TOLERANCE = 2.0  # the highest price at which a method still keeps the quality o
 
 
 class Result(NamedTuple):
-    """method: a class of pycoll's, and settings: its arguments. ratio: how many times fewer bytes it sent than dense
-    float32. price: per cent by which it ended worse than dense training. None: not measured.
-    caveat: what other tasks have shown."""
+    """The result of one method in a training benchmark.
+
+    method, settings: a pycoll class and its arguments. ratio: how many times fewer bytes it sent than dense float32.
+    price: the per cent by which it ended worse than dense training. None means not measured. caveat: what other tasks
+    have shown.
+    """
 
     method: str
     settings: dict[str, Any]
@@ -28,7 +31,10 @@ class Result(NamedTuple):
 
 
 class Benchmark(NamedTuple):
-    """measure: what prices are of. sign: 1 if more of that is worse, else -1. page: where it is described."""
+    """A training benchmark and its results.
+
+    measure: the metric that prices refer to. sign: 1 if a higher value is worse, else -1. page: its page in the manual.
+    """
 
     optimizer: str
     task: str
@@ -38,7 +44,7 @@ class Benchmark(NamedTuple):
     results: tuple[Result, ...]
 
     def name_of(self, codec: Codec) -> str:
-        """That of the result of averaging every step's gradients with this codec, or ""."""
+        """Returns the name of the result that averages every step's gradients with this codec, or ""."""
         names = (each.name for each in self.results if each.method == EVERY_STEP)
         return next((name for name in names if parse(name) == codec), "")
 
@@ -46,7 +52,7 @@ class Benchmark(NamedTuple):
         return next((each for each in self.results if each.name == name), Result("", {}, None, None))
 
     def words_for(self, price: float | None) -> str:
-        """The change of the measure: "+6.8 %"."""
+        """Formats a price as the change of the metric, such as "+6.8 %"."""
         return "not measured" if price is None else f"{self.sign * price + 0.0:+.1f} %"
 
 
@@ -90,12 +96,12 @@ CLASSIFIER = Benchmark(
 
 
 def benchmark_for(optimizer: str) -> Benchmark:
-    """Any other optimizer than SGD may mind compression as much as AdamW does."""
+    """Returns the benchmark for an optimizer. Any but SGD may be as sensitive to compression as AdamW."""
     return CLASSIFIER if optimizer.strip().lower() == "sgd" else LANGUAGE_MODEL
 
 
 def local_methods() -> list[Result]:
-    """Those whose time is predicted, with the settings that were tried."""
+    """Returns the local methods whose time is predicted, with the settings that were benchmarked."""
     return [each for each in LANGUAGE_MODEL.results if each.method != EVERY_STEP]
 
 

@@ -1,4 +1,4 @@
-"""The groups that `pycoll advise` predicts for: the measured one, but for what the command line says."""
+"""Builds the topologies that `pycoll advise` predicts for: the measured one, as the command line overrides it."""
 
 import argparse
 import math
@@ -13,17 +13,17 @@ MOST_COUNTS = 64
 
 @values.option_type
 def rank_counts(text: str) -> list[int]:
-    """Ascending, of "64", "8,24,100" or "8,64,...,65536".
+    """Parses "64", "8,24,100" or "8,64,...,65536" into an ascending list of rank counts.
 
-    Dots go on by the factor between the two numbers before them, up to the number behind them. They go on by the
-    difference if three numbers have the same one, or the factor is no whole number.
+    Dots continue by the factor between the two numbers before them, up to the number after them. They continue by the
+    difference instead if three numbers are evenly spaced, or if the factor is no whole number.
     """
     words = values.names(text.replace("…", "..."))
     counts: list[int] = []
     try:
         for before, word in zip(["", *words], words, strict=False):
             if word != "...":
-                counts += _between(counts, int(word)) if before == "..." else []
+                counts += _expand_dots(counts, int(word)) if before == "..." else []
                 counts.append(int(word))
     except ValueError:
         counts = []
@@ -36,7 +36,7 @@ def rank_counts(text: str) -> list[int]:
     return sorted(set(counts))
 
 
-def _between(counts: list[int], end: int) -> list[int]:
+def _expand_dots(counts: list[int], end: int) -> list[int]:
     before, last = counts[-2:]
     if not 0 < before < last <= end:
         raise ValueError
@@ -49,7 +49,7 @@ def _between(counts: list[int], end: int) -> list[int]:
 
 
 def asked(args: argparse.Namespace, measured: Group, add: float) -> list[Group]:
-    """add: seconds to add one float32."""
+    """Returns a group for each number of ranks on the command line. `add` is the seconds to add one float32."""
     latency = measured.link.latency if args.latency is None else args.latency
     if args.ranks is None and args.bandwidth is None:
         return [replace(measured, link=replace(measured.link, latency=latency))]
@@ -64,7 +64,10 @@ def asked(args: argparse.Namespace, measured: Group, add: float) -> list[Group]:
 
 
 def of_nodes(ranks: int, per_node: int, link: Link, inside: float) -> Group:
-    """link: of a node. inside: seconds a byte of a message inside one."""
+    """Returns the group of `ranks` ranks on nodes of `per_node`.
+
+    link: that of a whole node. inside: seconds per byte of a message within a node.
+    """
     if 1 < ranks <= per_node:
         return Group(Link(0.0, 1 / inside, 1 / inside), ranks, memory=inside * sent_inside(ranks))
     per_node = min(per_node, ranks)

@@ -11,23 +11,24 @@ from .cost import Bucket, Cost, Group, Speed, compressed, dense
 from .evidence import Result
 from .report import Row, Training, dense_bytes
 
-PASSES = 4  # over all parameters in a round, each as long as an addition: difference, outer step, reading and writing
+# A round makes these passes over all parameters, each as long as an addition: difference, outer step, read and write.
+PASSES = 4
 
 
 def codec_of(method: Result) -> Codec | None:
-    """Whose kernels are timed for it."""
+    """Returns the codec whose kernels are timed for the method, if it has one."""
     return parse(method.settings.get("codec") or "none")
 
 
 def local_rows(training: Training, group: Group) -> list[Row]:
-    """All parameters travel as one array, behind the compute of `delay` steps."""
+    """Returns a row for each local method. All parameters are sent as one array, overlapped with `delay` steps."""
     buckets, _, methods, speeds, add, compute, benchmark, _ = training
     count, rows = sum(bucket.count for bucket in buckets), []
     passes = PASSES * add * count
     for method in methods:
         steps, delay = method.settings["sync_every"], method.settings.get("delay", 0)
-        cost = _round(method, count, group, speeds, add)
-        sent = _round(method, count, replace(group, memory=0), speeds, add).bytes
+        cost = _round_cost(method, count, group, speeds, add)
+        sent = _round_cost(method, count, replace(group, memory=0), speeds, add).bytes
         row = Row(
             method.name,
             seconds=(cost.seconds + passes) / steps,
@@ -44,7 +45,7 @@ def local_rows(training: Training, group: Group) -> list[Row]:
     return rows
 
 
-def _round(method: Result, count: int, group: Group, speeds: Mapping[Codec, Speed], add: float) -> Cost:
+def _round_cost(method: Result, count: int, group: Group, speeds: Mapping[Codec, Speed], add: float) -> Cost:
     codec = codec_of(method)
     if codec is None:
         return dense(count, group, add)

@@ -1,4 +1,4 @@
-"""The picture of `pycoll advise --plot`: predicted step time, efficiency and dense algorithms against ranks."""
+"""Draws `pycoll advise --plot`: predicted step time, efficiency and dense algorithms against ranks."""
 
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What `pycoll advise` says: a row for each codec and local method, and what to use."""
+"""Builds the report of `pycoll advise`: a row for each codec and local method, and a recommendation."""
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,16 +23,19 @@ from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, expos
 from .evidence import TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
-SLOWEST, FASTEST = 1e2, 1e13  # bytes a second between which a break-even is looked for
-NEAR = 1.1  # A local method must be so many times as fast.
+SLOWEST, FASTEST = 1e2, 1e13  # the range of bytes per second in which a break-even is searched
+MIN_LOCAL_SPEEDUP = 1.1  # A local method is recommended only if it is this many times as fast.
 CANDIDATES = {parse(name): name for name in EXTRA_STEPS | FACTORED}
 
 
 class Row(NamedTuple):
-    """A step's communication: seconds (of which wire and kernels, which may overlap), bytes a rank, and how many times
-    fewer these are than in float32. pays_below: bytes a second; inf: at any speed, 0: at none. exposed: seconds beyond
-    the compute that hides the rest. price: per cent by which training ended worse with it; None: not measured.
-    algorithm: that pycoll chooses for the largest bucket."""
+    """The predicted communication of one step with one codec or method.
+
+    seconds: the total, of which `wire` and `kernels` may overlap. bytes: sent per rank. ratio: how many times fewer
+    bytes than in float32. pays_below: the break-even in bytes per second, inf if it always pays and 0 if never.
+    exposed: the seconds that compute does not hide. price: the per cent by which training ended worse, or None if not
+    measured. algorithm: pycoll's choice for the largest bucket.
+    """
 
     name: str
     seconds: float
@@ -48,9 +51,10 @@ class Row(NamedTuple):
 
 
 class Training(NamedTuple):
-    """What does not depend on the number of ranks. add: seconds to add one float32. compute: seconds of a step.
+    """The inputs of a prediction that do not depend on the number of ranks.
 
-    allows_local: the user has named the methods, and so accepts another optimizer.
+    add: seconds to add one float32. compute: seconds per step. allows_local: the user has named the methods, and so
+    accepts another optimizer.
     """
 
     buckets: Sequence[Bucket]
@@ -70,26 +74,28 @@ class Training(NamedTuple):
         return self.compute + row.exposed
 
     def efficiency(self, row: Row) -> float:
-        """Of a job in which each rank has as much to compute as one alone."""
+        """Returns the weak-scaling efficiency, where each rank computes as much as a single one would."""
         return self.compute / self.step(row)
 
 
 def rows_of(training: Training, group: Group) -> list[Row]:
-    """Without their break-evens."""
+    """Returns the rows of dense fp32, dense bf16 and each codec, without their break-evens."""
     buckets, codecs, _, speeds, add, compute, benchmark, _ = training
     over_a_link, full = replace(group, memory=0), dense_bytes(buckets, group)
 
     def row(name: str, cost: Callable[..., Cost]) -> Row:
-        of = {bucket: cost(bucket, group=group) for bucket in dict.fromkeys(buckets)}
-        sum = total(buckets, of.__getitem__)
-        seconds = [of[bucket].seconds for bucket in buckets]
+        costs = {bucket: cost(bucket, group=group) for bucket in dict.fromkeys(buckets)}
+        sum = total(buckets, costs.__getitem__)
+        seconds = [costs[bucket].seconds for bucket in buckets]
         latency = 0.0 if group.memory else dense(1, group, add).seconds
         if name in codecs and not group.memory and not codecs[name].is_sparse:
             seconds = in_small_buckets(buckets, seconds, group, latency)
-        late = min(exposed(seconds, compute, latency), sum.seconds)
+        exposed_seconds = min(exposed(seconds, compute, latency), sum.seconds)
         sent = total(buckets, partial(cost, group=over_a_link)).bytes if group.memory else sum.bytes
-        ratio, algorithm = full / sent if sent else 1.0, of[max(of, key=lambda bucket: bucket.count)].algorithm
-        return Row(name, sum.seconds, sum.wire, sum.kernels, sum.bytes, ratio, None, late, algorithm=algorithm)
+        ratio, algorithm = full / sent if sent else 1.0, costs[max(costs, key=lambda bucket: bucket.count)].algorithm
+        return Row(
+            name, sum.seconds, sum.wire, sum.kernels, sum.bytes, ratio, None, exposed_seconds, algorithm=algorithm
+        )
 
     rows = [
         row(DENSE, lambda b, group: dense(b.count, group, add)),
@@ -108,25 +114,25 @@ def with_break_evens(training: Training, rows: Sequence[Row], group: Group) -> l
 
 
 def dense_bytes(buckets: Sequence[Bucket], group: Group) -> float:
-    """What ratios are relative to: the bytes of float32 in messages, also where dense ones send none."""
+    """Returns the bytes that dense float32 sends over a link, even if ranks share memory. Ratios refer to these."""
     return total(buckets, lambda b: dense(b.count, replace(group, memory=0), 0.0)).bytes
 
 
 def best_dense(buckets: Sequence[Bucket], group: Group, add: float) -> float:
-    """Seconds of the faster one, for a search."""
-    # A replay of the tree is too slow for each step. Circulant has as many bytes and levels.
+    """Returns the seconds of dense fp32 or bf16, whichever is faster, for the search for a break-even."""
+    # Simulating the tree is too slow for each step of the search. Circulant has as many bytes and levels.
     fp32 = total(buckets, lambda b: dense(b.count, group, add, 4, "circulant" if is_replayed(b.count, group) else None))
     return min(fp32.seconds, total(buckets, lambda b: dense(b.count, group, add, 2)).seconds)
 
 
 def gain(codec: Codec, buckets: Sequence[Bucket], group: Group, speed: Speed, add: float) -> float:
-    """Seconds a step that the codec saves against the better dense one."""
+    """Returns the seconds per step that the codec saves against the faster of dense fp32 and bf16."""
     taken = total(buckets, lambda b: compressed(codec, b, group, speed, add)).seconds
     return best_dense(buckets, group, add) - taken
 
 
 def pays_below(codec: Codec, buckets: Sequence[Bucket], group: Group, speed: Speed, add: float) -> float | None:
-    """The bandwidth above which the codec does not pay; None where dense ones use no link."""
+    """Returns the bandwidth above which the codec saves no time, or None if a dense allreduce uses no link."""
     if group.memory or group.ranks == 1:
         return None
 
@@ -139,7 +145,10 @@ def pays_below(codec: Codec, buckets: Sequence[Bucket], group: Group, speed: Spe
 
 
 def density_needed(codec: TopK, buckets: Sequence[Bucket], group: Group, speed: Speed, add: float) -> float:
-    """k/N below which a top-k pays that does not as it is: its bytes grow with k, its kernels hardly. 0: at none."""
+    """Returns the density k/N below which a top-k that is too slow would save time, or 0 if there is none.
+
+    Its bytes grow with k, but the time of its kernels hardly does.
+    """
     low = 1e-6
 
     def saved(density: float) -> float:
@@ -156,7 +165,7 @@ def density_of(codec: TopK, buckets: Sequence[Bucket]) -> float:
 
 
 def recommendation(training: Training, rows: Sequence[Row], group: Group, local: Sequence[Row] = ()) -> str:
-    """What to use and why, the price of what is faster, and a sentence for each top-k that does not pay.
+    """Returns the advice: what to use and why, the quality cost of faster options, and each top-k that is too slow.
 
     local: rows of local methods.
     """
@@ -169,10 +178,10 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
     elif best is in_step:
         extra = _extra_steps(group)[CANDIDATES[codecs[best.name]]]
         more = f"{100 * extra:.0f} % more" if extra else "no more"
-        lines = [_why(best, plain, group), f"On average, it needs {more} steps to reach the dense loss."]
+        lines = [_explain_choice(best, plain, group), f"On average, it needs {more} steps to reach the dense loss."]
     else:
         result = benchmark.result(best.name)
-        lines = [_why(best, plain, group), _evidence(result, benchmark), *filter(None, [result.caveat])]
+        lines = [_explain_choice(best, plain, group), _evidence(result, benchmark), *filter(None, [result.caveat])]
     if best is not in_step:
         other = "no codec" if in_step is plain else in_step.name
         lines.append(
@@ -198,7 +207,10 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
 
 
 class Choice(NamedTuple):
-    """plain: the row of float32. in_step: the best without local methods. paying: those that are clearly faster."""
+    """The recommended row, `best`, and those that it is compared with.
+
+    plain: dense float32. in_step: the best without local methods. paying: local methods that are clearly faster.
+    """
 
     plain: Row
     in_step: Row
@@ -211,22 +223,26 @@ def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group:
     is_slow = not group.memory and plain.seconds > WORTHWHILE[4] * min(row.seconds for row in candidates.values())
     steps = {name: training.step(row) for name, row in candidates.items()}
     in_step = candidates[best_of(steps, _extra_steps(group))] if is_slow else plain
-    # A local method changes the course of training, which only a link, and a clearly shorter step, is a reason for.
-    paying = [row for row in local if (compute + row.exposed) * NEAR < compute + in_step.exposed and not group.memory]
+    # A local method changes the course of training, so it needs both a network link and a clearly shorter step.
+    paying = [
+        row
+        for row in local
+        if (compute + row.exposed) * MIN_LOCAL_SPEEDUP < compute + in_step.exposed and not group.memory
+    ]
     best = min((row for row in paying if keeps_quality(row.price)), key=lambda row: row.exposed, default=in_step)
     return Choice(plain, in_step, paying, best if training.allows_local else in_step)
 
 
-def _encoders(group: Group) -> int:
+def _encoder_count(group: Group) -> int:
     return group.nodes if group.nodes > 1 else group.ranks
 
 
 def _extra_steps(group: Group) -> Mapping[str, float]:
-    return extra_steps_on(_encoders(group))
+    return extra_steps_on(_encoder_count(group))
 
 
 def _candidates(training: Training, rows: Sequence[Row]) -> dict[str, Row]:
-    """The rows among which codec="auto" chooses, by its names for them."""
+    """Returns the rows among which codec="auto" chooses, keyed by its names for them."""
     shapes = [(s[0], math.prod(s[1:])) for bucket in training.buckets if bucket.compressed for s in bucket.shapes]
     names = {row: CANDIDATES.get(training.codecs[row.name], "") for row in rows[2:]}
     allowed = EXTRA_STEPS | FACTORED if factors_suit(shapes) else EXTRA_STEPS
@@ -237,17 +253,17 @@ def _why_no_codec(training: Training, rows: Sequence[Row]) -> str:
     plain, *candidates = _candidates(training, rows).values()
     if rows[0].exposed == 0:
         return f"Use no codec: {DENSE} takes {duration(rows[0].seconds)} and is hidden behind the compute."
-    said = f"Use no codec: {plain.name} takes {duration(plain.exposed)} per step"
+    advice = f"Use no codec: {plain.name} takes {duration(plain.exposed)} per step"
     if not candidates:
-        return f"{said}, and --codecs names none of {', '.join(list(EXTRA_STEPS)[1:])}."
+        return f"{advice}, and --codecs names none of {', '.join(list(EXTRA_STEPS)[1:])}."
     nearest = min(candidates, key=lambda row: row.exposed)
     if nearest.exposed < plain.exposed:
-        return f"{said}, and {nearest.name} saves too little of the step to be worth its rounding."
+        return f"{advice}, and {nearest.name} saves too little of the step to be worth its rounding."
     cause = "kernels" if nearest.kernels > nearest.wire else "communication"
-    return f"{said}. The fastest codec, {nearest.name}, takes {duration(nearest.exposed)}, mostly for {cause}."
+    return f"{advice}. The fastest codec, {nearest.name}, takes {duration(nearest.exposed)}, mostly for {cause}."
 
 
-def _why(best: Row, plain: Row, group: Group) -> str:
+def _explain_choice(best: Row, plain: Row, group: Group) -> str:
     link = f", because the bandwidth of {speed_of(group.link.bandwidth)} is below its break-even"
     why = (
         f"{link}, {speed_of(best.pays_below)}"
@@ -281,7 +297,7 @@ def _densities_needed(training: Training, rows: Sequence[Row], group: Group) -> 
 def show(
     rows: Sequence[Row], buckets: Sequence[Bucket], group: Group, measured: Group, compute: float, benchmark: Benchmark
 ) -> None:
-    """The table, below what it was computed from."""
+    """Prints the workload and the link, and below them the table of predictions."""
     print(workload_line(buckets))
     where = f"{group.nodes} {group.place}s of {group.per_node} ranks" if group.per_node > 1 else f"{group.ranks} ranks"
     if group.sites:
@@ -319,27 +335,27 @@ def workload_line(buckets: Sequence[Bucket]) -> str:
 
 def link_line(group: Group, origin: str) -> str:
     link = group.link
-    said = (
+    line = (
         f"link {origin}: {duration(link.latency)} latency, "
         f"{speed_of(link.bandwidth)} each way to a neighbour, {speed_of(link.spread)} to all ranks at once"
     )
     if not group.inside_message:
-        return said
+        return line
     inside = f"{speed_of(1 / group.inside_message)} inside a {group.place}"
-    return f"{said}, for each of a {group.place}'s {group.per_node} ranks; {inside}"
+    return f"{line}, for each of a {group.place}'s {group.per_node} ranks; {inside}"
 
 
 def origin_of_prices(benchmark: Benchmark, optimizer: str | None) -> str:
-    """The line below the table. optimizer: None if the command does not know it."""
-    said = (
+    """Returns the note on where the quality figures come from. `optimizer` is None if it is unknown."""
+    note = (
         f"{benchmark.measure}: change against dense training of {benchmark.task} with {benchmark.optimizer} "
         f"({benchmark.page}); up to {TOLERANCE:g} % is accepted of a local method"
     )
     if optimizer is None:
-        return f"{said}\nwithout --optimizer, {benchmark.optimizer} is assumed, which is the conservative choice"
+        return f"{note}\nwithout --optimizer, {benchmark.optimizer} is assumed, which is the conservative choice"
     if optimizer.strip().lower() != benchmark.optimizer.lower():
-        return f"{said}\n{optimizer} was not measured, so the results of {benchmark.optimizer} are used"
-    return said
+        return f"{note}\n{optimizer} was not measured, so the results of {benchmark.optimizer} are used"
+    return note
 
 
 def duration(seconds: float) -> str:

@@ -1,4 +1,4 @@
-"""How a training job scales: the predictions for each number of ranks, and their tables."""
+"""Predicts how a training job scales with the number of ranks, and prints the tables."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
@@ -17,8 +17,11 @@ PAIRWISE = "pairwise needs a connection to every rank; connection setup and CPU 
 
 
 class Prediction(NamedTuple):
-    """codecs: those that run on so many ranks; refused: why the others do not. algorithms: seconds a step of dense
-    float32 by each. best: the row that is recommended."""
+    """The predictions for one number of ranks.
+
+    codecs: those that run on that many ranks. refused: why the others do not. algorithms: the seconds per step of dense
+    float32 with each algorithm. best: the name of the recommended row.
+    """
 
     group: Group
     codecs: dict[str, Codec]
@@ -32,7 +35,10 @@ class Prediction(NamedTuple):
         return next((row for row in (*self.rows, *self.local) if row.name == name), None)
 
     def fastest(self) -> tuple[str, float]:
-        """The algorithm for dense float32, and its seconds; the default one unless another gains a per cent."""
+        """Returns the fastest algorithm for dense float32 and its seconds.
+
+        The default wins unless another gains 1 %.
+        """
         default = self.rows[0].algorithm, self.rows[0].seconds
         faster = [each for each in self.algorithms.items() if each[1] < 0.99 * default[1]]
         return min(faster, key=lambda each: each[1], default=default)
@@ -61,22 +67,22 @@ def predict(training: Training, group: Group) -> Prediction:
     rows = report.rows_of(training._replace(codecs=codecs), group)
     local = local_methods.local_rows(training, group)
 
-    def by(algo: str) -> float:
+    def seconds_with(algo: str) -> float:
         return cost.total(buckets, lambda bucket: cost.dense(bucket.count, group, add, algo=algo)).seconds
 
-    algorithms = {algo: by(algo) for algo in cost.algorithms(group)}
+    algorithms = {algo: seconds_with(algo) for algo in cost.algorithms(group)}
     best = report.choice(training, rows, local, group).best
     return Prediction(group, codecs, refused, rows, local, algorithms, best.name)
 
 
-def notes(found: Prediction) -> list[str]:
-    """The lines below the table of one group."""
-    name, seconds = found.fastest()
-    said = [f"{codec} does not run: {why}" for codec, why in found.refused.items()]
-    if seconds < found.rows[0].seconds:
-        said.append(f'{DENSE} is predicted to take {duration(seconds)} with algo="{name}"')
-        said += [PAIRWISE] * (name == "pairwise") + [TREE] * (found.rows[0].algorithm == "tree")
-    return said
+def notes(prediction: Prediction) -> list[str]:
+    """Returns the notes below the table of one group."""
+    name, seconds = prediction.fastest()
+    lines = [f"{codec} does not run: {why}" for codec, why in prediction.refused.items()]
+    if seconds < prediction.rows[0].seconds:
+        lines.append(f'{DENSE} is predicted to take {duration(seconds)} with algo="{name}"')
+        lines += [PAIRWISE] * (name == "pairwise") + [TREE] * (prediction.rows[0].algorithm == "tree")
+    return lines
 
 
 def names_of(predictions: Sequence[Prediction]) -> list[str]:
@@ -84,7 +90,7 @@ def names_of(predictions: Sequence[Prediction]) -> list[str]:
 
 
 def show(training: Training, predictions: Sequence[Prediction], origin: str, assumed: Sequence[str]) -> None:
-    """A table each for step time, efficiency and algorithms, with a column for each number of ranks."""
+    """Prints tables of step time, efficiency and algorithms, with a column for each number of ranks."""
     print(f"{report.workload_line(training.buckets)}, {duration(training.compute)} of compute per step")
     print(report.link_line(predictions[-1].group, origin))
     if assumed:
@@ -123,13 +129,13 @@ def show(training: Training, predictions: Sequence[Prediction], origin: str, ass
 
 
 def recommendation(predictions: Sequence[Prediction]) -> str:
-    """A sentence for each stretch of ranks with the same advice."""
-    said = []
+    """Returns a sentence for each range of rank counts that gets the same advice."""
+    sentences = []
     for best, stretch in groupby(
         predictions, lambda each: each.best if each.row(each.best) not in each.rows[:2] else ""
     ):
         first, *others = (f"{each.group.ranks:,}" for each in stretch)
-        said.append(f"Use {best or 'no codec'} at {first}{f' to {others[-1]}' if others else ''} ranks.")
+        sentences.append(f"Use {best or 'no codec'} at {first}{f' to {others[-1]}' if others else ''} ranks.")
     return "\n".join(
-        [*said, "Model quality was measured on a few ranks; a codec's error may grow with the world size."]
+        [*sentences, "Model quality was measured on a few ranks; a codec's error may grow with the world size."]
     )

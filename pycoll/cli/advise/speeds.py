@@ -29,7 +29,7 @@ MOST = 4 << 20  # elements that kernels are measured with: more than the caches 
 
 
 def group_of(comm: Any, seconds: float) -> Group:
-    """The ranks, the link as they see it, and what is not done over it."""
+    """Measures the job's topology: its nodes, the link between them, and the copies within a node."""
     are_sites = 1 < len(set(site_of(comm))) < len(set(node_of(comm)))
     hosts = Counter(site for site, _ in set(zip(site_of(comm), node_of(comm), strict=True)))
     if are_sites and 1 in hosts.values():
@@ -44,29 +44,35 @@ def group_of(comm: Any, seconds: float) -> Group:
         return Group(link_of(comm, seconds), comm.size, memory=memory)
     rails = min(ranks_of.values())
     node = comm.split(sorted(ranks_of).index(places[comm.rank]), comm.rank)
-    inside = _inside(comm, node, seconds)
+    inside = _measure_node_copies(comm, node, seconds)
     per_host = min(Counter(node_of(comm)).values()) if are_sites else 0
     return Group(_link_between(comm, node, rails, seconds), len(ranks_of), rails, inside=inside, per_host=per_host)
 
 
 def _with_lone_hosts(comm: Any, sites: tuple[int, ...], seconds: float) -> Group:
-    """Some host is a site by itself. All hosts then count, and not only as many of each site as the smallest has."""
+    """Measures a job in which some host is a site by itself.
+
+    All hosts then count, and not only as many from each site as the smallest site has.
+    """
     rails = min(Counter(node_of(comm)).values())
-    inside = _inside(comm, comm.split(node_of(comm)[comm.rank], comm.rank), seconds) if rails > 1 else 0.0
+    inside = _measure_node_copies(comm, comm.split(node_of(comm)[comm.rank], comm.rank), seconds) if rails > 1 else 0.0
     link = _link_between(comm, comm.split(site_of(comm)[comm.rank], comm.rank), rails, seconds)
     return Group(link, sum(sites), rails, inside=inside, sites=sites)
 
 
 def _link_between(comm: Any, place: Any, rails: int, seconds: float) -> Link:
-    """The slowest that the first ranks of each node or site see, so many at once. place: this rank's."""
+    """Returns the slowest link between nodes or sites while the first `rails` ranks of each use it at once.
+
+    place: the communicator of this rank's node or site.
+    """
     across = comm.split(place.rank if place.rank < rails else None, comm.rank)
     own = link_of(across, seconds) if across else Link(0.0, math.inf, math.inf)
     slow = [slowest(comm, x) for x in (own.latency, 1 / own.bandwidth, 1 / own.spread)]
     return Link(slow[0], 1 / slow[1], 1 / slow[2])
 
 
-def _inside(comm: Any, node: Any, seconds: float) -> float:
-    """Seconds a byte of array for what is copied inside nodes, all nodes at once."""
+def _measure_node_copies(comm: Any, node: Any, seconds: float) -> float:
+    """Returns the seconds per byte of the array for the copies within a node, while all nodes make them."""
     part = np.zeros(MOST // node.size, np.float32)
     whole = np.zeros(part.size * node.size, np.float32)
     # A reduce-scatter copies as much; its additions are in the schedules.
@@ -74,10 +80,10 @@ def _inside(comm: Any, node: Any, seconds: float) -> float:
 
 
 def link_of(comm: Any, seconds: float) -> Link:
-    """What every rank streams to the next one in a ring, and to all others at once, by length; until one is long."""
+    """Measures the link with ring and pairwise allgathers of growing size, until one takes longer than `seconds`."""
     if comm.size == 1:
         return Link(0.0, math.inf, math.inf)
-    ring, pairwise = (Stream(_rounds(comm.size, algo), []) for algo in ("ring", "pairwise"))
+    ring, pairwise = (Stream(_allgather_rounds(comm.size, algo), []) for algo in ("ring", "pairwise"))
     for sent in SENT:
         part = np.zeros(max(1, sent // (comm.size - 1)), np.uint8)
         whole = np.zeros(part.size * comm.size, np.uint8)
@@ -91,39 +97,41 @@ def link_of(comm: Any, seconds: float) -> Link:
     return Link(min(ring.latency(), pairwise.latency()), max(ring.bandwidth(), spread), spread)
 
 
-def _rounds(ranks: int, algo: str) -> int:
-    """Latencies that a short allgather takes."""
+def _allgather_rounds(ranks: int, algo: str) -> int:
+    """Returns how many latencies a short allgather takes."""
     schedule = record(Call(1, "u8", algo=algo, kind="allgather"), Group(Link(0.0, math.inf, math.inf), ranks))
     return round(schedule.timing(1.0, math.inf, math.inf, 0.0, Speed(0.0).tasks(0.0))[0])
 
 
 class Stream(NamedTuple):
-    """How long so many rounds took: bytes and seconds, shortest first."""
+    """The timings of an allgather of `rounds` rounds, as points of (bytes, seconds) in ascending size."""
 
     rounds: int
     points: list[tuple[int, float]]
 
     def bandwidth(self) -> float:
-        """Median of those between each length and the next, in which the latency cancels."""
+        """Returns the median of the bandwidths between consecutive sizes, in which the latency cancels."""
         slopes = [(t - s) / (m - b) for (b, s), (m, t) in zip(self.points, self.points[1:], strict=False) if m > b]
         return 1 / max(statistics.median(slopes), 1e-15)
 
     def latency(self) -> float:
-        """What the shortest took beyond its bytes."""
+        """Returns the time per round that the smallest size took beyond the transfer of its bytes."""
         bytes, seconds = self.points[0]
         return max(seconds - bytes / self.bandwidth(), 1e-9) / self.rounds
 
 
 def seconds_of(comm: Any, call: Callable[[], object], seconds: float) -> float:
-    """A call's seconds: median over batches, slowest rank. Calls follow each other closely, so that what a shaper lets
-    through at once, or a buffer takes, does not count."""
+    """Returns the seconds per call: the median over batches on the slowest rank.
+
+    Calls run back to back, so that a traffic shaper's burst and the socket buffers do not count.
+    """
     first = slowest(comm, time_batch(comm, call, 2))
     count = max(1, min(1000, int(seconds / ROUNDS / max(first, 1e-7))))
     return slowest(comm, statistics.median(time_batch(comm, call, count) for _ in range(ROUNDS)))
 
 
 def speeds_of(comm: Any, codecs: Sequence[Codec], bucket: Bucket, seconds: float) -> list[Speed]:
-    """Of each codec, on data like the bucket. PowerSGD gets the bucket's matrices."""
+    """Measures the kernels of each codec on data like the bucket. PowerSGD gets the bucket's matrices."""
     alone = comm.split(comm.rank)
     count = min(MOST, max(bucket.count, 1))
     x = np.random.default_rng(comm.rank).standard_normal(count, np.float32)
@@ -131,22 +139,22 @@ def speeds_of(comm: Any, codecs: Sequence[Codec], bucket: Bucket, seconds: float
     for codec in codecs:
         if codec.needs_matrices:
             arrays: Any = [np.resize(x, shape) for shape in bucket.shapes]
-            found.append(Speed(_whole(comm, alone, codec, arrays, seconds)))
+            found.append(Speed(_measure_local_allreduce(comm, alone, codec, arrays, seconds)))
         elif codec.is_summable:
-            found.append(Speed(_whole(comm, alone, codec, x, seconds)))
+            found.append(Speed(_measure_local_allreduce(comm, alone, codec, x, seconds)))
         else:
-            found.append(_parts(comm, codec, x, seconds))
+            found.append(_measure_kernels(comm, codec, x, seconds))
     alone.close()
     return found
 
 
 def add_speed(comm: Any, seconds: float) -> float:
-    """Seconds to add one float32 to a sum."""
-    return _parts(comm, Identity(), np.ones(MOST, np.float32), seconds).add
+    """Returns the seconds that it takes to add one float32 to a sum."""
+    return _measure_kernels(comm, Identity(), np.ones(MOST, np.float32), seconds).add
 
 
-def _whole(comm: Any, alone: Any, codec: Codec, x: Any, seconds: float) -> float:
-    """Seconds an element of an allreduce by itself: all but the communication."""
+def _measure_local_allreduce(comm: Any, alone: Any, codec: Codec, x: Any, seconds: float) -> float:
+    """Returns the seconds per element of an allreduce on one rank, which does all work but the communication."""
     from ...codec.feedback import Feedback
 
     feedback = Feedback(x)
@@ -155,8 +163,8 @@ def _whole(comm: Any, alone: Any, codec: Codec, x: Any, seconds: float) -> float
     return seconds_of(comm, call, seconds) / sum(a.size for a in (x if isinstance(x, list) else [x]))
 
 
-def _parts(comm: Any, codec: Codec, x: np.ndarray, seconds: float) -> Speed:
-    """Encode, decode and add, by segments as the collective has them; top-k selects from the whole."""
+def _measure_kernels(comm: Any, codec: Codec, x: np.ndarray, seconds: float) -> Speed:
+    """Measures encoding, decoding and adding, in the collective's segments. Top-k selects from the whole array."""
     step = x.size if isinstance(codec, TopK) else SEGMENT
     parts = [slice(begin, min(begin + step, x.size)) for begin in range(0, x.size, step)]
     residual, out = np.zeros_like(x), np.zeros_like(x)

@@ -12,13 +12,13 @@ from ..tune import slowest, time_batch
 from .cost import Bucket
 from .report import HALVES, Row
 
-LEAST = 3  # steps, of which the median counts
+MIN_STEPS = 3  # steps, of which the median counts
 
 
 def verified(
     comm: Any, codecs: Mapping[str, Codec], buckets: Sequence[Bucket], rows: Sequence[Row], seconds: float
 ) -> list[Row]:
-    """The rows with measured seconds a step; dense bf16 only where torch is, since NumPy has no such numbers."""
+    """Returns the rows with their measured seconds per step. Dense bf16 needs torch, since NumPy lacks that type."""
     random = np.random.default_rng(comm.rank)
     gradients = [random.standard_normal(bucket.count, np.float32) for bucket in buckets]
     return [
@@ -32,7 +32,7 @@ def _measure(comm: Any, step: Callable[[], None] | None, seconds: float) -> floa
         return None
     step()
     first = slowest(comm, time_batch(comm, step, 1))
-    steps = min(100, max(LEAST, int(seconds / first)))
+    steps = min(100, max(MIN_STEPS, int(seconds / first)))
     return slowest(comm, statistics.median(time_batch(comm, step, 1) for _ in range(steps)))
 
 
@@ -41,7 +41,7 @@ def _step(
 ) -> Callable[[], None] | None:
     calls = []
     for bucket, gradient in zip(buckets, gradients, strict=True):
-        call = _half(comm, gradient) if name == HALVES else _call(comm, codec, bucket, gradient)
+        call = _bf16_call(comm, gradient) if name == HALVES else _float32_call(comm, codec, bucket, gradient)
         if call is None:
             return None
         calls.append(call)
@@ -53,7 +53,7 @@ def _step(
     return step
 
 
-def _half(comm: Any, gradient: np.ndarray) -> Callable[[], object] | None:
+def _bf16_call(comm: Any, gradient: np.ndarray) -> Callable[[], object] | None:
     if not importlib.util.find_spec("torch"):
         return None
     import torch
@@ -63,7 +63,7 @@ def _half(comm: Any, gradient: np.ndarray) -> Callable[[], object] | None:
     return lambda: comm.allreduce(x, out=out)
 
 
-def _call(comm: Any, codec: Codec | None, bucket: Bucket, gradient: np.ndarray) -> Callable[[], object]:
+def _float32_call(comm: Any, codec: Codec | None, bucket: Bucket, gradient: np.ndarray) -> Callable[[], object]:
     from ...codec.feedback import Feedback
 
     if codec is None or not bucket.compressed:

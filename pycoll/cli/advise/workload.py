@@ -1,4 +1,4 @@
-"""The gradients that `pycoll advise` is asked about: from a number, a list of buckets, or a torch model."""
+"""Builds the gradient buckets for `pycoll advise` from a parameter count, a list of sizes, or a torch model."""
 
 import importlib.machinery
 import importlib.util
@@ -17,17 +17,17 @@ from ..error import CommandError
 from .cost import Bucket
 
 BUCKET_BYTES = int(DEFAULT_BYTES)
-SIDE = 1024  # of the matrices that a number of parameters is taken for
+SIDE = 1024  # A bare parameter count is modelled as square matrices with this many rows.
 
 
 def of_parameters(count: int) -> list[Bucket]:
-    """Full buckets and what is left."""
+    """Returns full buckets for `count` parameters, and a smaller one for the rest."""
     full, rest = divmod(count, BUCKET_BYTES // 4)
     return of_bytes([BUCKET_BYTES] * full + [4 * rest] * (rest > 0), is_given=False)
 
 
 def of_bytes(sizes: Sequence[float], *, is_given: bool = True) -> list[Bucket]:
-    """Buckets of these many bytes."""
+    """Returns one bucket for each size in bytes."""
     return [Bucket(tuple(_matrices(max(1, int(size) // 4))), is_given=is_given) for size in sizes]
 
 
@@ -41,8 +41,10 @@ def _matrices(count: int) -> Iterator[tuple[int, ...]]:
 
 
 def of_script(where: str) -> tuple[list[Bucket], str | None]:
-    """A DistributedOptimizer's buckets for the model that script.py:function makes, and the name of the optimizer's
-    class if the function returns one too."""
+    """Returns DistributedOptimizer's buckets for the model that script.py:function makes, and the optimizer's name.
+
+    The name is that of its class, or None unless the function returns an optimizer too.
+    """
     path, _, function = where.rpartition(":")
     script = Path(os.path.expanduser(path))  # noqa: PTH111 (Path's raises for an unknown user)
     if not path or not script.is_file():
@@ -69,7 +71,7 @@ def of_script(where: str) -> tuple[list[Bucket], str | None]:
 
 @contextmanager
 def _imported(script: Path) -> Iterator[ModuleType]:
-    """The script as `python script.py` would find things, without its `if __name__ == "__main__":`.
+    """Imports the script with the search path of `python script.py`, but skips its `if __name__ == "__main__":`.
 
     A script inside a package is imported as a part of it, so that its relative imports work.
     """
@@ -90,7 +92,7 @@ def _imported(script: Path) -> Iterator[ModuleType]:
 
 
 def of_parameters_of(model: Any) -> list[Bucket]:
-    """The buckets of a torch model: those that a codec takes, and those that stay dense."""
+    """Returns the buckets of a torch model, both those that a codec compresses and those that stay dense."""
     from ...codec import Cast
     from ...optim.buckets import plan
     from ...training.gradients.compression import Compression

@@ -1,4 +1,4 @@
-"""`pycoll bench`."""
+"""`pycoll bench`: benchmarks a collective and verifies its results."""
 
 from .bench import add_parser
 

@@ -33,8 +33,8 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Exit code 1 if a result was wrong, 2 if an argument was."""
-    first = True
+    """Runs the benchmark, and returns exit code 1 for a wrong result or 2 for an invalid argument."""
+    is_first_rank = True
     try:
         if not is_launched():
             nccl_tests.translate(args)
@@ -43,7 +43,7 @@ def main(args: argparse.Namespace) -> int:
             return run_command(ranks, [*args.words, *["-g", "1", "-t", "1"] * args.is_nccl_tests])
         comm = init(args.timeout or None)
         disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
-        first = comm.rank == 0
+        is_first_rank = comm.rank == 0
         with agreement(comm, "bench"):
             notes = nccl_tests.translate(args)
             if (wanted := nccl_tests.ranks_per_process(args)) > 1:
@@ -51,7 +51,7 @@ def main(args: argparse.Namespace) -> int:
                     f"-g and -t ask for {wanted} ranks in each process, but a process is one rank: let the launcher "
                     f"start {wanted * comm.size}, and pass -g 1"
                 )
-            variants = _checked_variants(args, comm.size, writes=first)
+            variants = _checked_variants(args, comm.size, writes=is_first_rank)
             memory = Memory(comm, variants[0])
         if args.ranks not in (None, comm.size):
             notes.append(
@@ -59,12 +59,12 @@ def main(args: argparse.Namespace) -> int:
                 "the number of calls is --iterations"
             )
         peer, why_none = find_peer(comm, args) if len(variants) == 1 else (None, "")
-        for note in [*notes, *[f"no comparison with mpi4py: {why_none}"] * bool(why_none)] if first else ():
+        for note in [*notes, *[f"no comparison with mpi4py: {why_none}"] * bool(why_none)] if is_first_rank else ():
             _note(note)
         return measure(Bench(comm, options.BENCHMARKS[args.collective], variants[0], memory, peer), variants[1:])
-    except InvalidArgument as wrong:
-        if first:
-            _note(str(wrong))
+    except InvalidArgument as error:
+        if is_first_rank:
+            _note(str(error))
         return 2
 
 
@@ -81,11 +81,14 @@ def _note(sentence: str) -> None:
 
 
 def measure(bench: Bench, more: Sequence[argparse.Namespace] = ()) -> int:
-    """more: the options of further passes over the sizes, in the same table."""
-    args, first = bench.arguments, bench.comm.rank == 0
+    """Measures all sizes, prints the table, and returns 1 if a result was wrong.
+
+    more: the options of further passes over the sizes, in the same table.
+    """
+    args, is_first_rank = bench.arguments, bench.comm.rank == 0
     environment = environment_of(bench) | {"hosts": bench.comm.hosts, "mpi_network": describe_mpi()}
     table, results = TABLES[args.format](bench), []
-    if first:
+    if is_first_rank:
         header(bench, environment)
         print(*table.head(), sep="\n", flush=True)
     for variant in (args, *more):
@@ -94,19 +97,21 @@ def measure(bench: Bench, more: Sequence[argparse.Namespace] = ()) -> int:
         for size in args.sizes if bench.collective.has_data else [0]:
             measured = [bench.measure(size, placement) for placement in bench.placements]
             results += measured
-            if first:
+            if is_first_rank:
                 print(*table.rows(measured), sep="\n", flush=True)
     # Scripts may read the last line of the default table, so the summary needs one of the options of nccl-tests.
-    if first and (args.format == "nccl-tests" or (args.format == "pycoll" and options.has_nccl_tests_sizes(args))):
+    if is_first_rank and (
+        args.format == "nccl-tests" or (args.format == "pycoll" and options.has_nccl_tests_sizes(args))
+    ):
         print(*summary(results), sep="\n", flush=True)
-    if first and args.json:
+    if is_first_rank and args.json:
         others = ("json", "plot", "ranks", "main", "command", "words", "short_n")
         settings = {key: value for key, value in vars(args).items() if key not in others}
         document = {"schema": "pycoll-bench/1", "environment": environment, "settings": settings, "results": results}
         args.json.write_text(json.dumps(document, indent=1) + "\n")
-    if first and args.plot:
+    if is_first_rank and args.plot:
         plot(args.plot, environment, results)
     wrong = any(result["wrong"] or (result["peer"] or {}).get("wrong") for result in results)
-    if wrong and first:
+    if wrong and is_first_rank:
         _note(f"wrong results: see the column {'Validation' if args.format == 'osu' else '#wrong'}")
     return int(wrong)

@@ -1,4 +1,4 @@
-"""One measurement: what is called, on what input, and what must come out. The oracle does not communicate."""
+"""Defines one measurement: the call, its input and its expected result, which is computed without communication."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -17,8 +17,10 @@ IN_PLACE, OUT_OF_PLACE = "in-place", "out-of-place"
 
 @dataclass(frozen=True)
 class Piece:
-    """A run of a rank's result: `count` elements from `begin`, equal to those from `source` on of rank `of`'s input, or
-    to the reduction of all ranks' if `of` is None."""
+    """A contiguous part of a rank's expected result: `count` elements from index `begin`.
+
+    They equal the elements from index `source` of rank `of`'s input, or of the reduction of all inputs if `of` is None.
+    """
 
     count: int
     begin: int = 0
@@ -28,7 +30,7 @@ class Piece:
 
 @dataclass
 class Case:
-    """One size of one collective on this rank: what a collective's declarations are given."""
+    """One size of one collective on this rank. The functions of a Collective take it as their argument."""
 
     comm: Any
     mpi: Any  # the mpi4py communicator, or None
@@ -54,7 +56,7 @@ class Case:
 
     @property
     def share(self) -> int:
-        """Elements a rank where `count` is that of all ranks together."""
+        """The elements per rank, where `count` is that of all ranks together."""
         return self.count // self.size
 
     @property
@@ -66,7 +68,7 @@ class Case:
         return (self.rank - 1) % self.size
 
     def mpi_buffer(self, array: Any, whole: Any) -> Any:
-        """What MPI takes for `array`: IN_PLACE if it lies in `whole`, which is the call's other array or None."""
+        """Returns MPI's argument for `array`: IN_PLACE if it lies in `whole`, the call's other array or None."""
         from mpi4py import MPI
 
         return MPI.IN_PLACE if self.placement == IN_PLACE and whole is not None else array
@@ -81,7 +83,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Collective:
-    """What the harness must know about a collective.
+    """The description of a collective that the harness needs in order to run and check it.
 
     counts: elements of this rank's input and of its separate output; None for no such array (0 is an empty one).
     pycoll, mpi: given a case and the two arrays, return a function without arguments that runs it once, in place if
@@ -107,11 +109,11 @@ class Collective:
     messages: Callable[[Case], int] = lambda case: 1
 
 
-# Inputs, a function of rank and index, and what becomes of them.
+# Inputs are a function of rank and index, so every rank can compute the expected result.
 
 
 def inputs(case: Case, rank: int, begin: int, count: int) -> np.ndarray:
-    """Elements `begin` ... of rank `rank`'s input, as float32 or wider, or as the integer type itself."""
+    """Returns `count` elements of a rank's input from index `begin`, in the case's type or as float32 for bfloat16."""
     index = np.arange(begin, begin + count, dtype=np.uint64)
     bits = index * np.uint64(0x9E3779B97F4A7C15) + np.uint64((rank + 1) * 0xD1B54A32D192ED03 % (1 << 64))
     bits ^= bits >> np.uint64(29)
@@ -125,7 +127,7 @@ def inputs(case: Case, rank: int, begin: int, count: int) -> np.ndarray:
 
 
 def expected(case: Case, begin: int, count: int) -> tuple[np.ndarray, np.ndarray | float]:
-    """The reduction of all ranks' inputs, and how far rounding may carry a result from it, whatever the order."""
+    """Returns the reduction of all ranks' inputs, and a bound on the rounding error in any order of operations."""
     parts = [inputs(case, rank, begin, count) for rank in range(case.size)]
     if case.dtype not in UNIT:
         combine: dict[str, np.ufunc] = {"sum": np.add, "avg": np.add, "min": np.minimum, "max": np.maximum}
@@ -157,7 +159,7 @@ def expected(case: Case, begin: int, count: int) -> tuple[np.ndarray, np.ndarray
 
 
 def fill(case: Case, array: Any) -> None:
-    """This rank's input."""
+    """Fills the array with this rank's input."""
     count = len(array)
     for begin in range(0, count, CHECK_CHUNK):
         end = min(begin + CHECK_CHUNK, count)
@@ -171,14 +173,14 @@ def fill(case: Case, array: Any) -> None:
 
 
 def on_host(array: Any) -> np.ndarray:
-    """The values of a NumPy array or a torch tensor. bfloat16, which NumPy lacks, becomes float32."""
+    """Returns a NumPy array or a torch tensor as a NumPy array. bfloat16, which NumPy lacks, becomes float32."""
     if isinstance(array, np.ndarray):
         return array
     return (array.cpu().float() if str(array.dtype) == "torch.bfloat16" else array.cpu()).numpy()
 
 
 def oracle(case: Case, collective: Collective) -> Iterator[tuple[slice, np.ndarray, np.ndarray | float]]:
-    """This rank's result in chunks: where each lies, what it must be, and how far rounding may move it."""
+    """Yields this rank's expected result in chunks, each with its slice, its values and its rounding bound."""
     for piece in collective.pieces(case):
         for offset in range(0, piece.count, CHECK_CHUNK):
             count = min(CHECK_CHUNK, piece.count - offset)
@@ -190,7 +192,7 @@ def oracle(case: Case, collective: Collective) -> Iterator[tuple[slice, np.ndarr
 
 
 def check(case: Case, collective: Collective, result: Any) -> tuple[int, int, float]:
-    """Wrong elements, elements checked, and the largest error, on this rank."""
+    """Returns this rank's numbers of wrong and of checked elements, and its largest error."""
     wrong, checked, worst = 0, 0, 0.0
     for where, want, bound in oracle(case, collective):
         got = on_host(result[where])

@@ -17,7 +17,7 @@ from .case import UNIT, Case, Collective, fill, on_host, oracle
 def check_compressed(
     case: Case, collective: Collective, call: Callable[..., Any], send: Any, result: Any
 ) -> tuple[int, int, float, float]:
-    """This rank's wrong elements, checked elements and largest error, and the relative error of all. Collective."""
+    """Returns this rank's wrong and checked elements and largest error, and all ranks' relative error. Collective."""
     feedback = Feedback(send)
     call(step=0, feedback=feedback)
     lost = _uncompressed(case, collective, on_host(feedback.residual))
@@ -45,7 +45,10 @@ def _uncompressed(case: Case, collective: Collective, residual: np.ndarray) -> n
 
 
 def _rounding_bound(case: Case, collective: Collective) -> float:
-    """Inputs and their decoded values are at most 1 in magnitude, so sums are at most P and their residuals 2P."""
+    """Returns a bound on the rounding error of the result plus the residuals.
+
+    Inputs and their decoded values are at most 1 in magnitude, so sums are at most P and their residuals 2P.
+    """
     terms = case.size if collective.reduces else 1
     # A term is rounded in float32 when it is decoded, subtracted and added, and when its residual is added; so is the
     # sum. A half is rounded as the sum of a node and as the result.

@@ -1,4 +1,4 @@
-"""What `pycoll bench` knows of each collective: how it is called here and in MPI, and what must come out."""
+"""Declares each collective for `pycoll bench`: its call in pycoll and in MPI, and its expected result."""
 
 from collections.abc import Callable
 from functools import partial
@@ -34,7 +34,7 @@ def _broadcast_counts(case: Case) -> tuple[int | None, int | None]:
 
 
 def _broadcast(broadcast: Callable[..., Any], root: int, send: Any, recv: Any) -> Callable[[], Any]:
-    """A broadcast has one array. Out of place, the root therefore copies its input there first."""
+    """Returns the broadcast call. It takes only one array, so out of place the root first copies its input there."""
     call = partial(broadcast, send if recv is None else recv, root)
     if send is None or recv is None:
         return call

@@ -1,6 +1,6 @@
 """Measures a collective over ranks. collectives.py declares, this measures.
 
-With a peer, both run in the same processes, in turn: pycoll, mpi4py, pycoll, ..., so that they meet the same moods of
+With a peer, both run in the same processes, in turn: pycoll, mpi4py, pycoll, ..., so that both see the same load on
 the machine. timing.py says what a sample is.
 
 Columns, named as in nccl-tests:
@@ -62,7 +62,7 @@ class Bench:
 
     @property
     def placements(self) -> list[str]:
-        """Those that are measured at each size, out of place first."""
+        """The placements that are measured at each size, out of place first."""
         asked = self.arguments.placement
         return [p for p in (OUT_OF_PLACE, IN_PLACE) if p in self.collective.placements and asked in (p, "both")]
 
@@ -81,7 +81,7 @@ class Bench:
         for _ in range(arguments.rounds):
             for contestant in contestants:
                 if contestant.source is not None and len(contestant.source) <= CHECK_CHUNK:
-                    fill(case, contestant.source)  # or sums in place grow without end
+                    fill(case, contestant.source)  # Otherwise sums in place would grow without bound.
                 contestant.timer.run_round()
 
         times = _times(ours, collective.messages(case))
@@ -158,7 +158,7 @@ class Bench:
         return int(self._largest((self.comm.stats()["wire_bytes"] - before) / calls))
 
     def _check_algorithm(self) -> None:
-        """Some names fall back to another algorithm, whose times must not appear under the name that was given."""
+        """Raises InvalidArgument if --algo fell back to another algorithm, whose times would be mislabelled."""
         if (named := self.arguments.algo) not in (None, "auto"):
             calls = [event for event in self.comm.events() if event["operation"] == self.collective.name]
             if calls and (ran := calls[-1]["algorithm"]) != named:

@@ -1,4 +1,4 @@
-"""The arrays of a measurement: private or symmetric, on the host or on a CUDA device, in place or not."""
+"""Allocates the arrays of a measurement: private or symmetric, on the host or on a CUDA device, in place or not."""
 
 import argparse
 from collections.abc import Callable
@@ -36,16 +36,16 @@ class Memory:
         return None if self.gpu is None else self._torch.cuda.get_device_name(self.gpu)
 
     def arrays(self, case: Case, collective: Collective) -> tuple[Any, Any]:
-        """pycoll's input, which is filled, and its output; None where this rank has no such array. Collective."""
+        """Returns pycoll's filled input and its output, each None if this rank has no such array. Collective."""
         allocate = self._allocate_symmetric if self._symmetric else self._allocate
         send, recv = map(allocate, collective.counts(case))
-        return _prepared(case, send, recv, case.rank * case.share if collective.per_rank else 0)
+        return _prepare_arrays(case, send, recv, case.rank * case.share if collective.per_rank else 0)
 
     def arrays_for_mpi(self, case: Case, collective: Collective) -> tuple[Any, Any]:
         send, recv = map(self._allocate, collective.counts(case))
         # In place, MPI leaves the result of a reduce-scatter at the start of the array.
         in_own_chunk = collective.per_rank and not collective.reduces
-        return _prepared(case, send, recv, case.rank * case.share if in_own_chunk else 0)
+        return _prepare_arrays(case, send, recv, case.rank * case.share if in_own_chunk else 0)
 
     def _choose_gpu(self) -> None:
         cuda = self._torch.cuda
@@ -77,8 +77,8 @@ class Memory:
         return None if count is None else array[:count]
 
 
-def _prepared(case: Case, send: Any, recv: Any, offset: int) -> tuple[Any, Any]:
-    """offset: where the smaller array lies in the larger, if the case is in place."""
+def _prepare_arrays(case: Case, send: Any, recv: Any, offset: int) -> tuple[Any, Any]:
+    """Zeroes the output and fills the input. In place, the smaller array becomes a view of the larger at `offset`."""
     if recv is not None:
         recv[:] = 0
     if case.placement == IN_PLACE and send is not None and recv is not None:

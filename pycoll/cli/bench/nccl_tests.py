@@ -31,24 +31,24 @@ _WITHOUT_EFFECT = {
 
 
 class Collective(argparse.Action):
-    """Also takes the name of a program of nccl-tests."""
+    """The argparse action that stores the collective, and notes whether it was named as a program of nccl-tests."""
 
     def __call__(self, _parser: Any, namespace: argparse.Namespace, name: Any, _option: str | None = None) -> None:
         namespace.collective = str(name)
-        namespace.is_nccl_tests = namespace.is_nccl_tests or isinstance(name, _Program)
+        namespace.is_nccl_tests = namespace.is_nccl_tests or isinstance(name, _ProgramName)
 
 
-class _Program(str):
+class _ProgramName(str):
     """A collective that was given under the name of its program."""
 
 
 def collective(text: str) -> str:
     name = _PROGRAMS.get(stem := text.removesuffix("_perf"), stem)
-    return text if name == text else _Program(name)
+    return text if name == text else _ProgramName(name)
 
 
 class Ranks(argparse.Action):
-    """Notes whether the option was -n, which nccl-tests has too."""
+    """The argparse action for the number of ranks. It stores -n apart, since that counts iterations in nccl-tests."""
 
     def __call__(self, _parser: Any, namespace: argparse.Namespace, count: Any, option: str | None = None) -> None:
         if option == "-n":
@@ -57,7 +57,7 @@ class Ranks(argparse.Action):
             namespace.ranks = count
 
 
-class _Own(argparse.Action):
+class _NcclTestsOption(argparse.Action):
     def __call__(self, _parser: Any, namespace: argparse.Namespace, value: Any, _option: str | None = None) -> None:
         setattr(namespace, self.dest, value)
         namespace.is_nccl_tests = True
@@ -65,7 +65,7 @@ class _Own(argparse.Action):
 
 @values.option_type
 def size(text: str) -> int:
-    """nccl-tests reads only the first letter of a unit, so its 1KB is 1024 bytes."""
+    """Parses a size like nccl-tests, which reads only the first letter of a unit, so that 1KB is 1024 bytes."""
     return parse_bytes(re.sub(r"(?i)(?<=[KMGT])B\s*$", "", text))
 
 
@@ -81,7 +81,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     )
 
     def add(*names: str, metavar: str = "N", **more: Any) -> None:
-        group.add_argument(*names, action=_Own, metavar=metavar, **{"type": values.count, **more})
+        group.add_argument(*names, action=_NcclTestsOption, metavar=metavar, **{"type": values.count, **more})
 
     types = [TYPE_NAMES.get(dtype, dtype) for dtype in _DTYPES]
     add("-g", "--ngpus", help="without a launcher, start N times -t ranks, at least 2; under one, both must be 1")
@@ -133,12 +133,12 @@ def translate(args: argparse.Namespace) -> list[str]:
 
 
 def ranks_per_process(args: argparse.Namespace) -> int:
-    """In nccl-tests. A process of pycoll is one rank."""
+    """Returns how many ranks per process -g and -t ask for. In pycoll, a process is always one rank."""
     return (args.ngpus or 1) * (args.nthreads or 1)
 
 
 def variants(args: argparse.Namespace, ranks: int, *, reduces: bool) -> list[argparse.Namespace]:
-    """The options of each pass over the sizes: several where a type, an operator or the root is "all"."""
+    """Returns the options of each pass over the sizes. There are several if the type, operator or root is "all"."""
     has_torch = importlib.util.find_spec("torch") is not None
     dtypes = [each for each in _DTYPES if has_torch or each != "bfloat16"] if args.dtype == ALL else [args.dtype]
     ops = [args.op] if args.op != ALL else _OPS if reduces else ["sum"]

@@ -22,7 +22,7 @@ BENCHMARKS = COLLECTIVES | POINT_TO_POINT
 
 @values.option_type
 def parse_sizes(text: str) -> list[int]:
-    """ "8:64M" doubles, "8:64M:8" multiplies by 8, "8,1K,1M" is a list."""
+    """Parses --sizes: "8:64M" doubles, "8:64M:8" multiplies by 8, and "8,1K,1M" is a list."""
     if ":" not in text:
         return parse_byte_list(text)
     first, last, *factor = text.split(":", 2)
@@ -169,7 +169,7 @@ def _check_codec(args: argparse.Namespace) -> None:
 
 
 def check(args: argparse.Namespace, ranks: int, *, writes: bool) -> None:
-    """Raises InvalidArgument before anything is measured. writes: this process is on the machine of the files."""
+    """Raises InvalidArgument for options that cannot work. `writes` is true in the process that writes the files."""
     if args.collective in POINT_TO_POINT and ranks != 2:
         raise InvalidArgument(f"{args.collective} needs exactly 2 ranks, got {ranks}")
     if args.root is not None and not 0 <= args.root < ranks:

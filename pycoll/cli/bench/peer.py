@@ -11,7 +11,7 @@ from ...runtime.messages.agreement import agreement, headline
 
 
 def find_peer(comm: Communicator, arguments: argparse.Namespace) -> tuple[Any, str]:
-    """mpi4py's communicator or None, and the reason if a peer was to be expected and does not work. Collective.
+    """Returns mpi4py's communicator or None, and the reason if mpi4py should work but does not. Collective.
 
     Raises InvalidArgument if there is none although --peer asks for it.
     """

@@ -1,4 +1,4 @@
-"""The picture of `pycoll bench --plot`: time and bus bandwidth against size."""
+"""Draws `pycoll bench --plot`: time and bus bandwidth against size."""
 
 from pathlib import Path
 from typing import Any

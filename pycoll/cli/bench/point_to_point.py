@@ -20,7 +20,10 @@ def _ping_pong(case: Case, send: Callable[[], Any], receive: Callable[[], Any]) 
 
 
 def _window(case: Case, send: Any, recv: Any) -> list[Any]:
-    """The arrays of a window's messages. Unlike in osu_bw, each receive has its own: pending ones must not overlap."""
+    """Returns the arrays of a window's messages.
+
+    Unlike in osu_bw, each receive has its own, as they must not overlap.
+    """
     if case.rank == 0:
         return [send] * case.window
     return [recv[i * case.count : (i + 1) * case.count] for i in range(case.window)]

@@ -1,4 +1,4 @@
-"""Where and how a benchmark ran: the environment of its JSON file, and the comments above its table."""
+"""Describes where and how a benchmark ran, for its JSON file and for the comments above its table."""
 
 from __future__ import annotations
 

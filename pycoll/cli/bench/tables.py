@@ -25,7 +25,7 @@ class _Column(NamedTuple):
 
 
 class PycollTable:
-    """One row for each size and placement. Columns that an option adds leave the default table as it is."""
+    """The default table, with one row for each size and placement. Options only add columns to it."""
 
     def __init__(self, bench: Bench) -> None:
         arguments, has_data = bench.arguments, bench.collective.has_data
@@ -64,7 +64,7 @@ class PycollTable:
 
 
 class NcclTestsTable:
-    """Scripts parse this, so its words and widths are those of nccl-tests, and it has no further columns."""
+    """The table of nccl-tests. Scripts parse it, so it has the same words and widths, and no further columns."""
 
     def __init__(self, bench: Bench) -> None:
         self._bench = bench
@@ -113,7 +113,7 @@ class NcclTestsTable:
 
 
 class OsuTable:
-    """The size, the latency or bandwidth and the validation, as in OSU's tables; then the peer's figure."""
+    """The table of the OSU benchmarks: size, latency or bandwidth, and validation, followed by mpi4py's figure."""
 
     def __init__(self, bench: Bench) -> None:
         self._is_latency, self._has_peer = bench.collective.name == "latency", bench.peer is not None
@@ -142,7 +142,7 @@ TABLES: dict[str, type[PycollTable | NcclTestsTable | OsuTable]] = {
 
 
 def summary(results: list[Result]) -> list[str]:
-    """The closing lines of nccl-tests, whose average is over all sizes and both placements."""
+    """Returns the closing lines of nccl-tests, whose average is over all sizes and both placements."""
     wrong = sum(result["wrong"] or 0 for result in results)
     mean = statistics.fmean(result["busbw_gbs"] for result in results)
     average = np.format_float_positional(mean, 6, fractional=False, trim="0")  # Parsers expect no exponent.

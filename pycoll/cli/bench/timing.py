@@ -21,7 +21,10 @@ DEVICE_BATCH_NS = 2_000_000  # A batch on a device ends with a synchronization, 
 
 @dataclass
 class Timer:
-    """synchronize: waits for a device, or is None on the host. reset: runs before each call, and is not timed."""
+    """Times one call on all ranks, in rounds of batches.
+
+    synchronize: waits for a device, or is None on the host. reset: runs before each call, and is not timed.
+    """
 
     comm: Communicator
     call: Callable[[], Any]
@@ -32,7 +35,7 @@ class Timer:
     rounds: list[np.ndarray] = field(default_factory=list)  # us a call, slowest rank
 
     def calibrate(self, arguments: argparse.Namespace) -> None:
-        """Chooses calls a batch and batches a round, alike on all ranks; warms up as it goes."""
+        """Warms up, and chooses the same calls per batch and batches per round on all ranks."""
         shortest = 1 if self.reset else DEVICE_BATCH_NS if self.synchronize else BATCH_NS
         for _ in range(arguments.warmup):
             self.call_untimed()
@@ -63,7 +66,7 @@ class Timer:
         return float(np.percentile(np.concatenate(self.rounds), q))
 
     def _time_batches(self, samples: int, batch: int) -> np.ndarray:
-        """Nanoseconds of each of `samples` batches, on the rank that took longest."""
+        """Returns the nanoseconds of each of `samples` batches, on the rank that took longest."""
         clock, call, synchronize = time.perf_counter_ns, self.call, self.synchronize
         batches = range(batch)
         taken = [0] * samples

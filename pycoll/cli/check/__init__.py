@@ -1,4 +1,4 @@
-"""`pycoll check`: which rank, host or link is odd beside the others."""
+"""`pycoll check`: finds the ranks, hosts and links that are outliers."""
 
 from .check import add_parser
 

@@ -29,17 +29,21 @@ from ..error import CommandError
 from ..table import table
 from . import ranks
 
-HOW = (
+NEEDS_LAUNCHER = (
     "this command compares ranks with each other, so start it under a launcher:\n    pycoll run -n 4 -m pycoll.cli "
     "check\n    mpirun -n 4 pycoll check"
 )
-CROWDED = 0.8  # of a core: ranks that had less measure whose turn it was, and not what lies between them
-SLOW_INSIDE = 0.25  # of the median: between the sockets of a host bytes take two or three times as long by nature
+CROWDED = 0.8  # Ranks that get less than this share of a core measure the scheduler, and not the link between them.
+# This fraction of the median is low, since transfers between a host's sockets normally take two or three times as long.
+SLOW_INSIDE = 0.25
 
 
-class Kind(NamedTuple):
-    """Links that can be compared with each other. factor: of the others, below which one is odd; None: none is.
-    name: of an end."""
+class LinkKind(NamedTuple):
+    """A set of links that can be compared with each other.
+
+    factor: a link below this fraction of the others' bandwidth is an outlier; with None, no link is. name: returns the
+    label for the rank at one end.
+    """
 
     title: str
     rounds: list[list[Pair]]
@@ -70,12 +74,12 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 def main(args: argparse.Namespace) -> int:
     if not is_launched():
-        raise CommandError(HOW)
+        raise CommandError(NEEDS_LAUNCHER)
     if not args.seconds > 0:
         raise CommandError(f"--seconds {args.seconds:g}: wanted more than 0")
     with init() as comm:
         disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
-        figures, odd = look_at_ranks(comm, args.seconds)
+        figures, odd = measure_ranks(comm, args.seconds)
         links: dict[str, list[Link]] = {}
         crowded = any(each.core < CROWDED for each in figures)
         for kind in kinds_of_links(comm, None if crowded else SLOW_INSIDE):
@@ -106,8 +110,8 @@ def main(args: argparse.Namespace) -> int:
     return int(bool(odd))
 
 
-def look_at_ranks(comm: Any, seconds: float) -> tuple[list[ranks.Figures], list[str]]:
-    """Each rank's best figures, and sentences on what is odd. All look again as long as somebody seems slow."""
+def measure_ranks(comm: Any, seconds: float) -> tuple[list[ranks.Figures], list[str]]:
+    """Returns each rank's best figures, and a sentence for each outlier. All ranks retry while one seems slow."""
     best = ranks.measure(comm, seconds)
     for _ in range(LOOKS - 1):
         if ranks.are_even(best):
@@ -116,8 +120,8 @@ def look_at_ranks(comm: Any, seconds: float) -> tuple[list[ranks.Figures], list[
     return best, ranks.odd_ranks(best, comm.hosts)
 
 
-def kinds_of_links(comm: Any, inside_factor: float | None) -> list[Kind]:
-    """Between hosts, each with its first rank; and between the ranks of each host."""
+def kinds_of_links(comm: Any, inside_factor: float | None) -> list[LinkKind]:
+    """Returns the links between the hosts' first ranks, and the links between the ranks within each host."""
     hosts: list[str] = comm.hosts
     members: dict[str, list[int]] = {}
     for rank, host in enumerate(hosts):
@@ -127,18 +131,18 @@ def kinds_of_links(comm: Any, inside_factor: float | None) -> list[Kind]:
     inside = side_by_side(tournament(own, max(1, cores[own[0]] // 2)) for own in members.values())
     between = tournament([own[0] for own in members.values()])
     return [
-        Kind("between hosts", list(between), ranks.SLOW, lambda rank: f"host {hosts[rank]}"),
-        Kind("inside hosts", list(inside), inside_factor, lambda rank: f"rank {rank} on host {hosts[rank]}"),
+        LinkKind("between hosts", list(between), ranks.SLOW, lambda rank: f"host {hosts[rank]}"),
+        LinkKind("inside hosts", list(inside), inside_factor, lambda rank: f"rank {rank} on host {hosts[rank]}"),
     ]
 
 
 def show(figures: Sequence[ranks.Figures], links: Mapping[str, Collection[Link]], odd: Sequence[str]) -> None:
-    """The worst beside the median, for each thing that was measured, then what is odd."""
+    """Prints the median and the worst value of each measurement, and then the outliers."""
     rows = [
         ("compute", "GFLOP/s", [each.compute / 1e9 for each in figures]),
         ("copying memory", "GB/s", [each.copy / 1e9 for each in figures]),
     ]
-    cells = [(title, f"{statistics.median(of):.3g}", f"{min(of):.3g}", unit) for title, unit, of in rows]
+    cells = [(title, f"{statistics.median(samples):.3g}", f"{min(samples):.3g}", unit) for title, unit, samples in rows]
     for title, found in links.items():
         if rates := list(rates_of(found).values()):
             cells.append((f"links {title}", in_mbit(statistics.median_high(rates)), in_mbit(min(rates)), "Mbit/s"))

@@ -1,4 +1,4 @@
-"""What each rank of `pycoll check` measures of itself, while all others do the same, and who is odd."""
+"""Measures the compute and memory of all ranks of `pycoll check` at the same time, and finds the outliers."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -11,16 +11,19 @@ from ...elastic.slowness.outliers import usual_speed
 from ...runtime.environment.cgroup import memory_limits
 from .. import machine
 
-SIDE, MATRICES = 64, 32  # BLAS multiplies matrices as small as these on one thread, as ranks do that share a machine
+SIDE, MATRICES = 64, 32  # BLAS multiplies such small matrices on one thread, like ranks that share a machine.
 COPIED = 32 << 20  # bytes: more than a core's own caches hold
-ATTEMPTS = 3  # of which the best counts
-SLOW = 0.7  # of the median: what others would have to wait for
-LITTLE = 0.25  # of the median of free memory
+ATTEMPTS = 3  # The best attempt counts.
+SLOW = 0.7  # A rank below this fraction of the median speed would keep the others waiting.
+LOW_MEMORY = 0.25  # A host below this fraction of the median free memory is an outlier.
 
 
 class Figures(NamedTuple):
-    """compute: float32 operations a second. core: the part of a core that it had for them. copy: bytes a second that it
-    reads, and writes as well. free: bytes of memory that its host, or its control group, has left."""
+    """The measurements of one rank.
+
+    compute: float32 operations per second. core: the share of a core that it had meanwhile. copy: bytes copied per
+    second. free: bytes of memory that its host, or its cgroup, has left.
+    """
 
     compute: float
     core: float
@@ -28,29 +31,29 @@ class Figures(NamedTuple):
     free: float
 
     def best(self, other: Figures) -> Figures:
-        """Of two measurements of the same rank."""
-        quicker = max(self, other)  # with the part of a core that goes with it
+        """Returns the best figures of two measurements of the same rank."""
+        quicker = max(self, other)  # The share of a core stays with its compute figure.
         return quicker._replace(copy=max(self.copy, other.copy), free=max(self.free, other.free))
 
 
 def measure(comm: Any, seconds: float) -> list[Figures]:
-    """Of all ranks, in order. Collective. seconds: for one attempt at one figure."""
+    """Returns the figures of all ranks, in rank order. Each attempt at a figure takes `seconds`. Collective."""
     x = np.full((MATRICES, SIDE, SIDE), 1 / SIDE, np.float32)
     product = np.empty_like(x)
     source, target = np.ones(COPIED, np.uint8), np.ones(COPIED, np.uint8)
     comm.barrier()
-    multiplied, core = most_often(lambda: np.matmul(x, x[0], out=product), seconds)
+    multiplied, core = best_rate(lambda: np.matmul(x, x[0], out=product), seconds)
     comm.barrier()
-    copied, _ = most_often(lambda: np.copyto(target, source), seconds / 2)
+    copied, _ = best_rate(lambda: np.copyto(target, source), seconds / 2)
     mine = [multiplied * 2 * MATRICES * SIDE**3, core, copied * COPIED, free_memory()]
     return [Figures(*row) for row in comm.allgather(np.array(mine)).reshape(-1, len(mine)).tolist()]
 
 
-def most_often(work: Callable[[], object], seconds: float) -> tuple[float, float]:
-    """Calls a second in the best of several stretches of time, and the part of a core that it had then.
+def best_rate(work: Callable[[], object], seconds: float) -> tuple[float, float]:
+    """Returns the calls per second in the best of several attempts, and the share of a core that the thread had then.
 
-    A stretch is longer than the periods in which a control group, or the scheduler, deals out time: who is kept from
-    its core is slow in all of them, as it would be in training.
+    An attempt outlasts the scheduling period of a cgroup or the kernel. So a throttled rank is slow in all attempts, as
+    it would be in training.
     """
     work()
     found = []
@@ -68,13 +71,13 @@ def free_memory() -> float:
 
 
 def are_even(figures: Sequence[Figures]) -> bool:
-    """True if no rank is slow. Where one is, it may still not be odd, as long as all figures are far apart."""
+    """Returns whether no rank is slow. A slow rank need not be an outlier if all figures are far apart."""
     each = [[f.compute for f in figures], [f.copy for f in figures]]
     return all(min(speeds) >= SLOW * usual_speed(speeds).middle for speeds in each)
 
 
 def odd_ranks(figures: Sequence[Figures], hosts: Sequence[str]) -> list[str]:
-    """A sentence for each figure of a rank or host that is odd."""
+    """Returns a sentence for each figure in which a rank or host is an outlier."""
     median = "the median" if len(figures) > 2 else "the other"
     found = []
     for rank, (speed, middle) in below(dict(enumerate(f.compute for f in figures)), SLOW).items():
@@ -86,7 +89,7 @@ def odd_ranks(figures: Sequence[Figures], hosts: Sequence[str]) -> list[str]:
         evidence = f"{speed / middle:.2g} of {median} ({speed / 1e9:.3g} against {middle / 1e9:.3g} GB/s)"
         found.append(f"rank {rank} on host {hosts[rank]} copies memory at {evidence}")
     left = {host: f.free for host, f in zip(hosts, figures, strict=True)}
-    for host, (free, middle) in below(left, LITTLE).items():
+    for host, (free, middle) in below(left, LOW_MEMORY).items():
         found.append(
             f"host {host} has {free / 2**30:.2g} GiB of memory left, where the others have {middle / 2**30:.2g}"
         )

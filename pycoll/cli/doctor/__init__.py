@@ -1,4 +1,4 @@
-"""`pycoll doctor`: what is wrong here."""
+"""`pycoll doctor`: checks the installation and this machine."""
 
 from .doctor import add_parser
 

@@ -1,4 +1,4 @@
-"""One line of `pycoll doctor`."""
+"""The result of one check, which is one line of the report of `pycoll doctor`."""
 
 import os
 from dataclasses import dataclass
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Check:
-    """What was looked at, "ok", "warn" or "fail", what was found, and the command that fixes it where it is not ok."""
+    """A check's name, its status ("ok", "warn" or "fail"), its finding, and a command that fixes a problem."""
 
     name: str
     status: str
@@ -19,17 +19,17 @@ def ok(name: str, found: str) -> Check:
 
 
 def warn(name: str, found: str, fix: str) -> Check:
-    """Works, but something is slower or missing."""
+    """Returns the result for something that works, but is slow or incomplete."""
     return Check(name, "warn", found, fix)
 
 
 def fail(name: str, found: str, fix: str) -> Check:
-    """Does not work."""
+    """Returns the result for something that does not work."""
     return Check(name, "fail", found, fix)
 
 
 def as_root(command: str) -> str:
-    """Root needs no sudo, and in a container seldom has one."""
+    """Prefixes the command with sudo, unless the user is root, who needs none and in a container seldom has it."""
     return f"sudo {command}" if os.geteuid() else command
 
 

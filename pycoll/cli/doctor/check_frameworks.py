@@ -9,7 +9,7 @@ from .check_machine import last_line
 from .check_software import PIP, installed
 
 SECONDS = 90
-# It makes no backend and starts no coordinator, so it opens no connection.
+# This probe creates no backend and starts no coordinator, so it opens no connection.
 JAX = """
 import jax, importlib.metadata, pycoll.jax.replace
 assert "pycoll" in importlib.metadata.entry_points(group="jax_plugins").names, "no plugin"
@@ -21,13 +21,13 @@ KERAS = """
 import keras, pycoll.keras.probe
 print(f"on {keras.backend.backend()}: {pycoll.keras.probe.check()}")
 """
-# A probe is one process on the CPU, which asks no metadata server of a cloud.
-_ALONE = {"WORLD_SIZE": "1", "CUDA_VISIBLE_DEVICES": "", "JAX_PLATFORMS": "cpu"}
-_ALONE |= {"TPU_SKIP_MDS_QUERY": "1", "NO_GCE_CHECK": "true"}
-_DROPPED = ("PYCOLL_", "RANK", "LOCAL_", "MASTER_", "OMPI_", "PMI", "SLURM_", "MPITRAMPOLINE_", "TF_CONFIG")
+# A probe is a single process on the CPU, and queries no cloud metadata server.
+_PROBE_ENV = {"WORLD_SIZE": "1", "CUDA_VISIBLE_DEVICES": "", "JAX_PLATFORMS": "cpu"}
+_PROBE_ENV |= {"TPU_SKIP_MDS_QUERY": "1", "NO_GCE_CHECK": "true"}
+_DROPPED_PREFIXES = ("PYCOLL_", "RANK", "LOCAL_", "MASTER_", "OMPI_", "PMI", "SLURM_", "MPITRAMPOLINE_", "TF_CONFIG")
 
 
-def everything() -> list[Check]:
+def run_checks() -> list[Check]:
     checks = []
     if version := installed("jax"):
         fix = f"{PIP} 'jax==0.12.*'  # a tested version"
@@ -39,7 +39,11 @@ def everything() -> list[Check]:
 
 
 def probe(name: str, version: str, program: str, fix: str, **variables: str) -> Check:
-    env = {key: value for key, value in os.environ.items() if not key.startswith(_DROPPED)} | _ALONE | variables
+    env = (
+        {key: value for key, value in os.environ.items() if not key.startswith(_DROPPED_PREFIXES)}
+        | _PROBE_ENV
+        | variables
+    )
     try:
         done = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, text=True, timeout=SECONDS)
     except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""`pycoll doctor`: whether the GPUs run pycoll's kernels, and whether the ways between them pass their trials."""
+"""`pycoll doctor`: whether the GPUs run pycoll's kernels, and whether peer-to-peer access and NCCL work."""
 
 import json
 import subprocess
@@ -17,7 +17,7 @@ SECONDS = 120
 FIND_CAUSE = "nvidia-smi topo -p2p rw; lspci -vvv | grep ACSCtl"
 
 
-def everything() -> list[Check]:
+def run_checks() -> list[Check]:
     name = gpu()
     try:
         from ... import _cuda
@@ -41,7 +41,7 @@ def everything() -> list[Check]:
 
 
 def trials(devices: list[int]) -> list[Check]:
-    """By a rank on each GPU, or two on the only one."""
+    """Tests peer-to-peer access and NCCL, with one rank on each GPU, or with two ranks if there is only one GPU."""
     facts = ask(devices if len(devices) > 1 else devices * 2)
     if "error" in facts and "peers" not in facts:
         return [fail("GPU peers", facts["error"], "export PYCOLL_CUDA_DIRECT=0")]
@@ -58,17 +58,17 @@ def trials(devices: list[int]) -> list[Check]:
 
 
 def ask(devices: list[int]) -> dict[str, str]:
-    """What gpu_rank.py has found; with "error" if it did not come to its end."""
+    """Runs gpu_rank.py on the devices and returns its results, with an "error" entry if it did not finish."""
     with tempfile.TemporaryDirectory(prefix="pycoll-doctor-") as folder:
         report = Path(folder, "report.json")
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "--grace", "1", "-n", str(len(devices))]
         rank = [sys.executable, "-m", f"{__package__}.gpu_rank", str(report), *map(str, devices)]
         with subprocess.Popen([*run, *rank], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as job:
             try:
-                said = [line for line in job.communicate(timeout=SECONDS)[1].splitlines() if line.strip(" -")]
-                error = said[-1].removeprefix("pycoll run: ") if said else f"exit code {job.returncode}"
+                lines = [line for line in job.communicate(timeout=SECONDS)[1].splitlines() if line.strip(" -")]
+                error = lines[-1].removeprefix("pycoll run: ") if lines else f"exit code {job.returncode}"
             except subprocess.TimeoutExpired:
-                job.terminate()  # It ends its ranks, which a kill would leave on the GPUs.
+                job.terminate()  # The launcher then ends its ranks, whereas SIGKILL would leave them on the GPUs.
                 error = f"the ranks timed out after {SECONDS} s"
         facts = json.loads(report.read_text()) if report.exists() else {}
     return facts | {"error": error} if job.returncode else facts

@@ -1,4 +1,4 @@
-"""`pycoll doctor --hosts a,b`: whether ranks on these hosts find each other, and how fast the way between them is."""
+"""`pycoll doctor --hosts a,b`: whether ranks on these hosts can connect, and how fast the links between them are."""
 
 import json
 import socket
@@ -17,16 +17,16 @@ TIMEOUT = 150.0  # seconds for each host, since each adds a round of measurement
 IF_SLOW = "ethtool DEVICE  # shows a bad cable; if the line is that slow, see docs/tutorials/slow-links.md"
 
 
-def everything(entries: Sequence[Host], ssh: str) -> list[Check]:
-    """With one rank on each host, whatever its slots."""
+def run_checks(entries: Sequence[Host], ssh: str) -> list[Check]:
+    """Checks name resolution and the links, with one rank on each host regardless of its slots."""
     hosts = place(entries)
-    found_at = {host: host_name(host, remote_shell(ssh)) for host in hosts}
-    lookups = [name_of(host.name if name == host.address else name) for host, name in found_at.items()]
-    said, errors = run_ranks(hosts, ssh)
-    found = next((line.partition("] ")[2] for line in said.splitlines() if line.startswith('[0] {"slow"')), "")
-    if not found:
-        return [*lookups, why_not(said, errors)]
-    report = json.loads(found)
+    host_names = {host: host_name(host, remote_shell(ssh)) for host in hosts}
+    lookups = [name_of(host.name if name == host.address else name) for host, name in host_names.items()]
+    output, errors = run_ranks(hosts, ssh)
+    report_json = next((line.partition("] ")[2] for line in output.splitlines() if line.startswith('[0] {"slow"')), "")
+    if not report_json:
+        return [*lookups, explain_failure(output, errors)]
+    report = json.loads(report_json)
     checks = [check for check in lookups if check.status == "ok"]  # The remote shell knows the other names.
     for host, (first, other, *figures) in zip(hosts[1:], report["routes"], strict=True):
         checks.append(line_of(hosts[0].address, host.address, Route(End(*first), End(*other), *figures)))
@@ -34,25 +34,25 @@ def everything(entries: Sequence[Host], ssh: str) -> list[Check]:
 
 
 def run_ranks(hosts: Sequence[Host], ssh: str) -> tuple[str, str]:
-    """What the ranks have printed, and what the launcher and the remote shells have."""
-    where = ",".join(str(Host(host.name, 1)) for host in hosts)
-    command = [sys.executable, "-m", "pycoll.cli", "run", "--quiet", f"--ssh={ssh}", "--hosts", where]
+    """Runs hosts_rank.py on the hosts, and returns the ranks' output and the launcher's and remote shells' errors."""
+    host_list = ",".join(str(Host(host.name, 1)) for host in hosts)
+    command = [sys.executable, "-m", "pycoll.cli", "run", "--quiet", f"--ssh={ssh}", "--hosts", host_list]
     command += ["-m", "pycoll.cli.doctor.hosts_rank", *(host.address for host in hosts)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT * len(hosts))
-    except subprocess.TimeoutExpired as late:
-        return "", f"the ranks timed out after {late.timeout:g} s"
+    except subprocess.TimeoutExpired as expired:
+        return "", f"the ranks timed out after {expired.timeout:g} s"
     return done.stdout, done.stderr
 
 
-def why_not(said: str, errors: str) -> Check:
-    """Why the ranks have not met."""
+def explain_failure(output: str, errors: str) -> Check:
+    """Returns a failed check that says why the ranks could not connect to each other."""
     lines = [line.strip() for line in errors.splitlines() if line.strip()]
     if hosts := [line.removeprefix("pycoll run: ") for line in lines if line.startswith("pycoll run: host ")]:
-        words = [*hosts, *(line for line in lines if not line.startswith("pycoll run: "))]
+        causes = [*hosts, *(line for line in lines if not line.startswith("pycoll run: "))]
     else:
-        words = ([line for line in (said + errors).splitlines() if "rror" in line or "cannot" in line] or lines)[-1:]
-    found = "; ".join(words).strip() or "the ranks printed no output"
+        causes = ([line for line in (output + errors).splitlines() if "rror" in line or "cannot" in line] or lines)[-1:]
+    found = "; ".join(causes).strip() or "the ranks printed no output"
     return fail("ranks", found, "see docs/launching.md")
 
 

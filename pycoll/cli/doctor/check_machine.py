@@ -13,7 +13,7 @@ from .check import Check, as_root, fail, gigabytes, ok, warn
 
 THP = Path("/sys/kernel/mm/transparent_hugepage")
 NET = Path("/sys/class/net")
-# Memory of one process, opened by its sibling: what ranks of a node do.
+# One process creates a segment and its sibling opens it, as the ranks of a node do.
 OWNER = """
 import os, sys
 from pycoll import _core
@@ -58,8 +58,8 @@ def last_line(text: str) -> str:
     return (text.strip().splitlines() or ["no error message"])[-1]
 
 
-def chosen(setting: Path) -> str:
-    """The [bracketed] word of a kernel setting, or ""."""
+def selected_value(setting: Path) -> str:
+    """Returns the selected value of a kernel setting, which is the word in brackets, or ""."""
     return next((word.strip("[]") for word in machine.read_if_there(setting).split() if word.startswith("[")), "")
 
 
@@ -71,7 +71,7 @@ def huge_pages_fix(setting: str) -> str:
 
 
 def huge_pages() -> list[Check]:
-    private, shared = chosen(THP / "enabled"), chosen(THP / "shmem_enabled")
+    private, shared = selected_value(THP / "enabled"), selected_value(THP / "shmem_enabled")
     reserved, free = machine.meminfo("HugePages_Total"), machine.meminfo("HugePages_Free")
     mounts = [line.split()[1] for line in machine.read_if_there("/proc/mounts").splitlines() if " hugetlbfs " in line]
     checks = []
@@ -107,7 +107,7 @@ def cores(ranks: int) -> Check:
 
 def network() -> list[Check]:
     names = sorted(entry.name for entry in NET.iterdir()) if NET.exists() else []
-    # Real ones have a device behind them or the name of one (a container's eth0); bridges and shapers come and go.
+    # Physical interfaces have a device, or a typical name such as a container's eth0. Bridges and shapers are skipped.
     names = [name for name in names if (NET / name / "device").exists() or name.startswith(("en", "eth", "ib", "bond"))]
     checks = []
     for name in names:
@@ -123,7 +123,7 @@ def network() -> list[Check]:
 
 
 def send_queue() -> list[Check]:
-    """A warning where the kernel does not say how much of a socket's data is unacknowledged."""
+    """Returns a warning if the kernel does not report how much of a socket's data is unacknowledged."""
     with socket.socket() as probe:
         try:
             fcntl.ioctl(probe, termios.TIOCOUTQ, bytes(4))
@@ -133,5 +133,5 @@ def send_queue() -> list[Check]:
     return []
 
 
-def everything(ranks: int) -> list[Check]:
+def run_checks(ranks: int) -> list[Check]:
     return [shared_memory(), *huge_pages(), cores(ranks), *network(), *send_queue()]

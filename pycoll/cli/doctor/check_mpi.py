@@ -1,4 +1,4 @@
-"""`pycoll doctor`: the MPI here, the one pycoll was built with, what it can do, asked of real ranks."""
+"""`pycoll doctor`: compares the installed MPI with the one that pycoll was built for, and tests it with real ranks."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from .check_software import PIP, gpu, installed, reinstall
 
 SECONDS = 60
 BY_MPI4PY = {"PYCOLL_DOCTOR_MPI4PY": "1"}
-# Two ranks: which library they have, its network and threads, and, with a GPU, a message from GPU memory and back.
+# Two ranks report their MPI library, network and thread level. With a GPU they also exchange a message in its memory.
 PROBE = """
 import json, os
 import pycoll
@@ -58,25 +58,25 @@ if world.rank == 0:
 
 
 def ask(mpi: Mpi, extra: dict[str, str]) -> dict | str:
-    """What rank 0 of two says of its MPI, or the last line of what went wrong."""
-    at = Placement(2, 2, len(machine.cores()), bind="none")
+    """Runs the probe on two ranks, and returns rank 0's facts about its MPI, or the last line of the error."""
+    placement = Placement(2, 2, len(machine.cores()), bind="none")
     with tempfile.NamedTemporaryFile("w", suffix=".py") as script:
         script.write(PROBE)
         script.flush()
-        line = command(mpi, at, extra, [sys.executable, script.name])
+        line = command(mpi, placement, extra, [sys.executable, script.name])
         try:
             done = subprocess.run(line, capture_output=True, text=True, timeout=SECONDS, env=os.environ | AS_ROOT)
         except subprocess.TimeoutExpired:
             return f"two ranks timed out after {SECONDS} s"
-    for said in done.stdout.splitlines():
-        if said.startswith("{"):
-            return json.loads(said)
-    lines = [said.strip() for said in (done.stderr + done.stdout).splitlines() if said.strip()]
-    errors = [said for said in lines if "Error" in said or "error" in said]
+    for text in done.stdout.splitlines():
+        if text.startswith("{"):
+            return json.loads(text)
+    lines = [text.strip() for text in (done.stderr + done.stdout).splitlines() if text.strip()]
+    errors = [text for text in lines if "Error" in text or "error" in text]
     return ((errors or lines or ["the ranks printed no output"])[-1])[:200]
 
 
-def everything() -> list[Check]:
+def run_checks() -> list[Check]:
     if not (mpirun := find_mpirun()):
         return [ok("MPI", "not installed (optional): ranks on different hosts use TCP")]
     mpi = identify(mpirun)
@@ -84,7 +84,10 @@ def everything() -> list[Check]:
 
 
 def launcher(mpi: Mpi) -> Check:
-    """No version is too old by itself, since a derivative states that of its ancestor. Real ranks decide."""
+    """Checks that mpirun belongs to a known MPI family.
+
+    No version is rejected as too old, since a derivative reports its ancestor's version. Real ranks test it instead.
+    """
     found = f"{mpi} at {mpi.mpirun}"
     if mpi.vendor not in PACKAGES:
         return warn(
@@ -94,7 +97,7 @@ def launcher(mpi: Mpi) -> Check:
 
 
 def transport(mpi: Mpi) -> Check:
-    """The library that pycoll would load against the mpirun that starts ranks: vendor and version."""
+    """Checks that the MPI library that pycoll would load has the vendor and version of the mpirun that starts ranks."""
     name, built = "MPI transport", built_for()
     if mpi.vendor not in built:
         return warn(name, f"pycoll was built without {mpi.vendor}, so ranks use shared memory and TCP", reinstall())
@@ -116,30 +119,36 @@ def reinstall_mpi(mpi: Mpi) -> str:
 
 
 def library(mpi: Mpi) -> list[Check]:
-    """What real ranks say of the library that they loaded, by mpi4py if that works and otherwise by pycoll."""
-    how, checks = BY_MPI4PY if installed("mpi4py") else {}, []
-    if not how and mpi.vendor not in built_for():
+    """Checks the MPI library that real ranks load, through mpi4py if that works and otherwise through pycoll."""
+    probe_env, checks = BY_MPI4PY if installed("mpi4py") else {}, []
+    if not probe_env and mpi.vendor not in built_for():
         return []
-    facts = ask(mpi, how)
-    if how and isinstance(facts, str) and isinstance(own := ask(mpi, {}), dict):
+    facts = ask(mpi, probe_env)
+    if probe_env and isinstance(facts, str) and isinstance(own := ask(mpi, {}), dict):
         fix = f"{PIP} --force-reinstall --no-binary mpi4py mpi4py"
         checks.append(warn("MPI by mpi4py", f"mpi4py does not work with {own['library']}: {facts}", fix))
-        how, facts = {}, own
+        probe_env, facts = {}, own
     if isinstance(facts, str):
         return [fail("MPI ranks", f"two ranks did not start: {facts}", f"{reinstall_mpi(mpi)} mpi4py")]
     if facts["size"] != 2 or facts["vendor"] != mpi.vendor:
         found = f"mpirun is from {mpi}, but its ranks loaded {facts['library']} (world size {facts['size']})"
         return [fail("MPI ranks", found, f"{reinstall_mpi(mpi)} mpi4py")]
-    checks += [ok("MPI ranks", f"two ranks started; loaded {facts['library']}"), network(mpi, facts["network"], how)]
-    return [*checks, threads(facts["thread"]), cuda_aware(mpi)] if how else checks
+    checks += [
+        ok("MPI ranks", f"two ranks started; loaded {facts['library']}"),
+        network(mpi, facts["network"], probe_env),
+    ]
+    return [*checks, threads(facts["thread"]), cuda_aware(mpi)] if probe_env else checks
 
 
-def network(mpi: Mpi, found: str, how: dict[str, str]) -> Check:
-    """found: what two ranks of `pycoll run` have selected, against this machine's adapters. how: they were asked."""
+def network(mpi: Mpi, found: str, probe_env: dict[str, str]) -> Check:
+    """Checks that MPI uses this machine's fast network adapters.
+
+    found: the network that two ranks of `pycoll run` have selected. probe_env: the variables that they ran with.
+    """
     name, adapters = "MPI network", ", ".join(fast_adapters())
     if not (adapters and lacks_rdma(found)):
         return ok(name, found)
-    other = ask(replace(mpi, ulfm=False), how) if uses_ulfm(mpi, {}) else ""
+    other = ask(replace(mpi, ulfm=False), probe_env) if uses_ulfm(mpi, {}) else ""
     if isinstance(other, dict) and not lacks_rdma(other["network"]):
         found = f"{found}, which does not use {adapters}; without ULFM, {other['network']}"
         return warn(name, found, "pycoll run --launcher mpi --ulfm off ...")
@@ -152,7 +161,7 @@ def threads(level: str) -> Check:
 
 
 def cuda_aware(mpi: Mpi) -> Check:
-    """By a message from GPU memory, in ranks of its own: an MPI that is not CUDA-aware may crash on it."""
+    """Checks whether MPI can send from GPU memory. New ranks try it, since an MPI that is not CUDA-aware may crash."""
     name = "MPI from GPU memory"
     if not gpu():
         return ok(name, "no GPU")

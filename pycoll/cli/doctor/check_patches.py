@@ -21,7 +21,7 @@ os._exit(0)
 FIX = f"{PIP} 'torch==2.16.*'  # a tested version; see docs/torch-patches.md"
 
 
-def everything() -> list[Check]:
+def run_checks() -> list[Check]:
     if not installed("torch"):
         return []
     # With these settings the probes' mock process groups could open connections or write files.

@@ -14,8 +14,8 @@ SECONDS = 30
 PROGRAM = "import numpy, pycoll; assert pycoll.init().allreduce(numpy.ones(1))[0] == 2"
 
 
-def everything() -> list[Check]:
-    if is_launched():  # by who starts ranks in another way
+def run_checks() -> list[Check]:
+    if is_launched():  # Another launcher has started this process, so the user does not rely on `pycoll run`.
         return []
     if not (why := attempt()):
         return [ok("pycoll run", "two ranks started and completed an all-reduce")]
@@ -23,7 +23,7 @@ def everything() -> list[Check]:
 
 
 def remedy() -> str:
-    """The least that makes ranks start, found by trying it."""
+    """Returns the smallest change that lets ranks start, which it finds by trial."""
     settings = [name for name in (*NAMES, *REMOVED) if name in os.environ]
     for without in [[name] for name in settings] + [settings] * (len(settings) > 1):
         if not attempt(without):
@@ -32,7 +32,7 @@ def remedy() -> str:
 
 
 def attempt(without: Sequence[str] = (), launcher: str = "auto") -> str:
-    """What went wrong; "" if nothing did. without: variables of the environment."""
+    """Starts two ranks without the environment variables in `without`, and returns the error, or "" on success."""
     line = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", launcher, "--grace", "1", "-n", "2"]
     line += [sys.executable, "-c", PROGRAM]
     env = {name: value for name, value in os.environ.items() if name not in without}
@@ -42,5 +42,5 @@ def attempt(without: Sequence[str] = (), launcher: str = "auto") -> str:
         return f"two ranks timed out after {SECONDS} s"
     if not done.returncode:
         return ""
-    said = [line for line in done.stderr.splitlines() if line.strip(" -")]
-    return said[-1].removeprefix("pycoll run: ") if said else f"exited with code {done.returncode}"
+    errors = [line for line in done.stderr.splitlines() if line.strip(" -")]
+    return errors[-1].removeprefix("pycoll run: ") if errors else f"exited with code {done.returncode}"

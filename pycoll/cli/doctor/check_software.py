@@ -17,10 +17,10 @@ from ...runtime.environment.mpi_library import built_for
 from .. import machine
 from .check import Check, fail, ok, warn
 
-# The processor's flags (as Linux names them) that each body of the kernels needs, best first.
+# These are the CPU flags, as Linux names them, that each SIMD variant of the kernels needs, best first.
 SIMD = {"avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq"}, "avx2": {"avx2", "f16c"}, "neon": {"asimd"}}
 DISTRIBUTION = "pycoll-collectives"
-# A bare pip may be another environment's, and those that uv makes have none.
+# A bare `pip` may belong to another environment, and the environments that uv creates have none.
 _BY_UV = not importlib.util.find_spec("pip") and bool(
     shutil.which("uv") or "\nuv = " in machine.read_if_there(f"{sys.prefix}/pyvenv.cfg")
 )
@@ -28,7 +28,7 @@ PIP = ("uv pip install --python {}" if _BY_UV else "{} -m pip install").format(s
 
 
 def reinstall(*options: str) -> str:
-    """The command that installs pycoll again from where it came. options: of a build, which then is from source."""
+    """Returns the command that reinstalls pycoll from where it came. Build `options` make it build from source."""
     origin: dict = {}
     with suppress(importlib.metadata.PackageNotFoundError):
         origin = json.loads(importlib.metadata.distribution(DISTRIBUTION).read_text("direct_url.json") or "{}")
@@ -46,7 +46,7 @@ def reinstall(*options: str) -> str:
 
 
 def installed(package: str) -> str:
-    """Its version, or ""."""
+    """Returns the installed version of the package, or "" if it is not installed."""
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
@@ -74,7 +74,7 @@ def core() -> list[Check]:
 
 
 def modules() -> list[Check]:
-    """What this installation contains, whatever the machine has."""
+    """Reports which optional modules were built, regardless of the machine's hardware."""
     if _build_info.CUDA_COMPILER:
         codes = ", ".join(_build_info.CUDA_CODES.split()).replace("compute_", "PTX of compute_")
         cuda = f"built with nvcc {_build_info.CUDA_COMPILER} for {codes}"
@@ -114,7 +114,7 @@ def mpi4py() -> Check:
 
 
 def gpu() -> str:
-    """The first GPU's name, or ""."""
+    """Returns the first GPU's name, or "" if there is none."""
     try:
         folder = next(Path("/proc/driver/nvidia/gpus").iterdir())
         lines = (folder / "information").read_text().splitlines()
@@ -123,5 +123,5 @@ def gpu() -> str:
     return next((line.split(":", 1)[1].strip() for line in lines if line.startswith("Model")), "NVIDIA GPU")
 
 
-def everything() -> list[Check]:
+def run_checks() -> list[Check]:
     return [python(), *core(), *modules(), torch(), mpi4py()]

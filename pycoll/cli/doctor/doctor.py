@@ -37,13 +37,13 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Prints the report; 1 if anything fails."""
+    """Prints the report, and returns exit code 1 if any check has failed."""
     if entries := host_options.entries_of(args):
-        checks = check_hosts.everything(entries, args.ssh)
+        checks = check_hosts.run_checks(entries, args.ssh)
     else:
-        checks = [*check_software.everything(), *check_patches.everything(), *check_frameworks.everything()]
-        checks += [*check_gpu.everything(), *check_mpi.everything()]
-        checks += [*check_machine.everything(args.ranks), *check_ranks.everything()]
+        checks = [*check_software.run_checks(), *check_patches.run_checks(), *check_frameworks.run_checks()]
+        checks += [*check_gpu.run_checks(), *check_mpi.run_checks()]
+        checks += [*check_machine.run_checks(args.ranks), *check_ranks.run_checks()]
     checks.append(check_security.encryption(between_hosts=bool(entries)))
     if args.json:
         print(json.dumps([dataclasses.asdict(check) for check in checks], indent=2))

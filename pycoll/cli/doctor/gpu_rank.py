@@ -1,7 +1,7 @@
-"""One rank on each GPU for `pycoll doctor`: gpu_rank.py REPORT DEVICE... uses each way between them for the first time.
+"""The program that `pycoll doctor` runs on each GPU to test peer-to-peer access and NCCL: gpu_rank.py REPORT DEVICE...
 
-Rank 0 writes JSON to REPORT after each: {"direct" (whether the setting allows them), "peers", "nccl"}, the last two
-with the warning of a failed trial, or "". There is no "nccl" where it cannot be tried.
+After each test, rank 0 writes JSON to REPORT. "direct" says whether the settings allow direct GPU transfers. "peers"
+and "nccl" have the warning of a failed test, or "". "nccl" is missing where it cannot be tested.
 """
 
 import json
@@ -36,15 +36,15 @@ def main(report: Path, devices: list[str]) -> None:
     x = comm.empty(1024, device=f"cuda:{devices[comm.rank]}")
     facts: dict[str, object] = {"direct": _core.allows_direct()}
 
-    def try_way(name: str, algo: Literal["direct", "nccl"]) -> None:
+    def try_algorithm(name: str, algo: Literal["direct", "nccl"]) -> None:
         comm.allreduce(x, algo=algo, wait=False).synchronize()
         facts[name], warnings.last = warnings.last, ""
         if comm.rank == 0:
             report.write_text(json.dumps(facts))
 
-    try_way("peers", "direct")
+    try_algorithm("peers", "direct")
     with suppress(InvalidArgument):  # There is no NCCL, or only one GPU.
-        try_way("nccl", "nccl")
+        try_algorithm("nccl", "nccl")
 
 
 if __name__ == "__main__":

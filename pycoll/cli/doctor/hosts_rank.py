@@ -1,6 +1,6 @@
-"""One rank on each host of `pycoll doctor --hosts`, with the hosts' names as arguments. Rank 0 prints JSON.
+"""The program that `pycoll doctor --hosts` runs on each host. Its arguments are the hosts' names.
 
-{"slow": sentences on all links, "routes": a Route from the first host to each of the others}
+Rank 0 prints JSON: {"slow": a sentence for each slow link, "routes": a Route from the first host to each other host}.
 """
 
 import json
@@ -24,15 +24,16 @@ from ...runtime.control.route import own_address
 from ...runtime.environment.settings import Settings
 
 PINGS = 4
-SECONDS = 0.5  # for a near link
-SLOW = 0.5  # A host or a link is slow below so much of what the others have.
+SECONDS = 0.5  # for measuring a link of low latency
+SLOW = 0.5  # A host or a link is slow below this fraction of the others' bandwidth.
 IP_MTU, IPV6_MTU = 14, 24
 
 
 class End(NamedTuple):
-    """One host of two. mtu: of its route to the other; None if unknown. is_direct: that route has no router.
+    """One host's end of the route to another host.
 
-    buffers: the most bytes that a connection may have under way there.
+    mtu: that of the route, or None if unknown. is_direct: the route has no router. buffers: the most bytes that a TCP
+    connection can have in flight there.
     """
 
     mtu: int | None
@@ -41,9 +42,9 @@ class End(NamedTuple):
 
 
 class Route(NamedTuple):
-    """From the first host to another. latency: seconds, one way. there, back: bytes a second.
+    """The measurements of the route from the first host to another.
 
-    offset: the seconds by which the other's clock is ahead.
+    latency: one-way seconds. there, back: bytes per second. offset: seconds by which the other's clock is ahead.
     """
 
     first: End
@@ -55,7 +56,7 @@ class Route(NamedTuple):
 
 
 def end_towards(address: str) -> End:
-    """Connecting a UDP socket chooses a route, and sends nothing."""
+    """Returns this host's end of the route to `address`. A UDP socket selects the route without sending anything."""
     mtu, is_direct = None, False
     with suppress(OSError, UnicodeError):
         family, kind, _, _, target = socket.getaddrinfo(address, 9, type=socket.SOCK_DGRAM)[0]
@@ -71,7 +72,7 @@ def end_towards(address: str) -> End:
 
 
 def data_address(rank: int) -> str:
-    """This host's address on the network that data take; "" for rank 0 if that is the address of the rendezvous.
+    """Returns this host's address on the data network, or "" on rank 0 if that is the rendezvous address.
 
     Host names are of no use here, since a host's own name may mean nothing to the others.
     """
@@ -82,18 +83,18 @@ def data_address(rank: int) -> str:
 
 
 def clock_offset(comm: Communicator, peer: int) -> float:
-    """On rank 0, the seconds by which the clock of `peer` is ahead at the quickest exchange."""
-    said, trips = np.zeros(1), []
+    """Returns on rank 0 the seconds by which the clock of `peer` is ahead, measured in the fastest round trip."""
+    peer_time, trips = np.zeros(1), []
     for _ in range(PINGS):
         if comm.rank == peer:
-            comm.recv(said, 0)
+            comm.recv(peer_time, 0)
             comm.send(np.array([time.time()]), 0)
             continue
         begin = time.time()
-        comm.send(said, peer)
-        comm.recv(said, peer)
+        comm.send(peer_time, peer)
+        comm.recv(peer_time, peer)
         end = time.time()
-        trips.append((end - begin, said[0] - (begin + end) / 2))
+        trips.append((end - begin, peer_time[0] - (begin + end) / 2))
     return float(min(trips)[1]) if trips else 0.0
 
 

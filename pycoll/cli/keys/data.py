@@ -35,7 +35,7 @@ def make_key(args: argparse.Namespace) -> None:
 
 
 def rekey(args: argparse.Namespace) -> None:
-    """Changes all that it can, so that one damaged snapshot does not leave the others under the old key."""
+    """Re-keys every file that it can, so that one damaged snapshot does not leave the others under the old key."""
     keys, failures = Keys("keys", [args.new, *args.old]), []
     if not keys.writer:
         raise CommandError("--new is plain, wanted a key file: decrypting would rewrite the data")

@@ -51,15 +51,15 @@ def add_parsers(actions: argparse._SubParsersAction) -> None:
         add("--days", type=_days, default=90, help="validity in days (default: 90)")
         add("--new-key", action="store_true", help="sign even if the party has a certificate for another key")
     add = action("revoke", revoke)
-    add("who", metavar="PARTY|FILE", help=f"a party's name, to revoke all its certificates, or one {CERTIFICATE}")
+    add("target", metavar="PARTY|FILE", help=f"a party's name, to revoke all its certificates, or one {CERTIFICATE}")
     add("--ca", type=Path, required=True, metavar="FOLDER", help="the CA's folder")
     action("show", show)("folder", type=Path, help="folder for the key and certificate")
 
 
 def make_authority(args: argparse.Namespace) -> None:
     """create a certificate authority (CA) in a new folder"""
-    made = AuthorityFolder.create(args.folder, args.days).authority
-    name = certificates.fingerprint(made.key.public_key())
+    authority = AuthorityFolder.create(args.folder, args.days).authority
+    name = certificates.fingerprint(authority.key.public_key())
     print(f"{args.folder} now holds the CA {name}; keep it away from the job's machines")
 
 
@@ -72,19 +72,19 @@ def request(args: argparse.Namespace) -> None:
 def sign(args: argparse.Namespace) -> None:
     """issue or renew a certificate from a signing request"""
     path = args.request / REQUEST if args.request.is_dir() else args.request
-    asked = certificates.read_request("keys", path)
-    if not asked.is_signature_valid:
+    csr = certificates.read_request("keys", path)
+    if not csr.is_signature_valid:
         raise CommandError(f"{path} is not signed by its own key, wanted a request as `pycoll keys request` writes it")
-    party = certificates.check_party("keys", certificates.attribute(asked, NameOID.COMMON_NAME))
-    kept, authority = _authority(args.ca)
-    if kept:
-        _check_key(kept, party, certificates.fingerprint(asked.public_key()), is_new=args.new_key)
-    role = args.role or _default_role(kept, authority, asked, path.parent / CERTIFICATE)
-    certificate = authority.issue(asked.public_key(), party, role, args.days)
+    party = certificates.check_party("keys", certificates.attribute(csr, NameOID.COMMON_NAME))
+    ca_folder, authority = _authority(args.ca)
+    if ca_folder:
+        _check_key(ca_folder, party, certificates.fingerprint(csr.public_key()), is_new=args.new_key)
+    role = args.role or _default_role(ca_folder, authority, csr, path.parent / CERTIFICATE)
+    certificate = authority.issue(csr.public_key(), party, role, args.days)
     results = {AUTHORITY: authority.chain}
-    if kept:
-        kept.keep(certificate)
-        results[REVOCATIONS] = kept.lists
+    if ca_folder:
+        ca_folder.keep(certificate)
+        results[REVOCATIONS] = ca_folder.lists
     for name, public in (results | {CERTIFICATE: (certificate,)}).items():
         write_public(path.parent / name, *public)
     print(f"{path.parent} has {CERTIFICATE}, {' and '.join(results)}: {_described(certificate)}")
@@ -92,18 +92,18 @@ def sign(args: argparse.Namespace) -> None:
 
 def issue(args: argparse.Namespace) -> None:
     """request and sign in one step, if the CA is on the party's machine"""
-    _authority(args.ca)  # so that a wrong one leaves no folder behind
+    _authority(args.ca)  # An invalid CA must fail before the party's folder is created.
     args.request = _write_request(args.folder, args.party)
     sign(args)
 
 
 def revoke(args: argparse.Namespace) -> None:
     """add certificates to the CA's revocation list"""
-    kept, file = AuthorityFolder(args.ca), Path(args.who)
-    revoked = [certificates.read_certificate("keys", file)] if file.is_file() else kept.issued_to(args.who)
-    if not revoked or chain_error(revoked[:1], [kept.authority.certificate]):
-        raise CommandError(f"{args.who} is neither a party with a valid certificate from {args.ca} nor a file")
-    kept.revoke(revoked)
+    ca_folder, file = AuthorityFolder(args.ca), Path(args.target)
+    revoked = [certificates.read_certificate("keys", file)] if file.is_file() else ca_folder.issued_to(args.target)
+    if not revoked or chain_error(revoked[:1], [ca_folder.authority.certificate]):
+        raise CommandError(f"{args.target} is neither a party with a valid certificate from {args.ca} nor a file")
+    ca_folder.revoke(revoked)
     print(f"{counted(len(revoked), 'certificate')} revoked; copy {args.ca / REVOCATIONS} into the parties' folders")
 
 
@@ -118,31 +118,32 @@ def show(args: argparse.Namespace) -> None:
         print(f"a job's ranks cannot use it, because it {limit}")
 
 
-def _check_key(kept: AuthorityFolder, party: str, key: str, *, is_new: bool) -> None:
-    if key in (valid := kept.keys_of(party)):
+def _check_key(ca_folder: AuthorityFolder, party: str, key: str, *, is_new: bool) -> None:
+    if key in (valid := ca_folder.keys_of(party)):
         return
-    if key in kept.keys_of(party, revoked=True):
+    if key in ca_folder.keys_of(party, revoked=True):
         raise CommandError(f"this key of party {party!r} is revoked; wanted a request from a folder without that {KEY}")
     if valid and not is_new:
         raise CommandError(f"party {party!r} has a certificate for another key; if both are its own, add --new-key")
 
 
-def _default_role(kept: AuthorityFolder | None, authority: Authority, asked: Any, present: Path) -> str:
-    """A renewal keeps the role, and a new party is a client.
+def _default_role(ca_folder: AuthorityFolder | None, authority: Authority, csr: Any, certificate_path: Path) -> str:
+    """Returns the role for a request without --role: a renewal keeps its role, and a new party is a client.
 
-    A secret keeps no records, so the certificate beside the request counts, if this CA has signed it for that key.
+    A CA derived from a secret keeps no records, so the certificate beside the request counts, if this CA has signed it
+    for the same key.
     """
-    party = certificates.attribute(asked, NameOID.COMMON_NAME)
-    if kept and (former := kept.issued_to(party) or kept.issued_to(party, revoked=True)):
+    party = certificates.attribute(csr, NameOID.COMMON_NAME)
+    if ca_folder and (former := ca_folder.issued_to(party) or ca_folder.issued_to(party, revoked=True)):
         return certificates.identity_of(former[-1]).role
-    if not present.exists():
+    if not certificate_path.exists():
         return "client"
-    who = certificates.identity_of(certificates.read_certificate("keys", present))
-    if not kept and who.party == party and who.certificate.public_key() == asked.public_key():
+    identity = certificates.identity_of(certificates.read_certificate("keys", certificate_path))
+    if not ca_folder and identity.party == party and identity.certificate.public_key() == csr.public_key():
         with suppress(InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError):
-            who.certificate.verify_directly_issued_by(authority.certificate)  # It may have expired.
-            return who.role
-    return "observer" if who.role == "observer" else "client"
+            identity.certificate.verify_directly_issued_by(authority.certificate)  # It may have expired.
+            return identity.role
+    return "observer" if identity.role == "observer" else "client"
 
 
 def _write_request(folder: Path, party: str) -> Path:
@@ -155,8 +156,8 @@ def _write_request(folder: Path, party: str) -> Path:
 
 def _authority(folder: Path | None) -> tuple[AuthorityFolder | None, Authority]:
     if folder:
-        kept = AuthorityFolder(folder)
-        return kept, kept.authority
+        ca_folder = AuthorityFolder(folder)
+        return ca_folder, ca_folder.authority
     if secret := os.environ.get("PYCOLL_SECRET"):
         warn_of_short_secret(secret)
         return None, Authority.of_secret(secret)

@@ -1,4 +1,4 @@
-"""`pycoll run --elastic MIN:MAX`: how many ranks have to be left, and how lost ones are started again."""
+"""`pycoll run --elastic MIN:MAX`: the minimum number of ranks, and the restart of lost ones."""
 
 import argparse
 import subprocess
@@ -9,36 +9,38 @@ from pathlib import Path
 
 from ...runtime.environment.rank_state import join_addresses
 
-SOON = 10.0  # seconds: a rank that fails before has not really begun
-PAUSE = 1.0  # seconds before the next start after such a failure; twice as many after each
+STARTUP_SECONDS = 10.0  # A rank that fails within this time counts as a failed start.
+PAUSE = 1.0  # seconds before the next start after such a failure; doubles with each one
 TRIES = 5  # failures in a row, after which no more are started
 
 
 @dataclass
 class Elastic:
-    """least: ranks that have to be left; 0: none may be lost. most: that run at the same time; 0: no lost one is
-    started again. start: a new process, given its number, and addresses where it may ask to join.
+    """The limits of an elastic job, and the state of its restarts.
+
+    least: the ranks that must remain, or 0 if none may be lost. most: the ranks that may run at once, or 0 if none is
+    restarted. start: starts a process, given its number and the addresses at which it may ask to join.
     """
 
     least: int = 0
     most: int = 0
     start: Callable[[int, str], subprocess.Popen] | None = None
-    started: dict[int, float] = field(default_factory=dict)  # number -> when
+    started: dict[int, float] = field(default_factory=dict)  # process number -> start time
     failures: int = 0  # in a row, soon after the start
-    next: float = 0.0  # when another one may be started
+    next: float = 0.0  # the earliest time of the next start
 
     @staticmethod
     def parse(text: str) -> Elastic:
-        """ "2" or "2:8"."""
+        """Parses MIN or MIN:MAX, such as "2" or "2:8"."""
         least, _, most = text.partition(":")
         if not least.isdigit() or int(least) < 1 or (most and not most.isdigit()) or (most and int(most) < int(least)):
             raise argparse.ArgumentTypeError(f"{text!r}: wanted MIN or MIN:MAX, as 2 or 2:8")
         return Elastic(int(least), int(most or 0))
 
     def note_end(self, number: int, code: int) -> None:
-        """Of a rank that has ended."""
+        """Records a rank's exit, and backs off the next restart if the rank failed soon after its start."""
         begun = self.started.get(number)
-        if begun is None or not code or time.monotonic() - begun > SOON:
+        if begun is None or not code or time.monotonic() - begun > STARTUP_SECONDS:
             self.failures = 0
             return
         self.failures += 1
@@ -51,7 +53,7 @@ class Elastic:
     def replace(
         self, folder: Path, processes: list[subprocess.Popen], ended: Collection[int], excluded: Collection[int]
     ) -> int | None:
-        """Starts one more, if ranks are missing and members take in new ones; its place among the processes."""
+        """Starts a replacement if ranks are missing and members admit new ones. Returns its index in `processes`."""
         missing = len(processes) - len(ended) < self.most and ended
         if not self.start or not missing or self.gives_up or time.monotonic() < self.next:
             return None

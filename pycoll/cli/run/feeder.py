@@ -1,4 +1,4 @@
-"""On rank 0's host: gives the rank the input that `pycoll run` sends, and reports how much of it the rank has read.
+"""Feeds rank 0, on its host, the standard input that `pycoll run` sends, and reports how much the rank has read.
 
 Chunks count from 1. "input K" asks for chunk K once the rank has read all before it, and "read K N" says that the rank
 has ended after N bytes of chunk K. rank.sh runs this file under mpirun, so it imports nothing of pycoll.
@@ -20,7 +20,10 @@ _PAGE = 4096  # A pipe of this size has room only when it is empty.
 
 
 class Feeder:
-    """pipe: the writing end of the rank's input. write: adds bytes to the output, which leads to `pycoll run`."""
+    """Copies chunks of input into the rank's pipe, and requests each chunk once the rank has read the previous one.
+
+    pipe: the write end of the rank's input. write: appends bytes to the output, which leads to `pycoll run`.
+    """
 
     def __init__(self, pipe: int, write: Callable[[bytes], object]) -> None:
         self._pipe, self._write = pipe, write
@@ -32,47 +35,50 @@ class Feeder:
         threading.Thread(target=self._copy, daemon=True).start()
 
     def put(self, encoded: str) -> None:
-        """An empty chunk is the end of the input."""
+        """Queues a base64-encoded chunk. An empty chunk ends the input."""
         self._chunks.put(base64.b64decode(encoded))
 
     def finish(self) -> None:
-        """For the rank's end."""
+        """Reports how much of the current chunk the rank has read, and closes its pipe."""
         with self._lock:
             if not self._has_ended:
                 self._has_ended = True
                 unread = int.from_bytes(fcntl.ioctl(self._pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
-                self._tell(f"read {self._count} {self._written - unread}")
+                self._report(f"read {self._count} {self._written - unread}")
                 os.close(self._pipe)
 
-    def _tell(self, text: str) -> None:
-        """Twice, because mpirun may cut a message apart and put another rank's output in between."""
+    def _report(self, text: str) -> None:
+        """Sends a message to `pycoll run` twice, since mpirun may split it and insert another rank's output."""
         self._write(2 * f"\x1epycoll-run {text};\n".encode())
 
     def _copy(self) -> None:
-        room, left = select.poll(), b""
-        room.register(self._pipe, select.POLLOUT)
+        poller, remaining = select.poll(), b""
+        poller.register(self._pipe, select.POLLOUT)
         with suppress(OSError):  # The rank has closed its input.
-            while room.poll() == [(self._pipe, select.POLLOUT)]:
+            while poller.poll() == [(self._pipe, select.POLLOUT)]:
                 with self._lock:
                     if self._has_ended:
                         return
-                    if left:
-                        self._written += os.write(self._pipe, left[:_PAGE])
-                        left = left[_PAGE:]
+                    if remaining:
+                        self._written += os.write(self._pipe, remaining[:_PAGE])
+                        remaining = remaining[_PAGE:]
                         continue
                     self._count, self._written = self._count + 1, 0
-                    self._tell(f"input {self._count}")
-                if not (left := self._chunks.get()):
+                    self._report(f"input {self._count}")
+                if not (remaining := self._chunks.get()):
                     break
         self.finish()
 
 
-def _under_mpirun() -> None:
-    """Standard input has the chunks, standard output is the rank's pipe, and descriptor 3 ends with the rank."""
+def _feed_under_mpirun() -> None:
+    """Feeds a rank that mpirun has started, until descriptor 3 closes at the rank's exit.
+
+    Standard input has the chunks, and standard output is the rank's pipe.
+    """
     feeder = Feeder(1, lambda text: os.write(2, text))
 
     def receive() -> None:
-        with suppress(ValueError):  # It is no base64.
+        with suppress(ValueError):  # The line is not valid base64.
             for line in os.fdopen(0, "rb", closefd=False):
                 word, _, chunk = line.decode().partition(" ")
                 if word != "input" or not chunk.endswith("\n"):
@@ -90,4 +96,4 @@ def _under_mpirun() -> None:
 
 
 if __name__ == "__main__":
-    _under_mpirun()
+    _feed_under_mpirun()

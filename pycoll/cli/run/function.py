@@ -27,7 +27,7 @@ from .summary import causes_first, summary
 from .supervise import die_with_parent
 
 _GRACE = 3  # seconds that ranks get to end once one has failed
-_PARTS_OF_FUNCTIONS = cloudpickle.Pickler.dispatch_table  # how to pickle code, cells, modules and the like
+_CLOUDPICKLE_REDUCERS = cloudpickle.Pickler.dispatch_table  # how to pickle code, cells, modules and the like
 
 
 def launch[T](function: Callable[..., T], n: int, *arguments: Any, timeout: float | None = None) -> list[T]:
@@ -61,21 +61,21 @@ def launch[T](function: Callable[..., T], n: int, *arguments: Any, timeout: floa
     with tempfile.TemporaryDirectory(prefix="pycoll-launch-") as name:
         folder = Path(name)
         write_pickle(folder / "task", task)
-        _run([*options, "--history", str(folder / history.NAME), "-m", __name__, name])
+        _run_launcher([*options, "--history", str(folder / history.NAME), "-m", __name__, name])
         results = [folder / f"result.{rank}" for rank in range(n)]
         if not all(file.exists() for file in results):
-            raise _cause(folder)
+            raise _exception_of_failure(folder)
         return [read_pickle(file) for file in results]
 
 
 def write_pickle(path: Path, pickled: bytes) -> None:
-    """Its CRC-32 comes first."""
+    """Writes the pickled bytes after their CRC-32."""
     with path.open("wb") as file:
         file.writelines([zlib.crc32(pickled).to_bytes(4, "little"), pickled])
 
 
 def read_pickle(path: Path) -> Any:
-    """Raises InvalidArgument before it unpickles a damaged file."""
+    """Unpickles a file of write_pickle(). Raises InvalidArgument first if the file is damaged."""
     with path.open("rb") as file:
         crc, pickled = file.read(4), file.read()
     if crc != zlib.crc32(pickled).to_bytes(4, "little"):
@@ -83,7 +83,7 @@ def read_pickle(path: Path) -> Any:
     return unpickle(pickled)
 
 
-def _run(options: list[str]) -> None:
+def _run_launcher(options: list[str]) -> None:
     job = subprocess.Popen(
         [sys.executable, "-m", "pycoll.cli", "run", "--quiet", *options],
         env=os.environ | {"PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)},
@@ -104,17 +104,18 @@ def _run(options: list[str]) -> None:
         job.communicate(timeout=_GRACE + 20)
 
 
-def _cause(folder: Path) -> BaseException:
+def _exception_of_failure(folder: Path) -> BaseException:
     events = history.read(folder) if (folder / history.NAME).exists() else []
     ends = {event["rank"]: event["error"] or event["how"] for event in events if event["event"] == "rank ended"}
-    failed = events[-1].get("failed") if events else None  # by themselves: the others were ended because of them
+    # These ranks failed by themselves, and the others were ended because of them.
+    failed = events[-1].get("failed") if events else None
     ends = {rank: ends[rank] for rank in failed or ends if not (folder / f"result.{rank}").exists()}
-    whole = Error(f"launch: {'; '.join(summary(ends)) or 'the ranks could not be started'}")
+    job_error = Error(f"launch: {'; '.join(summary(ends)) or 'the ranks could not be started'}")
     try:
         first = read_pickle(folder / f"raised.{causes_first(ends)[0]}")
-    except Exception:  # it has raised nothing, or nothing that can be made again
-        return whole
-    first.__cause__ = whole
+    except Exception:  # The rank raised no exception, or none that can be unpickled.
+        return job_error
+    first.__cause__ = job_error
     return first
 
 
@@ -125,18 +126,19 @@ def _pickle_main_in_full() -> None:
     """
 
     def reducer_override(pickler: Any, value: Any) -> Any:
-        if type(value) in _PARTS_OF_FUNCTIONS and type(value) not in pickler.dispatch_table:
-            return _PARTS_OF_FUNCTIONS[type(value)](value)
+        if type(value) in _CLOUDPICKLE_REDUCERS and type(value) not in pickler.dispatch_table:
+            return _CLOUDPICKLE_REDUCERS[type(value)](value)
         if not isinstance(value, (type, FunctionType)):
             return NotImplemented
-        if not hasattr(pickler, "copier"):  # One for the whole message, so that its functions share their globals.
+        # One pickler serves the whole message, so that its functions share their globals.
+        if not hasattr(pickler, "copier"):
             pickler.copier = cloudpickle.Pickler(io.BytesIO())
         return pickler.copier.reducer_override(value)
 
     ForkingPickler.reducer_override = reducer_override  # type: ignore[assignment, method-assign]
 
 
-def _be_rank(folder: Path) -> None:
+def _run_rank(folder: Path) -> None:
     rank = os.environ["RANK"]
     try:
         function, arguments = read_pickle(folder / "task")
@@ -153,4 +155,4 @@ def _be_rank(folder: Path) -> None:
 if __name__ in ("__main__", "__mp_main__"):
     _pickle_main_in_full()
 if __name__ == "__main__":
-    _be_rank(Path(sys.argv[1]))
+    _run_rank(Path(sys.argv[1]))

@@ -1,4 +1,4 @@
-"""What becomes of a job's ranks, a JSON object a line: for `pycoll run --history FILE`, and for `pycoll status`."""
+"""Logs the starts and exits of a job's ranks as JSON lines, for `pycoll run --history FILE` and `pycoll status`."""
 
 import json
 import os
@@ -20,9 +20,9 @@ VERSION = 1  # of a line; one without a version is of version 1
 
 
 class History:
-    """Written to all these files, and to the one that the user has named.
+    """A log of a job's events, which is written to `files` and to the file `named` by the user.
 
-    Raises CommandError if that one cannot be made, though its disk has room.
+    Raises CommandError if the user's file cannot be created, unless its disk is full.
     """
 
     def __init__(self, files: Sequence[Path] = (), named: Path | None = None) -> None:
@@ -40,15 +40,15 @@ class History:
         for file in self._files:
             os.close(file.fd)
 
-    def note(self, event: str, **about: Any) -> None:
+    def note(self, event: str, **fields: Any) -> None:
         time = datetime.now().astimezone().isoformat("T", "milliseconds")
-        line = with_checksum(json.dumps({"version": VERSION, "time": time, "event": event, **about}))
+        line = with_checksum(json.dumps({"version": VERSION, "time": time, "event": event, **fields}))
         for file in self._files:
             file.write(line.encode())
 
 
 def read(folder: Path) -> list[dict[str, Any]]:
-    """What has become of a job so far. A line that is damaged, or cut off by a full disk, is skipped with a warning.
+    """Returns the job's events so far. A line that is damaged, or cut off by a full disk, is skipped with a warning.
 
     Raises InvalidArgument if a later release has started the job.
     """

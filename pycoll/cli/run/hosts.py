@@ -1,4 +1,4 @@
-"""Ranks on several hosts, by ssh or srun: each host runs its own `pycoll run`, which ends with the connection."""
+"""Runs ranks on several hosts by ssh or srun. Each host runs its own `pycoll run`, which ends with the connection."""
 
 import json
 import os
@@ -38,7 +38,10 @@ _REFUSED = 2  # the exit code of a CommandError
 
 @dataclass(frozen=True)
 class Part:
-    """Ranks `first` to `first` + n - 1 of `total`; rank 0 listens at host:port. node: our host among `nodes`."""
+    """One host's share of a job: ranks `first` to `first` + n - 1 of `total`.
+
+    Rank 0 listens at host:port. `node` is this host's index among `nodes`.
+    """
 
     first: int
     total: int
@@ -48,8 +51,10 @@ class Part:
     nodes: int = 1
 
     def number(self, process: int, here: int) -> int:
-        """Of the rank that this machine has started as its `process`-th, counted from 0, of `here` at first. Those that
-        are started later have numbers that nobody has."""
+        """Returns the rank number of this machine's `process`-th process, counted from 0.
+
+        here: how many ranks it started at first. Later processes get numbers that no other host uses.
+        """
         return self.total * (process // here) + self.first + process % here
 
     def __str__(self) -> str:
@@ -62,7 +67,7 @@ class Part:
 
 
 def is_here(host: Host) -> bool:
-    """Whether the host is this machine, under a name that needs no lookup."""
+    """Returns whether the host is this machine, under a name that needs no lookup."""
     name = os.uname().nodename
     return is_local(host) or host.name in (name, name.partition(".")[0], os.environ.get("SLURMD_NODENAME"))
 
@@ -70,13 +75,16 @@ def is_here(host: Host) -> bool:
 def commands(
     hosts: Sequence[Host], ssh: Sequence[str], options: Sequence[str], program: Sequence[str], elastic: Elastic | None
 ) -> list[list[str]]:
-    """What to run here for each host. ssh: the words before a host's name. options: of `pycoll run` there."""
+    """Returns the command that starts the ranks of each host.
+
+    ssh: the remote shell command, up to the host's name. options: those of `pycoll run` on the hosts.
+    """
     total, first = sum(host.ranks for host in hosts), 0
     master, port = first_address(hosts, ssh), 20000 + secrets.randbelow(12000)
     lines, by_hand = [], "--keys-by-input" not in options
     for node, host in enumerate(hosts):
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", str(host.ranks)]
-        if elastic:  # a host goes on while it has a rank, and may start as many again as it had
+        if elastic:  # A host continues while it has a rank, and may restart ranks up to its original number.
             run += ["--elastic", f"1:{host.ranks}" if elastic.most else "1"]
         if master != hosts[0].address:
             run += [f"--name-of-first={hosts[0].address}"]
@@ -97,25 +105,25 @@ def commands(
 def run_on_hosts(
     lines: Sequence[Sequence[str]], keys: Mapping[str, str], grace: float, hosts: Sequence[Host], least: int
 ) -> int:
-    """Runs them until all have ended; returns the exit code of the first that failed, as Job.code() does.
+    """Runs the hosts' commands until all have ended, and returns the exit code of the first failure, like Job.code().
 
-    keys: variables for read_keys(). least: ranks may be lost while so many are left; 0: none may.
+    keys: variables for read_keys(). least: the ranks that must remain, or 0 if none may be lost.
     """
     output, processes = Relay({}), list[subprocess.Popen]()
-    sender = Sender(lambda line: tell(processes[0], line))
+    sender = Sender(lambda line: send_line(processes[0], line))
     members = _Members(hosts, processes, least, grace) if least else None
     starts = Starts(hosts, processes)
 
-    def hear(node: int, words: list[str]) -> None:
+    def on_message(node: int, words: list[str]) -> None:
         if words[0] in ("started", "refused"):
-            starts.hear(node, words)
+            starts.on_message(node, words)
         elif members and words[0] not in ("input", "read"):
             members.reports.put((words[0], *map(int, words[1:])))
         else:
-            sender.hear(words)
+            sender.on_message(words)
 
     for node, line in enumerate(lines):
-        with output.pipes(hear=partial(hear, node)) as (out, errors):
+        with output.pipes(on_message=partial(on_message, node)) as (out, errors):
             try:
                 process = subprocess.Popen(
                     line, stdin=subprocess.PIPE, stdout=out, stderr=errors, start_new_session=True
@@ -126,59 +134,61 @@ def run_on_hosts(
                 ) from None
         processes.append(process)
     for process in processes:
-        tell(process, json.dumps(keys) + "\n")
-    ended_by, give_up, first_code = 0, float("inf"), 0
-    alone: subprocess.Popen | None = None
+        send_line(process, json.dumps(keys) + "\n")
+    ending_signal, kill_deadline, first_code = 0, float("inf"), 0
+    last_host: subprocess.Popen | None = None
 
-    def pass_on(number: int, _frame: object) -> None:
-        nonlocal ended_by, give_up
+    def forward_signal(number: int, _frame: object) -> None:
+        nonlocal ending_signal, kill_deadline
         if number in ENDING:
-            give_up = 0 if ended_by else min(give_up, time.monotonic() + grace + 5)  # the hosts wait for `grace`, too
-            ended_by = ended_by or number
+            # The hosts wait for `grace` too, so they get a little longer.
+            kill_deadline = 0 if ending_signal else min(kill_deadline, time.monotonic() + grace + 5)
+            ending_signal = ending_signal or number
         for process in processes:
-            tell(process, f"signal {number}\n")
+            send_line(process, f"signal {number}\n")
 
     @contextmanager
     def suspended() -> Iterator[None]:
         for process in processes:
-            tell(process, "suspend\n")
+            send_line(process, "suspend\n")
         yield
         for process in processes:
-            tell(process, "resume\n")
+            send_line(process, "resume\n")
 
     with ExitStack() as at_end:
         for number in forwarded():
-            at_end.callback(signal.signal, number, signal.signal(number, pass_on))
-        at_end.callback(_end, processes)
+            at_end.callback(signal.signal, number, signal.signal(number, forward_signal))
+        at_end.callback(_disconnect_hosts, processes)
         at_end.enter_context(on_ctrl_z(suspended))
         output.begin()
-        while any(process.poll() is None for process in processes) and time.monotonic() < give_up:
-            if not ended_by and starts.have_failed():  # The others' ranks would wait for it in vain.
+        while any(process.poll() is None for process in processes) and time.monotonic() < kill_deadline:
+            # The other hosts' ranks would wait for the failed host in vain.
+            if not ending_signal and starts.have_failed():
                 first_code = first_code or next(filter(None, map(exit_code, processes)), _REFUSED)
                 break
             if members:
-                members.look(is_quiet=bool(ended_by or first_code))
-                if not ended_by and members.end_if_over():
+                members.poll(is_quiet=bool(ending_signal or first_code))
+                if not ending_signal and members.end_if_over():
                     break
-            if not (ended_by or first_code):
+            if not (ending_signal or first_code):
                 first_code = members.fatal_code() if members else next(filter(None, map(exit_code, processes)), 0)
-                give_up = min(give_up, time.monotonic() + grace) if first_code else give_up
+                kill_deadline = min(kill_deadline, time.monotonic() + grace) if first_code else kill_deadline
             left = [process for process in processes if process.poll() is None]
-            if len(left) == 1 < len(processes) and alone is not left[0]:
-                alone = left[0]
-                tell(alone, "alone\n")  # which looks whether its ranks are stopped
+            if len(left) == 1 < len(processes) and last_host is not left[0]:
+                last_host = left[0]
+                send_line(last_host, "alone\n")  # That host then checks whether its ranks are stopped.
             time.sleep(0.05)
-    output.finish(hurried=bool(ended_by))
+    output.finish(hurried=bool(ending_signal))
     for sentence in starts.sentences():
         say(sentence)
     first_code = _REFUSED if starts.are_refused() else first_code
-    if ended_by or first_code:
-        return 128 + ended_by if ended_by else first_code
+    if ending_signal or first_code:
+        return 128 + ending_signal if ending_signal else first_code
     return members.code() if members else next(filter(None, map(exit_code, processes)), 0)
 
 
 class _Members:
-    """The ranks of an elastic job on all hosts. processes: the hosts' remote shells."""
+    """Tracks the ranks of an elastic job on all hosts. `processes` are the hosts' remote shells."""
 
     def __init__(self, hosts: Sequence[Host], processes: Sequence[subprocess.Popen], least: int, grace: float) -> None:
         self.reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
@@ -188,15 +198,18 @@ class _Members:
         self._lost: set[int] = set()
         self._is_over = False
 
-    def look(self, *, is_quiet: bool) -> None:
-        """Takes the hosts' reports. A host whose ranks all hang learns of their exclusion only from here."""
+    def poll(self, *, is_quiet: bool) -> None:
+        """Applies the hosts' reports, and forwards losses to all hosts.
+
+        A host whose ranks all hang has no other way to learn of their exclusion.
+        """
         codes = {i: exit_code(process) for i, process in enumerate(self._processes) if process.poll() is not None}
         while not self.reports.empty():
-            if self._roster.hear(report := self.reports.get()) and report[0] == "lost":
-                self._tell_all(f"lost {report[1]}\n")
+            if self._roster.record(report := self.reports.get()) and report[0] == "lost":
+                self._send_to_hosts(f"lost {report[1]}\n")
         for rank in self._roster.running():
             if (host := self._host_of[rank % len(self._host_of)]) in codes:  # See Part.number().
-                self._roster.hear(("exit", rank, codes[host]))
+                self._roster.record(("exit", rank, codes[host]))
         for host in {host for host, code in codes.items() if code} - self._lost:
             self._lost.add(host)
             if not is_quiet and self._roster.members() and not self._roster.cannot_go_on():
@@ -204,38 +217,38 @@ class _Members:
                 say(f"host {self._hosts[host].name} is lost; continuing with {left} on the other hosts")
 
     def end_if_over(self) -> bool:
-        """Whether only ranks are left that hang or wait to be admitted. Their hosts are told to end them."""
+        """Tells the hosts to end their ranks if all remaining ones hang or await admission. Returns whether it did."""
         self._is_over = self._roster.is_over(is_whole=True)
         if self._is_over:
             say(f"no member of the job is left; terminating {named_ranks(self._roster.running())}")
-            self._tell_all("end\n")
+            self._send_to_hosts("end\n")
         return self._is_over
 
     def fatal_code(self) -> int:
-        """The job's exit code if it cannot go on, and else 0."""
+        """Returns the job's exit code if it cannot continue, and otherwise 0."""
         if not self._roster.cannot_go_on() or self._roster.has_succeeded():
             return 0
         say(why_ending(self._roster, self._least))
         return self._roster.failure()
 
     def code(self) -> int:
-        """The job's exit code, once all output has been read."""
+        """Returns the job's exit code. All output must have been read."""
         if not self._is_over:
-            self.look(is_quiet=True)
+            self.poll(is_quiet=True)
         return 0 if self._roster.has_succeeded() else self._roster.failure()
 
-    def _tell_all(self, line: str) -> None:
+    def _send_to_hosts(self, line: str) -> None:
         for process in self._processes:
-            tell(process, line)
+            send_line(process, line)
 
 
 def report_to_launcher(report: Report) -> None:
-    """On a host: writes a message of relay.py."""
+    """Sends a report from a host to the launcher, as a message in the output that relay.py parses."""
     with suppress(OSError):
         os.write(2, f"\x1epycoll-run {' '.join(map(str, report))};\n".encode())
 
 
-def tell(process: subprocess.Popen, line: str) -> None:
+def send_line(process: subprocess.Popen, line: str) -> None:
     """Writes a line to the standard input of a remote shell or an mpirun."""
     assert process.stdin
     with suppress(OSError, ValueError):  # The host has ended, or we have closed its connection.
@@ -243,8 +256,8 @@ def tell(process: subprocess.Popen, line: str) -> None:
         process.stdin.flush()
 
 
-def _end(processes: Sequence[subprocess.Popen]) -> None:
-    """A host ends its ranks when its connection is closed."""
+def _disconnect_hosts(processes: Sequence[subprocess.Popen]) -> None:
+    """Closes the connections, which makes each host end its ranks. Kills remote shells that remain after 10 s."""
     left = [process for process in processes if process.poll() is None]
     if left:
         say("terminating the remaining ranks")
@@ -262,7 +275,7 @@ def _end(processes: Sequence[subprocess.Popen]) -> None:
 
 
 def read_keys() -> dict[str, str]:
-    """On a host: the ranks' variables, keys among them. They are the first line of the connection."""
+    """Returns the ranks' variables, including keys, which a host receives as the first line from the launcher."""
     try:
         if select.select([sys.stdin], [], [], _KEY_SECONDS)[0]:
             return dict(json.loads(sys.stdin.readline()))
@@ -272,7 +285,7 @@ def read_keys() -> dict[str, str]:
 
 
 def follow_connection(job: Job, feeder: Feeder | None) -> None:
-    """On a host: tells the job what comes by the connection, and sends this process SIGTERM when that ends."""
+    """Starts a thread that applies the launcher's commands to this host's job, and raises SIGTERM at disconnection."""
 
     def follow() -> None:
         job.output.await_begin()  # The connection may have ended already, and the job's signal handlers come first.

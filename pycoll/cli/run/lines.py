@@ -16,8 +16,8 @@ import time
 from contextlib import suppress
 from functools import cache
 
-HOLD = 0.1  # seconds before an unfinished line is shown
-PATIENCE = 3.0  # seconds that others wait for its end
+SHOW_DELAY = 0.1  # seconds before an unfinished line is shown
+LINE_TIMEOUT = 3.0  # seconds that other sources wait for the end of such a line
 _BLOCK = 4096  # bytes; a program that buffers its output cuts it at multiples of this
 _MOST_HELD = 16 << 20  # bytes of an unfinished line
 _LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
@@ -25,24 +25,24 @@ _REDRAWS = re.compile(rb"\r(?!\n)")
 
 
 class File:
-    """A descriptor that may refuse what is written: its disk is full, or its reader has left. No job ends for that."""
+    """A file descriptor whose write errors, such as a full disk or a closed pipe, cause a warning and end no job."""
 
     def __init__(self, fd: int, name: str) -> None:
         self.fd, self._name = fd, name
-        self._warned = self._cut = False
+        self._warned = self._is_truncated = False
 
     def write(self, text: bytes) -> None:
-        """Every call tries again, since a disk may get room."""
-        whole = left = memoryview(b"\n" + text if self._cut else text)
+        """Writes all of the text. Each call tries again after an error, since a full disk may have room again."""
+        whole = left = memoryview(b"\n" + text if self._is_truncated else text)
         try:
             while left:
                 try:
                     left = left[os.write(self.fd, left) :]
                 except BlockingIOError:  # Another program has made the shared descriptor non-blocking.
                     select.select([], [self.fd], [], 1.0)
-            self._cut = False
+            self._is_truncated = False
         except OSError as error:
-            self._cut |= len(left) < len(whole)
+            self._is_truncated |= len(left) < len(whole)
             if not self._warned:
                 self._warned = True
                 warn_unwritable(self._name, error)
@@ -56,7 +56,7 @@ class Sink:
 
     def __init__(self, file: File, *, whole: bool = False) -> None:
         self.file, self.whole = file, whole
-        self.open: Source | None = None  # whose unfinished line is the last that was written
+        self.open: Source | None = None  # the source whose unfinished line was written last
         self._changed = threading.Condition()
         self._erase = b"\r\x1b[K" if os.isatty(file.fd) else b"\r"
 
@@ -65,7 +65,7 @@ class Sink:
 
     def put(self, source: Source, text: bytes) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self.is_free_for(source), PATIENCE)
+            self._changed.wait_for(lambda: self.is_free_for(source), LINE_TIMEOUT)
             if self.open is not source and not _REDRAWS.match(text):
                 text = source.shown + text
             replaces = b"\r" in text and b"\n" not in text
@@ -80,14 +80,14 @@ class Sink:
             self._changed.notify_all()
 
     def offer(self, source: Source, text: bytes) -> bool:
-        """Puts an unfinished line if that interrupts none that is awaited."""
+        """Writes an unfinished line, unless that would interrupt one that is waited for. Returns whether it did."""
         with self._changed:
             if is_free := self.is_free_for(source) and not self.whole:
                 self.put(source, text)
             return is_free
 
     def release(self, source: Source) -> None:
-        """Of a source that has ended."""
+        """Stops others from waiting for the unfinished line of a source that has ended."""
         with self._changed:
             source.may_be_interrupted = True
             self._changed.notify_all()
@@ -98,7 +98,7 @@ class Sink:
             self._changed.notify_all()
 
     def _interrupt(self, *, by_bar: bool) -> bytes:
-        """Returns what ends the open line. Bars take each other's place, as they would scroll a terminal otherwise."""
+        """Returns the bytes that end the open line. One bar overwrites another, or they would scroll the terminal."""
         other, self.open = self.open, None
         if other is None:
             return b""
@@ -107,7 +107,7 @@ class Sink:
 
 
 class Source:
-    """A pipe or pseudo-terminal that a process writes to. tag: for the start of each line. log: gets a plain copy."""
+    """A pipe or pseudo-terminal that a process writes to. `tag` prefixes each line, and `log` gets a plain copy."""
 
     def __init__(self, fd: int, sink: Sink, tag: bytes = b"", log: File | None = None) -> None:
         self._fd, self._sink, self._tag, self._log = fd, sink, tag, log
@@ -116,7 +116,7 @@ class Source:
         self._poll.register(fd, select.POLLIN)
         self._reads_left = math.inf
         self.last_bytes = b""
-        self.shown = b""  # of the unfinished line; nothing if that is too long to be repeated
+        self.shown = b""  # the visible part of the unfinished line; empty if too long to repeat
         self.is_bar = self.may_be_interrupted = False
 
     @property
@@ -132,7 +132,7 @@ class Source:
         self.shown = shown if len(shown) <= _BLOCK else b""
 
     def copy(self, stop: int | None = None) -> None:
-        """Until all writers have closed it, or until the descriptor `stop` is readable and what was written is read."""
+        """Copies to the sink until all writers close, or until descriptor `stop` is readable and all is drained."""
         if stop is not None:
             self._poll.register(stop, select.POLLIN)
         held, due = bytearray(), math.inf
@@ -151,10 +151,10 @@ class Source:
                 due = math.inf
                 continue
             elif is_bar or (now < due and self._sink.open is not self):
-                due = min(due, now + HOLD * (10 if self._sink.whole else 1))
+                due = min(due, now + SHOW_DELAY * (10 if self._sink.whole else 1))
                 continue
             elif not self._sink.offer(self, bytes(held)):
-                due = now + HOLD
+                due = now + SHOW_DELAY
                 continue
             held, due = bytearray(), math.inf
         if held:
@@ -162,7 +162,7 @@ class Source:
         self._sink.release(self)
 
     def _read(self, due: float) -> bytes | None:
-        """Nothing if it is `due` first; None at the end."""
+        """Returns the next chunk, b"" if the time `due` comes first, or None at the end of the stream."""
         ready = dict(self._poll.poll(None if due == math.inf else max(0.0, due - time.monotonic()) * 1e3))
         if not ready:
             return b""
@@ -187,7 +187,7 @@ class Source:
 
 
 def standard_sinks() -> tuple[Sink, Sink]:
-    """Of standard output and error; one for both where they lead to the same place."""
+    """Returns the sinks of standard output and error, which are one object if both lead to the same file."""
     for fd in range(3):
         try:
             os.fstat(fd)
@@ -211,7 +211,7 @@ def warn_unwritable(name: str, error: OSError) -> None:
 
 
 def log_of(folder: str, rank: int) -> File | None:
-    """None if there is no folder, or the file cannot be made."""
+    """Opens the rank's log file. Returns None if `folder` is empty, or the file cannot be created."""
     name = f"{folder}/rank{rank}.log"
     try:
         return File(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666), name) if folder else None
@@ -224,8 +224,8 @@ def tag_of(rank: int) -> bytes:
     return b"[%d] " % rank
 
 
-def _filter(rank: int) -> None:
-    """Returns when the rank has ended, which descriptor 3 shows. A fork goes on with the output of its children."""
+def _filter_rank_output(rank: int) -> None:
+    """Tags and logs a rank's output until descriptor 3 signals its exit. A fork continues for the rank's children."""
     if logs := os.environ.get("PYCOLL_RUN_LOGS", ""):
         with suppress(OSError):  # log_of() says what is wrong.
             os.makedirs(logs, exist_ok=True)  # noqa: PTH103 (pathlib would double the time that this takes to start)
@@ -239,4 +239,4 @@ def _filter(rank: int) -> None:
 
 
 if __name__ == "__main__":
-    _filter(int(sys.argv[1]))
+    _filter_rank_output(int(sys.argv[1]))

@@ -1,4 +1,4 @@
-"""The processes of a job on this machine, as /proc shows them.
+"""Finds and ends the processes of a job on this machine, by way of /proc.
 
 rank.sh runs this file after a rank that mpirun has started on another machine, so it imports nothing of pycoll.
 """
@@ -14,7 +14,7 @@ _GRACE = 2.0  # seconds between SIGTERM and SIGKILL
 
 
 def members(folder: Path) -> dict[int, int | None]:
-    """Processes that the job started on this machine and that still run, with their ranks; rank.sh has none.
+    """Maps the job's running processes on this machine to their ranks, or to None for rank.sh.
 
     They carry the job's folder in their environment. Hosts that are containers may see each other's processes.
     """
@@ -24,7 +24,7 @@ def members(folder: Path) -> dict[int, int | None]:
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
                 words = (entry / "environ").read_bytes().split(b"\0")
-            except OSError:  # gone, or somebody else's
+            except OSError:  # The process has exited, or belongs to another user.
                 continue
             if os.fsencode(f"PYCOLL_RUN_DIR={folder}") in words:
                 if any(word.startswith(b"PYCOLL_RUN_HOST=") and word != own_host for word in words):
@@ -35,7 +35,7 @@ def members(folder: Path) -> dict[int, int | None]:
 
 
 def states(folder: Path) -> dict[int, str]:
-    """Of each rank on this machine, the state that Linux gives its process: "T" if it, or a child of it, is stopped."""
+    """Returns the Linux process state of each rank on this machine: "T" if it or one of its children is stopped."""
     found: dict[int, str] = {}
     for pid, rank in members(folder).items():
         if rank is not None and found.get(rank) != "T" and (state := status(pid, "State")):
@@ -49,7 +49,7 @@ def kill(pid: int, number: int) -> None:
 
 
 def status(pid: int, field: str) -> str:
-    """A line of /proc/PID/status; nothing if the process has gone."""
+    """Returns a field of /proc/PID/status, or "" if the process has exited."""
     with suppress(OSError):
         text = Path(f"/proc/{pid}/status").read_text(errors="replace")
         return text.partition(f"\n{field}:")[2].partition("\n")[0].strip()
@@ -59,19 +59,19 @@ def status(pid: int, field: str) -> str:
 def end_children(folder: Path, rank: int) -> None:
     """Ends what a rank has left running, once no rank of this host could still need it. The caller does not wait."""
 
-    def left() -> list[int]:
-        return [pid for pid, of_rank in members(folder).items() if of_rank == rank]
+    def remaining() -> list[int]:
+        return [pid for pid, pid_rank in members(folder).items() if pid_rank == rank]
 
-    if not left() or os.fork():
+    if not remaining() or os.fork():
         return
-    while None in members(folder).values() and left():  # Each rank's rank.sh lives as long as the rank.
+    while None in members(folder).values() and remaining():  # Each rank's rank.sh lives as long as the rank.
         time.sleep(0.2)
-    for pid in left():
+    for pid in remaining():
         kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + _GRACE
-    while left() and time.monotonic() < deadline:
+    while remaining() and time.monotonic() < deadline:
         time.sleep(0.02)
-    for pid in left():
+    for pid in remaining():
         kill(pid, signal.SIGKILL)
 
 

@@ -1,4 +1,4 @@
-"""Which MPI is here, and how its mpirun is told what we mean."""
+"""Identifies the installed MPI, and builds the command line of its mpirun."""
 
 import os
 import re
@@ -14,9 +14,9 @@ from ...runtime.environment.mpi_library import INTEL_MPI
 from ..error import CommandError
 from . import slurm
 
-# Open MPI's mpirun refuses root unless told twice; in a container root is all there is.
+# Open MPI's mpirun refuses root without both variables, and a container often has no other user.
 AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{suffix}": "1" for prefix in ("OMPI", "PRTE") for suffix in ("", "_CONFIRM")}
-_MARK = "pycoll-argument="  # which rank.sh takes off
+_ESCAPE_PREFIX = "pycoll-argument="  # rank.sh strips this prefix.
 _PML = "OMPI_MCA_pml"
 _TCP_FLAGS = "OMPI_MCA_btl_tcp_flags"
 # Open MPI's default flags without "put". If the receiver of a put over TCP dies, the sender of Open MPI 5.0 takes a
@@ -32,8 +32,9 @@ TCP_WITHOUT_PUT = {
 class Mpi:
     """An MPI's launcher: its path, its family ("Open MPI", "MPICH" or "unknown"), and the version as numbers.
 
-    ulfm: Open MPI 5 is to let survivors of a rank's death go on. It then excludes UCX, OFI's matching layer and PSM2.
-    None turns it on unless the site has chosen one of those. name: of a product that has other flags than its family.
+    ulfm: Open MPI 5 lets the other ranks continue when one dies, which excludes UCX, OFI's matching layer and PSM2.
+    None turns it on unless the site has chosen one of those. name: set for a product whose flags differ from its
+    family's.
     """
 
     mpirun: str
@@ -52,7 +53,10 @@ class Mpi:
 
 @dataclass(frozen=True)
 class Placement:
-    """`ranks` in all, `here` of them on this machine of `cores`; hosts: "a:2,b:2" or ""; bind: auto, core or none."""
+    """The placement of `ranks` ranks, of which `here` run on this machine's `cores` cores.
+
+    hosts: "a:2,b:2" or "". bind: "auto", "core" or "none".
+    """
 
     ranks: int
     here: int
@@ -62,12 +66,12 @@ class Placement:
 
     @property
     def crowded(self) -> bool:
-        """More ranks than cores."""
+        """Whether this machine has more ranks than cores."""
         return self.here > self.cores
 
     @property
     def bound(self) -> int:
-        """Cores that each rank is bound to; 0: none."""
+        """The number of cores that each rank is bound to, or 0 without binding."""
         if self.bind == "none" or (self.bind == "auto" and self.crowded):
             return 0
         return max(1, self.cores // self.here)
@@ -75,20 +79,20 @@ class Placement:
 
 @cache
 def identify(mpirun: str) -> Mpi:
-    """Asks mpirun who it is."""
+    """Returns the MPI family and version that `mpirun --version` reports."""
     try:
         # Intel's mpirun is a script that looks for its neighbours in PATH.
         env = os.environ | AS_ROOT | {"PATH": f"{os.environ.get('PATH', os.defpath)}:{Path(mpirun).parent}"}
         done = subprocess.run([mpirun, "--version"], capture_output=True, text=True, timeout=20, env=env)
-        said = done.stdout + done.stderr
+        output = done.stdout + done.stderr
     except (OSError, subprocess.SubprocessError) as error:
-        said = str(error)
+        output = str(error)
     for vendor, name, pattern in (
         ("Open MPI", "", r"\(Open(?: MPI|RTE)\)\s+v?([\d.]+)"),
         ("MPICH", INTEL_MPI, r"Intel\(R\) MPI.*?Version\s+([\d.]+)"),
         ("MPICH", "", r"HYDRA[\s\S]*?Version:\s+([\d.]+)"),
     ):
-        if found := re.search(pattern, said):
+        if found := re.search(pattern, output):
             hydra = Path(mpirun).with_name("mpiexec.hydra")  # Intel's script would not pass signals on to it.
             path = str(hydra) if name == INTEL_MPI and hydra.exists() else mpirun
             return Mpi(path, vendor, tuple(int(number) for number in found[1].split(".") if number), name=name)
@@ -96,67 +100,70 @@ def identify(mpirun: str) -> Mpi:
 
 
 def command(
-    mpi: Mpi, at: Placement, env: Mapping[str, str], program: Sequence[str], inherited: Iterable[str] = ()
+    mpi: Mpi, placement: Placement, env: Mapping[str, str], program: Sequence[str], inherited: Iterable[str] = ()
 ) -> list[str]:
-    """The command line that starts `program` on every rank, with `env` added to its environment.
+    """Returns the command line that starts `program` on every rank, with `env` added to its environment.
 
     inherited: variables of mpirun's own environment that ranks of other hosts need. MPICH passes all on by itself.
     Survivors of a rank's death go on, so that they can raise.
     """
-    is_local = not at.hosts or bool(re.fullmatch(r"localhost(:\d+)?", at.hosts))
-    changes = slurm.changes_for_mpirun(at.ranks, is_local=is_local)
+    is_local = not placement.hosts or bool(re.fullmatch(r"localhost(:\d+)?", placement.hosts))
+    changes = slurm.changes_for_mpirun(placement.ranks, is_local=is_local)
     if not changes or mpi.vendor == "unknown":
-        return _command(mpi, at, env, program, inherited)
+        return _command(mpi, placement, env, program, inherited)
     words = [word for name, value in changes.items() for word in ([f"{name}={value}"] if value else ["-u", name])]
-    at = replace(at, hosts=at.hosts or f"localhost:{at.ranks}")
+    placement = replace(placement, hosts=placement.hosts or f"localhost:{placement.ranks}")
     originals = {name: os.environ[name] for name in changes}  # The ranks get these.
-    return ["env", *words, *_command(mpi, at, {**originals, **env}, program, inherited)]
+    return ["env", *words, *_command(mpi, placement, {**originals, **env}, program, inherited)]
 
 
 def _command(
-    mpi: Mpi, at: Placement, env: Mapping[str, str], program: Sequence[str], inherited: Iterable[str]
+    mpi: Mpi, placement: Placement, env: Mapping[str, str], program: Sequence[str], inherited: Iterable[str]
 ) -> list[str]:
-    ranks = ["-n", str(at.ranks)]
+    ranks = ["-n", str(placement.ranks)]
     if mpi.name == INTEL_MPI:
-        return [mpi.mpirun, *_intel_mpi(at, env, program)]
+        return [mpi.mpirun, *_intel_mpi(placement, env, program)]
     if mpi.vendor == "Open MPI":
-        return [mpi.mpirun, *_open_mpi(mpi, at, env, inherited), *ranks, *program]
+        return [mpi.mpirun, *_open_mpi(mpi, placement, env, inherited), *ranks, *program]
     if mpi.vendor == "MPICH":
-        return [mpi.mpirun, *_mpich(at, env), *ranks, *program]
+        return [mpi.mpirun, *_mpich(placement, env), *ranks, *program]
     # Every launcher takes -n, but each has its own flag for variables.
     return [mpi.mpirun, *ranks, "env", *(f"{name}={value}" for name, value in env.items()), *program]
 
 
 def uses_ulfm(mpi: Mpi, env: Mapping[str, str]) -> bool:
-    """env: what the ranks get beyond our environment. ULFM hangs or crashes over any PML but ob1."""
+    """Returns whether mpirun is to enable ULFM, which hangs or crashes over any PML but ob1.
+
+    env: the variables that the ranks get beyond this process's environment.
+    """
     return mpi.has_ulfm and (_allows(_site_parameter(mpi, env, _PML), "ob1") if mpi.ulfm is None else mpi.ulfm)
 
 
 def marked(program: Sequence[str], *, is_shown: bool) -> list[str]:
-    """The program's words as rank.sh takes them.
+    """Returns the program's words, with those that mpirun would interpret escaped for rank.sh.
 
     Even among a program's arguments mpirun takes ":" for the start of another program, and Open MPI's acts on some of
     its own options. Those vary with its version, so all options are marked, unless people are to read the command.
     """
     options = r"--?(\w*mca|(map|rank)-?by|bind-?to|runtime-options|rtos|personality|app)(=|$)" if is_shown else "-"
-    return [_MARK + word if re.match(rf":?$|{options}|{_MARK}", word) else word for word in program]
+    return [_ESCAPE_PREFIX + word if re.match(rf":?$|{options}|{_ESCAPE_PREFIX}", word) else word for word in program]
 
 
-def slots_of(mpi: Mpi, at: Placement, hosts: Sequence[Host]) -> str:
-    """For rank.sh: how many consecutive ranks each host gets, as "4,4,2". MPICH then goes round the hosts again."""
+def slots_of(mpi: Mpi, placement: Placement, hosts: Sequence[Host]) -> str:
+    """Returns each host's number of consecutive ranks for rank.sh, as "4,4,2". MPICH then cycles through the hosts."""
     if mpi.vendor == "MPICH" and mpi.name != INTEL_MPI:
-        return ",".join(str(host.ranks) for host in parse_hosts("--hosts", at.hosts))
+        return ",".join(str(host.ranks) for host in parse_hosts("--hosts", placement.hosts))
     return ",".join(str(host.ranks) for host in hosts)
 
 
 def remote_shell_of(ssh: str) -> str:
-    """The remote shell that an mpirun has been told to use, else `ssh`."""
+    """Returns the remote shell that mpirun is configured to use, or `ssh` if there is none."""
     names = ("PRTE_MCA_plm_ssh_agent", "OMPI_MCA_plm_rsh_agent", "HYDRA_LAUNCHER_EXEC", "I_MPI_HYDRA_BOOTSTRAP_EXEC")
     return next((os.environ[name].partition(" : ")[0] for name in names if os.environ.get(name)), ssh)
 
 
 def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:
-    """The hosts as mpirun takes them."""
+    """Returns the hosts as an argument for mpirun."""
     for entry in entries:
         if not re.fullmatch(r"[\w.:%@+-]+", entry.name):  # mpirun puts names into commands of a remote shell
             raise CommandError(f"host {entry.name!r}: for mpirun, wanted a name of letters, digits and . - _ @")
@@ -164,10 +171,11 @@ def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:
     if mpi.name == INTEL_MPI:  # It is told the ranks of each host.
         try:
             hosts = place(entries, ranks)
-        except ValueError as wrong:
-            raise CommandError(f"--hosts: {wrong}") from None
+        except ValueError as error:
+            raise CommandError(f"--hosts: {error}") from None
     elif all(entry.slots is None for entry in entries):
-        if mpi.vendor == "Open MPI" and ranks > len(entries):  # it gives each a slot, where MPICH goes round again
+        # Open MPI gives each host one slot, whereas MPICH cycles through the hosts.
+        if mpi.vendor == "Open MPI" and ranks > len(entries):
             hosts = place(entries, ranks)
         elif len(hosts) == len(entries):
             hosts = list(entries)
@@ -175,7 +183,7 @@ def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:
 
 
 def _site_parameter(mpi: Mpi, env: Mapping[str, str], variable: str) -> str:
-    """An MCA parameter that is a list, such as "ucx" or "^cm"; "" if neither its variable nor a file sets it."""
+    """Returns an MCA parameter that is a list, such as "ucx" or "^cm", or "" if no variable or file sets it."""
     env = {**os.environ, **env}
     if variable in env:
         return env[variable]
@@ -192,11 +200,11 @@ def _site_parameter(mpi: Mpi, env: Mapping[str, str], variable: str) -> str:
 
 
 def _allows(selection: str, component: str) -> bool:
-    """selection: a list of Open MPI's components, which a leading ^ negates."""
+    """Returns whether a list of Open MPI's components, which a leading ^ negates, allows `component`."""
     return not selection or (component in selection.lstrip("^").split(",")) != selection.startswith("^")
 
 
-def _open_mpi(mpi: Mpi, at: Placement, env: Mapping[str, str], inherited: Iterable[str]) -> list[str]:
+def _open_mpi(mpi: Mpi, placement: Placement, env: Mapping[str, str], inherited: Iterable[str]) -> list[str]:
     if uses_ulfm(mpi, env):
         flags, pml = ["--with-ft", "ulfm"], _site_parameter(mpi, env, _PML)
         if pml and (_allows(pml, "ucx") or _allows(pml, "cm")):  # --with-ft makes ob1 only the default.
@@ -208,13 +216,13 @@ def _open_mpi(mpi: Mpi, at: Placement, env: Mapping[str, str], inherited: Iterab
         flags = ["-x", "OMPI_MCA_mpi_ft_enable=0"]  # Ranks read this too.
     else:
         flags = ["--mca", "orte_enable_recovery", "1"]
-    if at.hosts:
-        flags += ["--host", at.hosts]
-    if at.crowded:
+    if placement.hosts:
+        flags += ["--host", placement.hosts]
+    if placement.crowded:
         flags += ["--map-by", ":OVERSUBSCRIBE"]
-    elif at.bound > 1:
-        flags += ["--map-by", f"slot:PE={at.bound}"]
-    flags += ["--bind-to", "core" if at.bound else "none"]
+    elif placement.bound > 1:
+        flags += ["--map-by", f"slot:PE={placement.bound}"]
+    flags += ["--bind-to", "core" if placement.bound else "none"]
     for name, value in env.items():
         flags += ["-x", f"{name}={value}"]
     for name in inherited:
@@ -222,25 +230,28 @@ def _open_mpi(mpi: Mpi, at: Placement, env: Mapping[str, str], inherited: Iterab
     return flags
 
 
-def _mpich(at: Placement, env: Mapping[str, str]) -> list[str]:
-    flags = ["-disable-auto-cleanup", "-bind-to", f"core:{at.bound}" if at.bound else "none"]
-    if at.hosts:
-        flags += ["-hosts", at.hosts]
+def _mpich(placement: Placement, env: Mapping[str, str]) -> list[str]:
+    flags = ["-disable-auto-cleanup", "-bind-to", f"core:{placement.bound}" if placement.bound else "none"]
+    if placement.hosts:
+        flags += ["-hosts", placement.hosts]
     for name, value in env.items():
         flags += ["-genv", name, value]
     return flags
 
 
-def _intel_mpi(at: Placement, env: Mapping[str, str], program: Sequence[str]) -> list[str]:
-    """It ignores MPICH's -bind-to and the numbers in -hosts, so each host gets a section of the command."""
-    pinning = {"I_MPI_PIN_DOMAIN": "auto:compact"} if at.bound else {"I_MPI_PIN": "0"}
-    if at.bind == "auto" and any(name.startswith("I_MPI_PIN") for name in os.environ):
+def _intel_mpi(placement: Placement, env: Mapping[str, str], program: Sequence[str]) -> list[str]:
+    """Returns the arguments for Intel MPI, with a section for each host, since it ignores the numbers in -hosts.
+
+    It also ignores MPICH's -bind-to.
+    """
+    pinning = {"I_MPI_PIN_DOMAIN": "auto:compact"} if placement.bound else {"I_MPI_PIN": "0"}
+    if placement.bind == "auto" and any(name.startswith("I_MPI_PIN") for name in os.environ):
         pinning = {}
     words = ["-disable-auto-cleanup"]
     for name, value in {**pinning, **env}.items():
         words += ["-genv", name, value]
-    if not at.hosts:
-        return [*words, "-n", str(at.ranks), *program]
-    for host, _, ranks in (entry.rpartition(":") for entry in at.hosts.split(",")):
+    if not placement.hosts:
+        return [*words, "-n", str(placement.ranks), *program]
+    for host, _, ranks in (entry.rpartition(":") for entry in placement.hosts.split(",")):
         words += ["-host", host.strip("[]"), "-n", ranks, *program, ":"]
     return words[:-1]

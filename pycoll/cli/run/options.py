@@ -79,12 +79,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--verbose", "-v", action="store_true", help="print the command before running it")
     add("--dry-run", action="store_true", help="print the command without running it")
     add("--version", action="version", version=f"pycoll {VERSION}")
-    add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
+    add("--part", type=Part.parse, help=argparse.SUPPRESS)  # this host's share of a job on several hosts
     add("--name-of-first", default="", help=argparse.SUPPRESS)
-    add("--name-of-host", default="", help=argparse.SUPPRESS)  # by which the launcher knows this one
+    add("--name-of-host", default="", help=argparse.SUPPRESS)  # the launcher's name for this host
     add("--expected", type=Expected.parse, help=argparse.SUPPRESS)
     add("--keys-by-input", action="store_true", help=argparse.SUPPRESS)
-    add("--input-terminal", help=argparse.SUPPRESS)  # of the launcher, for a part on its own machine
+    add("--input-terminal", help=argparse.SUPPRESS)  # the launcher's terminal, for ranks on its own machine
     add("-m", dest="module", action="store_true", help="the program is a Python module")
     add("program", help="a Python script, a module (with -m), or any program")
     add("arguments", nargs=argparse.REMAINDER, help="arguments for the program")

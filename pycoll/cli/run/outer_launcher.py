@@ -1,4 +1,4 @@
-"""What `pycoll run` does if mpirun or srun has started a copy of it in each of several tasks."""
+"""Handles the case in which mpirun or srun has started a copy of `pycoll run` in each of several tasks."""
 
 import argparse
 import os
@@ -10,7 +10,7 @@ from .lines import say
 
 
 def passes_task_on(args: argparse.Namespace) -> bool:
-    """Whether a single rank, if it is started without mpirun, takes this process's place in the outer job.
+    """Returns whether a single rank, if it is started without mpirun, takes this process's place in the outer job.
 
     A Python program that has started this process may be that job's rank itself.
     """
@@ -20,13 +20,13 @@ def passes_task_on(args: argparse.Namespace) -> bool:
 
 
 def task_descriptors() -> list[int]:
-    """Those that a rank needs to reach the outer launcher."""
+    """Returns the file descriptors that a rank needs to reach the outer launcher."""
     fd = os.environ.get("PMI_FD", "")
     return [int(fd)] if fd.isdecimal() and Path("/proc/self/fd", fd).is_socket() else []
 
 
 def warn_of_copies(args: argparse.Namespace, *, is_task: bool) -> None:
-    """The copy in the first task speaks for all. is_task: the ranks take the places of the copies."""
+    """Warns, in the first task only, that several copies run. With `is_task`, the ranks take the copies' places."""
     if args.part or "PYCOLL_RUN_DIR" in os.environ:
         return
     name, tasks, is_first = "srun", slurm.step_tasks(), os.environ.get("SLURM_PROCID") == "0"

@@ -1,4 +1,4 @@
-"""What a job leaves behind: logs, a timeline, flight records, where its time went."""
+"""Prepares the outputs of a job: logs, the timeline, flight records and the time breakdown."""
 
 import argparse
 import errno
@@ -12,7 +12,10 @@ from .lines import warn_unwritable
 
 
 def outputs_of(args: argparse.Namespace) -> dict[str, str]:
-    """What ranks are told. Folders are made now, so that a wrong one is not found at the job's end."""
+    """Returns the variables that name the ranks' outputs.
+
+    It creates their folders now, so that a bad path fails early.
+    """
     env = {"PYCOLL_RUN_BREAKDOWN": "0" if args.quiet else "1"}
     if args.tag:
         env["PYCOLL_RUN_TAG"] = "1"
@@ -39,14 +42,14 @@ def _folder(option: str, path: Path) -> Path:
 
 
 def refuse_unless_full(option: str, path: Path, error: OSError) -> None:
-    """A wrong path is the user's to correct, but a job that is started again should not fail for a full disk."""
+    """Raises CommandError for a bad path, but only warns of a full disk, which should not fail a restarted job."""
     if error.errno not in (errno.ENOSPC, errno.EDQUOT):
         raise CommandError(f"{option} {path}: {error.strerror}") from None
     warn_unwritable(f"{option} {path}", error)
 
 
 def job_folder() -> tempfile.TemporaryDirectory[str]:
-    """Where the ranks leave word for `pycoll run`; in memory if no temporary folder has room."""
+    """Returns the temporary folder in which ranks report to `pycoll run`. It is in /dev/shm if no other has room."""
     try:
         return tempfile.TemporaryDirectory(prefix="pycoll-run-", ignore_cleanup_errors=True)
     except OSError as error:
@@ -58,7 +61,7 @@ def job_folder() -> tempfile.TemporaryDirectory[str]:
 
 
 def last_lines(folder: Path, failed: bool) -> list[str]:
-    """Of what ranks have left in the job's folder."""
+    """Returns the closing lines from the job's folder: the time breakdown, or after a failure how to diagnose it."""
     file = folder / ("flight" if failed else "breakdown")
     text = file.read_text() if file.exists() else ""
     return [f"to diagnose the failure: pycoll explain {shlex.quote(text)}"] if failed and text else text.splitlines()

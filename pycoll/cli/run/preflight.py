@@ -1,4 +1,4 @@
-"""Whether each host has the job's folder, Python, pycoll and script, and the names of those that do not.
+"""Checks that each host has the job's folder, Python, pycoll and script, and names those that do not.
 
 The checks travel with the command that starts a host's ranks, so nobody waits for an answer.
 """
@@ -26,7 +26,7 @@ _PYTHON = re.compile(r"python[\d.]*t?")
 
 
 def guarded(words: Sequence[str]) -> str:
-    """The line for a host's login shell that runs our Python with these words, in our folder."""
+    """Returns a shell command that checks that a host has our folder and Python, and then runs `words` there."""
     folder, python = shlex.quote(str(Path.cwd())), shlex.quote(sys.executable)
     return f"cd {folder} || exit {_NO_FOLDER}; test -x {python} || exit {_NO_PYTHON}; exec {shlex.join(words)}"
 
@@ -39,7 +39,10 @@ class Source(NamedTuple):
 
 
 def source_of(program: Sequence[str], env: Mapping[str, str]) -> Source:
-    """program: as `pycoll run` takes it, with -m before a module. env: of the ranks."""
+    """Returns the script or module that `program` runs, with its checksum.
+
+    program: as `pycoll run` takes it, with -m before a module. env: the ranks' environment.
+    """
     words = iter(program)
     if _PYTHON.fullmatch(Path(program[0]).name):
         next(words)
@@ -53,7 +56,7 @@ def source_of(program: Sequence[str], env: Mapping[str, str]) -> Source:
 
 
 def _file_of(module: str, env: Mapping[str, str]) -> str | None:
-    """What `python -m` would run. Nothing is imported, since that would run the user's code in the launcher."""
+    """Returns the file that `python -m` would run. It imports nothing, which would run user code in the launcher."""
     top, *inner = module.split(".")
     folders = [str(Path.cwd()), *filter(None, env.get("PYTHONPATH", "").split(os.pathsep)), *sys.path[1:]]
     with suppress(ImportError, ValueError):
@@ -67,7 +70,7 @@ def _file_of(module: str, env: Mapping[str, str]) -> str | None:
 
 
 def _checksum(file: str | None) -> int:
-    """Line endings do not count, as they do not for Python."""
+    """Returns a nonzero checksum of the file, or 0 if it is unreadable. Like Python, it ignores line endings."""
     with suppress(OSError):
         if file and Path(file).is_file():
             return 1 + zlib.crc32(b"\n".join(Path(file).read_bytes().splitlines()))
@@ -89,7 +92,10 @@ class Expected(NamedTuple):
         return Expected(version, int(checksum))
 
     def check(self, source: Source) -> None:
-        """On a host, with its own source. A launcher that runs no rank need not have the script."""
+        """Raises CommandError if this host's pycoll or `source` differs from the launcher's.
+
+        A launcher that runs no rank need not have the script.
+        """
         if self.version != VERSION:
             raise CommandError(f"it has pycoll {VERSION}, and the launcher {self.version}; install the same on all")
         if self.checksum and not source.checksum:
@@ -99,47 +105,59 @@ class Expected(NamedTuple):
 
 
 class Starts:
-    """On the launcher: which hosts have started their ranks. processes: the hosts' remote shells."""
+    """The launcher's record of which hosts have started their ranks. `processes` are the hosts' remote shells."""
 
     def __init__(self, hosts: Sequence[Host], processes: Sequence[subprocess.Popen]) -> None:
         self._hosts, self._processes = hosts, processes
         self._checksums: list[int | None] = [None] * len(hosts)
-        self._refused: set[int] = set()  # These have said why.
+        self._refused: set[int] = set()  # These hosts have printed their own reason.
 
-    def hear(self, node: int, words: Sequence[str]) -> None:
-        """Takes a host's "started CHECKSUM" or "refused 0"."""
+    def on_message(self, node: int, words: Sequence[str]) -> None:
+        """Records a host's "started CHECKSUM" or "refused 0"."""
         if words[0] == "started":
             self._checksums[node] = int(words[1])
         else:
             self._refused.add(node)
 
     def have_failed(self) -> bool:
-        """Whether the job can never begin."""
-        return self.are_refused() or bool(self._silent())
+        """Returns whether the job can no longer start."""
+        return self.are_refused() or bool(self._unexplained_exits())
 
     def are_refused(self) -> bool:
-        """Whether a host is known to lack something."""
-        return bool(self._refused or self._differing() or {_NO_FOLDER, _NO_PYTHON} & {*self._silent().values()})
+        """Returns whether a host is known to have failed one of the checks."""
+        return bool(
+            self._refused
+            or self._mismatched_scripts()
+            or {_NO_FOLDER, _NO_PYTHON} & {*self._unexplained_exits().values()}
+        )
 
     def sentences(self) -> list[str]:
-        """On the hosts that have not said themselves what is wrong. Complete once all output has been read."""
-        found = [f"host {self._hosts[node].name}: {_reason(code)}" for node, code in self._silent().items()]
-        for host, first in self._differing():
+        """Returns an error for each failed host that has printed none. It is complete once all output has been read."""
+        found = [
+            f"host {self._hosts[node].name}: {_explain_exit_code(code)}"
+            for node, code in self._unexplained_exits().items()
+        ]
+        for host, first in self._mismatched_scripts():
             found.append(f"host {host.name}: the script differs from the copy on {first.name}; give all hosts the same")
         return found
 
-    def _silent(self) -> dict[int, int]:
-        """The exit codes of the remote shells that have failed without a word from pycoll."""
-        nodes = [node for node, heard in enumerate(self._checksums) if heard is None and node not in self._refused]
+    def _unexplained_exits(self) -> dict[int, int]:
+        """Returns the exit codes of the remote shells that have failed without a message from pycoll."""
+        nodes = [
+            node for node, checksum in enumerate(self._checksums) if checksum is None and node not in self._refused
+        ]
         return {node: code for node in nodes if (code := exit_code(self._processes[node]))}
 
-    def _differing(self) -> list[tuple[Host, Host]]:
-        """Each host whose script is not the first one's, with that one. Only so if the launcher has no copy."""
+    def _mismatched_scripts(self) -> list[tuple[Host, Host]]:
+        """Pairs each host whose script differs from the first host's with that host.
+
+        It needs a launcher without a copy.
+        """
         known = [(host, checksum) for host, checksum in zip(self._hosts, self._checksums, strict=True) if checksum]
         return [(host, known[0][0]) for host, checksum in known if checksum != known[0][1]]
 
 
-def _reason(code: int) -> str:
+def _explain_exit_code(code: int) -> str:
     if code == _NO_FOLDER:
         return f"the folder {Path.cwd()} is missing or closed; create it, or start in one that all hosts have"
     if code == _NO_PYTHON:

@@ -40,7 +40,7 @@ fi
 export GROUP_RANK="$node" GROUP_WORLD_SIZE="$nodes"
 
 # Writes a message of relay.py twice, because mpirun may cut one apart and put another rank's output in between.
-tell() { printf '\036pycoll-run %s;\n' "$*" "$*" >&2; }
+report() { printf '\036pycoll-run %s;\n' "$*" "$*" >&2; }
 
 # Makes the pipes $pipe and $pipe.end. This shell holds the second while the program runs, and the program does not, so a
 # helper that reads it as descriptor 3 learns of the program's end whatever children that leaves.
@@ -56,7 +56,7 @@ feed() {
   [ ! -x "$python" ] || exec "$python" -I -S "${0%/*}/feeder.py"
   echo "pycoll run: rank 0's host lacks $python, so standard input is read ahead; </dev/null avoids that" >&2
   count=0
-  while tell input $((count += 1)) && chunk=$(exec head -n 1 2>/dev/null); do
+  while report input $((count += 1)) && chunk=$(exec head -n 1 2>/dev/null); do
     case $chunk in
       'input ') exit ;;
       'input '*) printf '%s\n' "${chunk#input }" | base64 -d 2>/dev/null || exit ;; # The rank has closed its input.
@@ -111,7 +111,7 @@ fi
 
 # An empty file can be made on a full disk. Other hosts lack the folder.
 if ! { [ -O "$PYCOLL_RUN_DIR" ] && true >"$PYCOLL_RUN_DIR/exit.$rank.$code"; } 2>/dev/null || [ -z "$is_local" ]; then
-  tell exit "$rank" "$code"
+  report exit "$rank" "$code"
 fi
 if [ -z "$is_local" ] && [ -x "$python" ]; then
   (trap '' TERM INT HUP USR1 USR2 && exec "$python" -I -S "${0%/*}/members.py" "$rank")

@@ -1,4 +1,4 @@
-"""The pipes by which the output of a job's processes comes to `pycoll run`, and the threads that pass it on."""
+"""The pipes that bring the output of a job's processes to `pycoll run`, and the threads that forward it."""
 
 import fcntl
 import math
@@ -14,21 +14,21 @@ from pathlib import Path
 
 from .lines import Sink, Source, log_of, standard_sinks, tag_of
 
-_LINES, _CHARACTERS = 5, 500  # that are kept of a rank's last words; of a line, so many
+_KEPT_LINES, _KEPT_CHARACTERS = 5, 500  # kept of a rank's last error output, and of each line in it
 _MESSAGE = re.compile(rb"\x1epycoll-run ([a-z]+(?: \d+)+);\r?\n")
-_MESSAGE_BEGUN = re.compile(rb"\x1e[a-z\d ;\r-]{0,40}\Z")
+_PARTIAL_MESSAGE = re.compile(rb"\x1e[a-z\d ;\r-]{0,40}\Z")
 
 
-class _SourceOfMessages(Source):
-    """The output of an mpirun or a remote shell. The words of each message go to `hear`, and are not shown.
+class _MessageSource(Source):
+    """The output of an mpirun or a remote shell, whose control messages go to `on_message` instead of being shown.
 
     rank.sh and feeder.py write messages, because output is the only way back that ssh, srun and every mpirun have.
     """
 
-    def __init__(self, fd: int, sink: Sink, hear: Callable[[list[str]], None]) -> None:
+    def __init__(self, fd: int, sink: Sink, on_message: Callable[[list[str]], None]) -> None:
         super().__init__(fd, sink)
-        self._hear, self._begun = hear, b""
-        self._waited = 0.0, math.inf  # seconds in all before the present read, and when that began
+        self._on_message, self._begun = on_message, b""
+        self._waited = 0.0, math.inf  # total seconds before the current read, and its start time
 
     def idle(self) -> float:
         before, since = self._waited
@@ -43,15 +43,18 @@ class _SourceOfMessages(Source):
             return rest or None
         text = self._begun + chunk
         for words in _MESSAGE.findall(text):
-            self._hear(words.decode().split())
+            self._on_message(words.decode().split())
         text = _MESSAGE.sub(b"", text)
-        begun = _MESSAGE_BEGUN.search(text[-64:])
+        begun = _PARTIAL_MESSAGE.search(text[-64:])
         self._begun = begun[0] if begun else b""
         return text.removesuffix(self._begun)
 
 
 class Relay:
-    """env: of the ranks, which says whether their lines are tagged and logged. listens: to their last words."""
+    """Forwards the output of a job's processes, with one thread for each pipe.
+
+    env: the ranks' variables, which say whether lines are tagged and logged. listens: keeps each rank's last errors.
+    """
 
     def __init__(self, env: Mapping[str, str], *, listens: bool = False) -> None:
         self._out, self._errors = standard_sinks()
@@ -60,42 +63,42 @@ class Relay:
         self._begun = threading.Event()
         self._threads: list[threading.Thread] = []
         self._standbys: list[subprocess.Popen] = []
-        self._words: dict[int, tuple[Source, threading.Thread]] = {}
-        self._launchers: list[_SourceOfMessages] = []
-        self._kept: list[int] = []  # descriptors that are closed at the end
+        self._error_sources: dict[int, tuple[Source, threading.Thread]] = {}
+        self._launchers: list[_MessageSource] = []
+        self._fds_to_close: list[int] = []  # descriptors that are closed at the end
 
     @contextmanager
     def pipes(
-        self, rank: int | None = None, hear: Callable[[list[str]], None] | None = None
+        self, rank: int | None = None, on_message: Callable[[list[str]], None] | None = None
     ) -> Iterator[tuple[int, int]]:
-        """Standard output and error for a process that is started meanwhile: a rank, or an mpirun or ssh.
+        """Yields standard output and error for a rank, an mpirun or an ssh that is started inside the block.
 
-        hear: is called with the words of each message in that output.
+        on_message: is called with the words of each control message in that output.
         """
         ends: list[int] = []
 
         def make(sink: Sink, _name: str) -> int:
-            ours, theirs = _terminal_like(sink.file.fd) or os.pipe()
+            ours, theirs = _open_matching_pty(sink.file.fd) or os.pipe()
             ends.append(theirs)
             return ours
 
         try:
-            self._connect(rank, make, hear)
+            self._connect(rank, make, on_message)
             yield ends[0], ends[-1]
         finally:
             for end in ends:
                 os.close(end)
 
     def named_pipes(self, folder: Path, rank: int) -> None:
-        """For rank.sh, which leaves the output to mpirun where it finds none.
+        """Creates named pipes for a rank's output. rank.sh leaves the output to mpirun if it finds none.
 
-        They have this machine's name, since a pipe in a shared folder does not lead to another machine.
+        Their names include this machine's, since a pipe in a shared folder does not lead to another machine.
         """
 
         def make(sink: Sink, name: str) -> int:
             path = folder / f"{name}.{rank}.{os.uname().nodename}"
-            if terminal := _terminal_like(sink.file.fd):
-                self._kept.append(terminal[1])
+            if terminal := _open_matching_pty(sink.file.fd):
+                self._fds_to_close.append(terminal[1])
                 path.symlink_to(os.ttyname(terminal[1]))
                 return terminal[0]
             os.mkfifo(path, 0o600)
@@ -107,27 +110,30 @@ class Relay:
             self._connect(rank, make)
 
     def begin(self) -> None:
-        """Nothing is shown before: whoever sees output and sends a signal is to find our handlers in place."""
+        """Starts showing output.
+
+        Output is held back until now, so that a user who reacts to it with a signal finds the handlers installed.
+        """
         self._begun.set()
 
     def await_begin(self) -> None:
         self._begun.wait()
 
     def idle(self) -> float:
-        """Seconds that have been spent waiting for an mpirun's output, and not for whoever reads ours."""
+        """Returns the seconds spent waiting for an mpirun's output, not counting waits for our own reader."""
         return min((source.idle() for source in self._launchers), default=0.0)
 
     def last_words(self, rank: int) -> list[str]:
-        """What a rank that has ended wrote last to standard error."""
-        if rank not in self._words:
+        """Returns the last lines that an ended rank wrote to standard error."""
+        if rank not in self._error_sources:
             return []
-        source, thread = self._words[rank]
+        source, thread = self._error_sources[rank]
         thread.join(0.2)  # Its children may have the pipe still.
         lines = (line.strip().rpartition("\r")[2] for line in source.last_bytes.decode(errors="replace").split("\n"))
-        return [line[:_CHARACTERS] for line in lines if line][-_LINES:]
+        return [line[:_KEPT_CHARACTERS] for line in lines if line][-_KEPT_LINES:]
 
     def finish(self, *, hurried: bool) -> None:
-        """Passes on what is left. As any program does, it waits for a slow reader, unless it is hurried."""
+        """Forwards the remaining output. It waits for a slow reader, but at most 5 s if `hurried`."""
         for standby in self._standbys:
             standby.kill()
             standby.wait()
@@ -136,29 +142,29 @@ class Relay:
         for thread in self._threads:
             thread.join(max(0.0, until - time.monotonic()) if hurried else None)
         if not any(thread.is_alive() for thread in self._threads):
-            for fd in (self._stop, *self._kept):
+            for fd in (self._stop, *self._fds_to_close):
                 os.close(fd)
 
     def _connect(
-        self, rank: int | None, make: Callable[[Sink, str], int], hear: Callable[[list[str]], None] | None = None
+        self, rank: int | None, make: Callable[[Sink, str], int], on_message: Callable[[list[str]], None] | None = None
     ) -> None:
         tag = tag_of(rank) if rank is not None and self._tags else b""
         log = None if rank is None else log_of(self._logs, rank)
-        self._kept += [log.fd] if log else []
+        self._fds_to_close += [log.fd] if log else []
         errors = self._out if rank is not None and (self._tags or self._logs) else self._errors
 
         def follow(sink: Sink, name: str) -> tuple[Source, threading.Thread]:
             fd = make(sink, name)
-            if not hear:
+            if not on_message:
                 return self._follow(fd, sink, Source(fd, sink, tag, log))
-            self._launchers.append(_SourceOfMessages(fd, sink, hear))
+            self._launchers.append(_MessageSource(fd, sink, on_message))
             return self._follow(fd, sink, self._launchers[-1])
 
         follow(self._out, "out")
         if errors is not self._out or self._listens:  # Else one pipe serves both, which keeps their order.
             following = follow(errors, "errors")
             if rank is not None and self._listens:
-                self._words[rank] = following
+                self._error_sources[rank] = following
 
     def _follow(self, fd: int, sink: Sink, source: Source) -> tuple[Source, threading.Thread]:
         # If we are killed, `cat` takes our place: a rank that prints while it saves its work must not fail for it.
@@ -183,8 +189,8 @@ class Relay:
         return source, thread
 
 
-def _terminal_like(fd: int) -> tuple[int, int] | None:
-    """Both ends of a pseudo-terminal if `fd` is a terminal, so that programs keep their colours and their width."""
+def _open_matching_pty(fd: int) -> tuple[int, int] | None:
+    """Opens a pseudo-terminal if `fd` is a terminal, so that programs keep colours and width. Returns both ends."""
     with suppress(OSError, termios.error):
         size = fcntl.ioctl(fd, termios.TIOCGWINSZ, bytes(8))
         ours, theirs = os.openpty()

@@ -1,4 +1,4 @@
-"""Who is in an elastic job, whether enough ranks are left, and with which exit code it ends."""
+"""Tracks the members of an elastic job, whether enough ranks are left, and the job's exit code."""
 
 import time
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ from ...runtime.environment.rank_state import Report
 
 @dataclass
 class _Rank:
-    """number: its member number; None for a replacement that has not been admitted. code: None while it runs."""
+    """The state of one rank. `number` is its member number, None until it is admitted. `code` is None while it runs."""
 
     number: int | None = None
     state: str = "starting"
@@ -18,7 +18,9 @@ class _Rank:
 
 
 class Roster:
-    """Follows the reports of rank_state.py, ("exit", rank, code) and ("dismissed", rank). They may be repeated.
+    """The membership of an elastic job, as the launcher learns it from reports, which may be repeated.
+
+    Reports are those of rank_state.py, ("exit", rank, code) and ("dismissed", rank).
 
     ranks: those that the launcher starts first. least: MIN of `--elastic`. grace: seconds in which an excluded rank
     must react, or else it counts as hung.
@@ -27,24 +29,24 @@ class Roster:
     def __init__(self, ranks: Iterable[int], least: int, grace: float) -> None:
         self._ranks = {rank: _Rank(rank) for rank in ranks}
         self._least, self._grace = least, grace
-        self._lost: dict[int, float] = {}  # It maps member numbers to the time at which the loss was heard of.
+        self._lost: dict[int, float] = {}  # member number -> time at which its loss was reported
         self._joined: set[int] = set()
         self._own = set(self._ranks)  # These member numbers have belonged to the launcher's ranks.
         self._failed: list[_Rank] = []
         self._has_begun = False
         self._cause = 0
 
-    def hear(self, report: Report) -> bool:
-        """Returns whether the report was news."""
+    def record(self, report: Report) -> bool:
+        """Applies a report, and returns whether it was new."""
         word, first, *rest = report
         if word == "lost":
-            is_news = first not in self._lost
+            is_new = first not in self._lost
             self._lost.setdefault(first, time.monotonic())
-            return is_news
+            return is_new
         if word == "joined":
-            is_news = first not in self._joined
+            is_new = first not in self._joined
             self._joined.add(first)
-            return is_news
+            return is_new
         if word == "dismissed":
             return self._ranks.pop(first, None) is not None
         rank = self._ranks.setdefault(first, _Rank(state=""))
@@ -64,76 +66,89 @@ class Roster:
         return [number for number, rank in self._ranks.items() if rank.code is None]
 
     def excluded(self) -> list[int]:
-        """The running ranks that the others have continued without."""
+        """Returns the running ranks that the others have continued without."""
         return [rank for rank in self.running() if self._ranks[rank].number in self._lost]
 
     def members(self) -> list[int]:
-        """The running ranks that take part in the job."""
+        """Returns the running ranks that take part in the job."""
         excluded = self.excluded()
         return [rank for rank in self.running() if self._ranks[rank].number is not None and rank not in excluded]
 
     def hung(self) -> list[int]:
-        """The excluded ranks that have neither ended nor tried to come back."""
+        """Returns the excluded ranks that have neither ended nor tried to rejoin within the grace period."""
         due = time.monotonic() - self._grace
         late = {number for number, since in self._lost.items() if since <= due}
-        return [rank for rank in self.excluded() if self._ranks[rank].number in late and not self._waits(rank)]
+        return [
+            rank for rank in self.excluded() if self._ranks[rank].number in late and not self._awaits_admission(rank)
+        ]
 
     def left(self) -> int:
-        """The ranks that count towards MIN. Those that wait to be admitted do, and so do those that have finished."""
+        """Returns how many ranks count towards MIN, including those that await admission or have finished."""
         finished = sum(rank.code == 0 and rank.number not in self._lost for rank in self._ranks.values())
-        return len(self.running()) - len(self.hung()) + finished + self._others()
+        return len(self.running()) - len(self.hung()) + finished + self._outside_members()
 
     def cannot_go_on(self) -> bool:
-        """Once true, the exit code is fixed: ranks that are terminated afterwards are not the cause."""
+        """Returns whether the job must end.
+
+        Once true, the exit code is fixed: ranks terminated later are not the cause.
+        """
         has_lost = self._failed or self.hung() or (self._joined - self._own) & self._lost.keys()
         if not self._cause and ((has_lost and self.left() < self._least) or self.cannot_begin()):
             self._cause = self._first_fatal_code() or (1 if self.hung() else self._last_code())
         return bool(self._cause)
 
     def cannot_begin(self) -> bool:
-        """Whether ranks wait in init() for one that has failed."""
+        """Returns whether ranks wait in init() for one that has failed."""
         is_awaited = any(self._ranks[rank].state == "beginning" for rank in self.running())
         return is_awaited and bool(self._failed) and not self._has_begun
 
     def is_over(self, *, is_whole: bool) -> bool:
-        """Whether the running ranks only hang, or wait for members that have all ended.
+        """Returns whether the running ranks only hang, or wait for members that have all ended.
 
         is_whole: the launcher knows all of the job's first ranks, and not only those of one host.
         """
         running, hung = self.running(), self.hung()
-        if len(running) in (0, len(self._ranks)) or not all(rank in hung or self._waits(rank) for rank in running):
+        if len(running) in (0, len(self._ranks)) or not all(
+            rank in hung or self._awaits_admission(rank) for rank in running
+        ):
             return False
         if any(rank.code == 0 for rank in self._ranks.values()):
             return True
         # A replacement knows only the members of its own host, whereas a rank that rejoins knows all.
         may_rejoin = any(self._ranks[rank].number is not None and rank not in hung for rank in running)
         if is_whole:
-            return not self.members() and not (may_rejoin and self._others())
+            return not self.members() and not (may_rejoin and self._outside_members())
         return not may_rejoin and not hung
 
     def has_succeeded(self) -> bool:
-        """Members that others have started count if one of the launcher's ranks has finished with them."""
-        well = [rank for rank in self._ranks.values() if rank.code == 0]
-        return len(well) + self._others() * any(rank.number not in self._lost for rank in well) >= self._least
+        """Returns whether at least MIN ranks have succeeded.
+
+        Members that others have started count if one of the launcher's ranks has finished with them.
+        """
+        succeeded = [rank for rank in self._ranks.values() if rank.code == 0]
+        return (
+            len(succeeded) + self._outside_members() * any(rank.number not in self._lost for rank in succeeded)
+            >= self._least
+        )
 
     def failure(self) -> int:
-        """The exit code of a job that has not succeeded."""
+        """Returns the exit code of a job that has not succeeded."""
         return self._cause or self._first_fatal_code() or self._last_code()
 
     def _last_code(self) -> int:
         return next((rank.code for rank in reversed(self._failed) if rank.code), 1)
 
     def _first_fatal_code(self) -> int:
-        """A failure that the job has survived is not the reason for its end."""
+        """Returns the exit code of the first failure that the job did not survive, or 0."""
         for rank in self._failed:
             if rank.code and not (rank.is_tolerated and (rank.number is None or rank.number in self._lost)):
                 return rank.code
         return 0
 
-    def _waits(self, rank: int) -> bool:
+    def _awaits_admission(self, rank: int) -> bool:
         own = self._ranks[rank]
         return own.number is None or own.state == "joining" or (own.state == "recovering" and own.number in self._lost)
 
-    def _others(self) -> int:
-        """How many members have joined by PYCOLL_JOIN from elsewhere."""
+    def _outside_members(self) -> int:
+        """Returns how many members have joined by PYCOLL_JOIN from elsewhere."""
         return len(self._joined - self._own - self._lost.keys())

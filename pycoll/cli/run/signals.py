@@ -1,4 +1,4 @@
-"""Which processes of a job a signal to `pycoll run` is for."""
+"""Decides which processes of a job receive a signal that is sent to `pycoll run`."""
 
 import os
 import signal
@@ -16,12 +16,12 @@ _SHELLS = {"sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "tcsh",
 
 
 def forwarded() -> set[signal.Signals]:
-    """The signals that we pass on: under nohup, not SIGHUP."""
+    """Returns the signals to forward to the ranks. Under nohup, SIGHUP is not among them."""
     return FORWARDED - {signal.SIGHUP} if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else FORWARDED
 
 
 def recipients(folder: Path, number: int) -> set[int]:
-    """The processes that a signal to the job is for: the ranks, and not the loader workers that they have started.
+    """Returns the processes that get a signal to the job: the ranks, but not their data loader workers.
 
     A rank is a process that has called init(), or else the one that was started, seen through shells. Wrappers around
     it get the signal too, unless that would end them and it is not meant to.
@@ -47,15 +47,15 @@ def recipients(folder: Path, number: int) -> set[int]:
     return ranks | {pid for pid in wrappers if number in ENDING or _catches(pid, number)}
 
 
-def signal_ranks(folder: str, number: int, but_on: str) -> None:
-    """Runs on each host of an mpirun. but_on: the name of the machine whose ranks `pycoll run` has signalled itself."""
-    for pid in recipients(Path(folder), number) if os.uname().nodename != but_on else ():
+def signal_ranks(folder: str, number: int, launcher_host: str) -> None:
+    """Signals the ranks on a host of an mpirun, except on `launcher_host`, where `pycoll run` has done so itself."""
+    for pid in recipients(Path(folder), number) if os.uname().nodename != launcher_host else ():
         kill(pid, number)
 
 
 @contextmanager
 def stopped(pids: Collection[int]) -> Iterator[None]:
-    """Stops these processes meanwhile. They have sessions of their own, where Linux would ignore SIGTSTP."""
+    """Stops the processes inside the block. They have sessions of their own, where Linux would ignore SIGTSTP."""
     # This shell continues them even if we are killed. A stopped rank would never see the SIGTERM that it then gets.
     line = ["/bin/sh", "-c", 'read -r _; kill -CONT "$@" 2>/dev/null', "sh", *map(str, pids)]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True):
@@ -66,7 +66,7 @@ def stopped(pids: Collection[int]) -> Iterator[None]:
 
 @contextmanager
 def on_ctrl_z(suspended: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
-    """Meanwhile SIGTSTP stops this process as usual, but within the context that `suspended` makes."""
+    """Handles SIGTSTP inside the block: this process stops as usual, but within the context `suspended()`."""
 
     def stop(_number: int, _frame: object) -> None:
         signal.signal(signal.SIGTSTP, signal.SIG_IGN)

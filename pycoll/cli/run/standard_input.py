@@ -1,4 +1,4 @@
-"""Which ranks read the standard input of `pycoll run`.
+"""Distributes the standard input of `pycoll run` to the ranks.
 
 All ranks on this machine share a terminal, so that any of them can stop in a debugger. A file or a pipe goes to rank 0
 alone, wherever that runs.
@@ -20,13 +20,13 @@ from pathlib import Path
 from .lines import say
 
 IN_CHUNKS, NO_INPUT = "--input=chunks", "--input=none"  # options of rank.sh
-CHUNK = 32 << 10  # bytes; encoded, they still fit an empty pipe, so they never hold up a signal behind them
+CHUNK = 32 << 10  # bytes; an encoded chunk fits an empty pipe, so it never delays a signal behind it
 SMALL_CHUNK = 3000  # Open MPI 5.0 garbles what it forwards to another host, unless that is one read of 4,096 bytes.
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def terminal() -> str:
-    """The path of the terminal that is standard input, or "" if there is none."""
+    """Returns the path of the terminal on standard input, or "" if there is none."""
     with suppress(OSError):
         return os.ttyname(0)
     return ""
@@ -34,7 +34,10 @@ def terminal() -> str:
 
 @contextmanager
 def terminal_restored() -> Iterator[None]:
-    """A rank that is ended at a debugger's prompt would leave the terminal without echo. A pager keeps its modes."""
+    """Restores the terminal's modes after the block, since a rank that is ended in a debugger leaves echo off.
+
+    If the output goes to a pager, that keeps its modes.
+    """
     modes = termios.tcgetattr(0) if _is_foreground() and os.isatty(1) else None
     try:
         yield
@@ -51,7 +54,7 @@ def _is_foreground() -> bool:
 
 
 def has_data() -> bool:
-    """Whether standard input is a file, a pipe or a socket, and not a terminal or /dev/null."""
+    """Returns whether standard input is a file, a pipe or a socket, and not a terminal or /dev/null."""
     return not (os.isatty(0) or os.path.samestat(os.fstat(0), Path(os.devnull).stat()))
 
 
@@ -67,11 +70,12 @@ class Sender:
         self._requests: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._count = self._sent = 0  # the last chunk that was asked for, and its bytes
-        self._is_consumed = self._has_ended = False  # The former: that chunk could not be copied, and had to be read.
+        # _is_consumed means that the chunk could not be peeked at, and had to be read.
+        self._is_consumed = self._has_ended = False
         threading.Thread(target=self._serve, daemon=True).start()
 
-    def hear(self, words: list[str]) -> None:
-        """Takes a message of the feeder, which may be a repetition."""
+    def on_message(self, words: list[str]) -> None:
+        """Handles a message from the feeder, which may be a duplicate."""
         with self._lock:
             if self._has_ended:
                 return
@@ -94,14 +98,14 @@ class Sender:
     def _serve(self) -> None:
         while True:
             self._requests.get()
-            while (chunk := self._next() if has_data() else b"") is None:
+            while (chunk := self._next_chunk() if has_data() else b"") is None:
                 continue
             self._send(f"input {base64.b64encode(chunk).decode()}\n")
             if not chunk:
                 return
 
-    def _next(self) -> bytes | None:
-        """Waits for a chunk. None if another reader has taken it first."""
+    def _next_chunk(self) -> bytes | None:
+        """Waits for the next chunk and returns it, or None if another reader has taken it first."""
         select.select([0], [], [])
         with self._lock:
             chunk, self._is_consumed = b"", False
@@ -117,7 +121,7 @@ class Sender:
 
 
 def _peek(size: int) -> bytes:
-    """The next bytes of standard input, which stay there. Raises OSError where Linux has no way to do that."""
+    """Returns the next bytes of standard input without consuming them. Raises OSError where Linux cannot do that."""
     mode = os.fstat(0).st_mode
     if stat.S_ISSOCK(mode):
         buffer = ctypes.create_string_buffer(size)

@@ -1,4 +1,4 @@
-"""What the ranks' environment has beyond ours, and what of ours travels to other hosts."""
+"""Chooses the environment variables that ranks get beyond the launcher's, and those that are sent to other hosts."""
 
 import argparse
 import os
@@ -34,29 +34,32 @@ _PREFIXES = (
     "XLA_",
     "KERAS_",
 )
-_OF_THIS_HOST = ("PYCOLL_ADDRESS", "PYCOLL_SITE", "CUDA_VISIBLE_DEVICES", "JAX_LOCAL_DEVICE_IDS")
+_HOST_SPECIFIC = ("PYCOLL_ADDRESS", "PYCOLL_SITE", "CUDA_VISIBLE_DEVICES", "JAX_LOCAL_DEVICE_IDS")
 _SECRET = re.compile("(KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIAL)S?(_|$)|^PYCOLL_JOIN$")
 
 
 @dataclass
 class Variables:
-    """public: may stand in a command line, which everybody on a machine sees. private: may not."""
+    """The ranks' variables. Only `public` ones may appear in a command line, which all users of a machine can see."""
 
     public: dict[str, str]
     private: dict[str, str]
 
 
 def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
-    """Options win over what is inherited. elsewhere: ranks are on other hosts, which inherit nothing."""
-    named, given = _settings(args.env)
+    """Returns the ranks' variables, in which options override inherited values.
+
+    elsewhere: ranks run on other hosts, which inherit nothing.
+    """
+    named, given = _parse_env_options(args.env)
     chosen = {"PYTHONUNBUFFERED": "1"} | outputs_of(args)  # Python would write late into a pipe.
-    # For JAX's coordinator. Another host's ports cannot be tried, so that gets one below those that systems assign.
+    # JAX's coordinator needs a port. Those of another host cannot be probed, so it gets one below the ephemeral range.
     chosen["PYCOLL_RUN_JAX_PORT"] = str(20000 + secrets.randbelow(12000) if elsewhere else free_port())
     if "PYTHONFAULTHANDLER" not in os.environ:  # A rank that crashes then shows its Python stack.
         chosen["PYTHONFAULTHANDLER"] = "1"
     if args.transport:
         chosen["PYCOLL_TRANSPORT"] = args.transport
-    chosen |= _of_gloo(args)
+    chosen |= _gloo_variables(args)
     if args.replace_jax:
         chosen["PYCOLL_REPLACE_JAX"] = "1"
     if args.codec:
@@ -67,14 +70,14 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
         chosen["PYCOLL_TIMEOUT"] = f"{args.timeout:g}"
     chosen |= given
     env = {
-        name: value for name, value in os.environ.items() if name in named or (elsewhere and _travels(name))
+        name: value for name, value in os.environ.items() if name in named or (elsewhere and _is_forwarded(name))
     } | chosen
     private = {name: env.pop(name) for name in list(env) if _SECRET.search(name) or name in named - chosen.keys()}
     return Variables(env, private | {"PYCOLL_RUN_KEY": draw().secret})
 
 
 def sites_of(hosts: Iterable[Host]) -> str:
-    """PYCOLL_SITES for the ranks that mpirun starts, which all get the same variables."""
+    """Returns PYCOLL_SITES for the ranks that mpirun starts, which all get the same variables."""
     sites: dict[str, dict[str, None]] = {}
     for host in hosts:
         if host.site:
@@ -84,28 +87,28 @@ def sites_of(hosts: Iterable[Host]) -> str:
 
 
 def makes_secure(settings: list[str]) -> bool:
-    """Whether these values of --env do."""
-    return bool(secured_by(_settings(settings)[1]))
+    """Returns whether these values of --env make the job secure."""
+    return bool(secured_by(_parse_env_options(settings)[1]))
 
 
 def ranks_encrypt(args: argparse.Namespace) -> bool:
-    """Between machines: unless the user has opted out."""
-    return args.secure or not allows_plaintext(os.environ | _settings(args.env)[1])
+    """Returns whether the ranks encrypt between machines, which they do unless the user has opted out."""
+    return args.secure or not allows_plaintext(os.environ | _parse_env_options(args.env)[1])
 
 
 def ranks_keep_gloo(args: argparse.Namespace) -> bool:
-    """Whether an option or an inherited variable asks for that."""
-    return args.keep_gloo or keeps_gloo(os.environ | _of_gloo(args) | _settings(args.env)[1])
+    """Returns whether an option or an inherited variable tells the ranks to keep Gloo."""
+    return args.keep_gloo or keeps_gloo(os.environ | _gloo_variables(args) | _parse_env_options(args.env)[1])
 
 
 def transport_of(args: argparse.Namespace) -> str:
-    """PYCOLL_TRANSPORT as the ranks will have it, in lower case."""
+    """Returns PYCOLL_TRANSPORT as the ranks will have it, in lower case."""
     name = "PYCOLL_TRANSPORT"
-    return _settings(args.env)[1].get(name, args.transport or os.environ.get(name, "")).strip().lower()
+    return _parse_env_options(args.env)[1].get(name, args.transport or os.environ.get(name, "")).strip().lower()
 
 
 def adopt(sent: Mapping[str, str]) -> dict[str, str]:
-    """On a host: makes what the launcher has sent our own, and returns it. Its search paths come before this host's."""
+    """Adds the launcher's variables to this host's environment, and returns them. Its search paths come first."""
     env = dict(sent)
     for name in env.keys() & os.environ.keys() & {*_SEARCH_PATHS}:
         folders = [folder for path in (env[name], os.environ[name]) if path for folder in path.split(os.pathsep)]
@@ -114,17 +117,17 @@ def adopt(sent: Mapping[str, str]) -> dict[str, str]:
     return env
 
 
-def _of_gloo(args: argparse.Namespace) -> dict[str, str]:
+def _gloo_variables(args: argparse.Namespace) -> dict[str, str]:
     return {"PYCOLL_REPLACE_GLOO": "0" if args.keep_gloo else "1"} if args.keep_gloo or args.replace_gloo else {}
 
 
-def _travels(name: str) -> bool:
+def _is_forwarded(name: str) -> bool:
     is_setting = name.startswith(_PREFIXES) and not name.startswith("PYCOLL_RUN_")
-    return name in _SEARCH_PATHS or (is_setting and name not in _OF_THIS_HOST)
+    return name in _SEARCH_PATHS or (is_setting and name not in _HOST_SPECIFIC)
 
 
-def _settings(settings: list[str]) -> tuple[set[str], dict[str, str]]:
-    """Of --env: the names that stand alone, and those with values."""
+def _parse_env_options(settings: list[str]) -> tuple[set[str], dict[str, str]]:
+    """Splits the values of --env into bare names, and names with values."""
     named, given = set(), {}
     for setting in settings:
         name, equals, value = setting.partition("=")

@@ -13,11 +13,21 @@ MOST_BYTES = 8 << 30  # of JSON; parsing takes several times as much memory
 _NUMBER = (int, float)
 _Fields = dict[str, Any]  # names, and the types of their values
 
-_RANK: _Fields = {"rank": int, "host": str, "clock_uncertainty_us": (*_NUMBER, type(None)), "dropped_events": int}
-_LATER: _Fields = {"codec_seconds": _NUMBER}  # of a rank; earlier releases did not write it
-_EVENT: _Fields = {"name": str, "pid": int, "tid": int, "ts": _NUMBER}
-_SLICE: _Fields = _EVENT | {"cat": str, "dur": _NUMBER, "args": dict}
-_PHASES: dict[str, _Fields] = {"X": _SLICE, "M": _EVENT, "s": _EVENT | {"cat": str}, "f": _EVENT | {"cat": str}}
+_RANK_FIELDS: _Fields = {
+    "rank": int,
+    "host": str,
+    "clock_uncertainty_us": (*_NUMBER, type(None)),
+    "dropped_events": int,
+}
+_OPTIONAL_RANK_FIELDS: _Fields = {"codec_seconds": _NUMBER}  # Earlier releases did not write these.
+_EVENT_FIELDS: _Fields = {"name": str, "pid": int, "tid": int, "ts": _NUMBER}
+_SLICE_FIELDS: _Fields = _EVENT_FIELDS | {"cat": str, "dur": _NUMBER, "args": dict}
+_PHASES: dict[str, _Fields] = {
+    "X": _SLICE_FIELDS,
+    "M": _EVENT_FIELDS,
+    "s": _EVENT_FIELDS | {"cat": str},
+    "f": _EVENT_FIELDS | {"cat": str},
+}
 _ARGUMENTS: dict[str, _Fields] = {
     "compute": {},
     "codec": {},
@@ -27,7 +37,7 @@ _ARGUMENTS: dict[str, _Fields] = {
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Raises CommandError that names the file and what is wrong with it."""
+    """Returns the checked timeline. Raises a CommandError that names the file and what is wrong with it."""
     try:
         trace, is_intact = read_checked_json("timeline", path, limit=MOST_BYTES)
         if not isinstance(trace, dict) or "pycoll" not in trace:
@@ -47,21 +57,27 @@ def read(path: Path) -> dict[str, Any]:
 
 def _check(trace: dict[str, Any]) -> None:
     _check_fields("it", trace, {"pycoll": dict, "distributedInfo": dict, "traceEvents": list})
-    about = trace["pycoll"]
-    _check_fields('its part "pycoll"', about, {"ranks": list, "missing_ranks": list})
-    for number, rank in enumerate(about["ranks"]):
-        _check_fields(f'entry {number} of "ranks"', rank, _RANK | (_LATER if _has(rank, *_LATER) else {}))
-    if not all(isinstance(rank, int) for rank in about["missing_ranks"]):
+    metadata = trace["pycoll"]
+    _check_fields('its part "pycoll"', metadata, {"ranks": list, "missing_ranks": list})
+    for number, rank in enumerate(metadata["ranks"]):
+        _check_fields(
+            f'entry {number} of "ranks"',
+            rank,
+            _RANK_FIELDS | (_OPTIONAL_RANK_FIELDS if _has(rank, *_OPTIONAL_RANK_FIELDS) else {}),
+        )
+    if not all(isinstance(rank, int) for rank in metadata["missing_ranks"]):
         raise ValueError('its "missing_ranks" are not all whole numbers')
-    ranks = {rank["rank"] for rank in about["ranks"]}
+    ranks = {rank["rank"] for rank in metadata["ranks"]}
     if not ranks or not trace["traceEvents"]:
         raise ValueError(f"it has no {'events' if ranks else 'ranks'}")
     for number, event in enumerate(trace["traceEvents"]):
         where = f"event {number}"
         _check_fields(where, event, {"ph": str, "cat": str} if _has(event, "cat") else {"ph": str})
-        counted = event.get("cat") in _ARGUMENTS
-        _check_fields(where, event, _SLICE if counted else _PHASES.get(event["ph"], {"name": str, "pid": int}))
-        if counted:
+        is_summarized = event.get("cat") in _ARGUMENTS
+        _check_fields(
+            where, event, _SLICE_FIELDS if is_summarized else _PHASES.get(event["ph"], {"name": str, "pid": int})
+        )
+        if is_summarized:
             _check_fields(f'"args" of {where}', event["args"], _ARGUMENTS[event["cat"]])
             if event["dur"] < 0 or event["pid"] not in ranks:
                 raise ValueError(f"{where} lasts {event['dur']} µs on rank {event['pid']}, which is impossible")

@@ -1,4 +1,4 @@
-"""A timeline as a file a rank, shaped like a trace of a GPU.
+"""Splits a timeline into one file per rank, each shaped like a GPU trace.
 
 The analyses of HTA and TraceLens look only at kernels on streams, and know communication by the name "nccl...Kernel".
 """
@@ -11,17 +11,17 @@ from ...runtime.monitor.timeline import Slice, write
 
 
 def split(trace: dict[str, Any], folder: Path) -> list[Path]:
-    """The files. Raises OSError."""
+    """Writes one trace per rank into the folder, and returns their paths. Raises OSError if that fails."""
     by_rank: dict[int, list[Slice]] = defaultdict(list)
     for number, event in enumerate(trace["traceEvents"]):
-        # HTA keeps only kernels that were launched within such a step.
+        # HTA would keep only the kernels that were launched within a ProfilerStep, so those are dropped.
         if event.get("cat") != "flow" and not event["name"].startswith("ProfilerStep"):
             by_rank[event["pid"]].append(_as_kernel(event, number))
     files = []
     for rank, events in by_rank.items():
         files.append(folder / f"rank{rank}.json.gz")
-        about = {"schemaVersion": 1, "distributedInfo": trace["distributedInfo"] | {"rank": rank}}
-        write(about | {"traceEvents": events}, files[-1])
+        header = {"schemaVersion": 1, "distributedInfo": trace["distributedInfo"] | {"rank": rank}}
+        write(header | {"traceEvents": events}, files[-1])
     return files
 
 

@@ -1,4 +1,4 @@
-"""A timeline in numbers: overlap, exposed communication, the slowest rank of each step, bytes by codec."""
+"""Summarizes a timeline: overlap, exposed communication, the slowest rank of each step, and bytes by codec."""
 
 import statistics
 from collections import Counter, defaultdict
@@ -13,8 +13,8 @@ from ...runtime.monitor.units import duration, size
 from ..table import table
 
 
-class _Cover:
-    """The time that some slices cover, each moment once."""
+class _IntervalUnion:
+    """The union of the time intervals of some slices."""
 
     def __init__(self, slices: Iterable[Slice]) -> None:
         edges = [0.0, 0.0]
@@ -23,29 +23,30 @@ class _Cover:
                 edges += [begin, end]
             edges[-1] = max(edges[-1], end)
         self.spans = np.reshape(edges, (-1, 2))
-        self._before = np.concatenate([[0], np.repeat(np.diff(self.spans).cumsum(), 2)[:-1]])  # each edge
-        self.seconds = float(self._before[-1]) / 1e6
+        # For each edge, this is the time that is covered up to it.
+        self._covered_before = np.concatenate([[0], np.repeat(np.diff(self.spans).cumsum(), 2)[:-1]])
+        self.seconds = float(self._covered_before[-1]) / 1e6
 
     def within(self, spans: Any) -> np.ndarray:
-        """Seconds of it in each [begin, end]."""
-        return np.diff(np.interp(np.reshape(spans, (-1, 2)), self.spans.ravel(), self._before)).ravel() / 1e6
+        """Returns how many seconds of each [begin, end] span the union covers."""
+        return np.diff(np.interp(np.reshape(spans, (-1, 2)), self.spans.ravel(), self._covered_before)).ravel() / 1e6
 
 
 def summarize(trace: dict[str, Any]) -> dict[str, Any]:
-    """The slowest rank of a step is the one that computes longest in it."""
+    """Returns a trace's totals by rank, step and codec. A step's slowest rank is the one that computes longest."""
     slices: dict[tuple[int, str], list[Slice]] = defaultdict(list)
     for event in trace["traceEvents"]:
         slices[event["pid"], event.get("cat")].append(event)
     ranks = []
     steps: dict[int, dict[int, float]] = defaultdict(dict)
     codecs: dict[str, Counter[str]] = defaultdict(Counter)
-    for about in trace["pycoll"]["ranks"]:
-        rank = about["rank"]
-        compute, communication = _Cover(slices[rank, "compute"]), _Cover(slices[rank, "communication"])
+    for rank_info in trace["pycoll"]["ranks"]:
+        rank = rank_info["rank"]
+        compute, communication = _IntervalUnion(slices[rank, "compute"]), _IntervalUnion(slices[rank, "communication"])
         hidden = float(compute.within(communication.spans).sum())
         ranks.append(
             {"codec_seconds": sum(each["dur"] for each in slices[rank, "codec"]) / 1e6}  # for files that lack it
-            | about
+            | rank_info
             | {"compute_seconds": compute.seconds, "communication_seconds": communication.seconds}
             | {"exposed_seconds": communication.seconds - hidden, "overlap": hidden / (communication.seconds or 1)}
         )
@@ -98,13 +99,13 @@ def as_text(summary: dict[str, Any], most_steps: int) -> str:
     return "\n\n".join([*parts, table(["codec", "operations of all ranks", "bytes", "wire bytes"], codecs, "<>>>")])
 
 
-def _durations(of: dict[str, Any], *names: str) -> list[str]:
-    return [duration(of[f"{name}_seconds"] * 1e9) for name in names]
+def _durations(entry: dict[str, Any], *names: str) -> list[str]:
+    return [duration(entry[f"{name}_seconds"] * 1e9) for name in names]
 
 
 def _row(rank: dict[str, Any], slowest: Counter[int]) -> list[object]:
-    doubt = rank["clock_uncertainty_us"]
-    clock = "not aligned" if doubt is None else f"± {duration(doubt * 1e3)}" if doubt else "exact"
+    uncertainty = rank["clock_uncertainty_us"]
+    clock = "not aligned" if uncertainty is None else f"± {duration(uncertainty * 1e3)}" if uncertainty else "exact"
     times = [*_durations(rank, "compute", "communication", "exposed"), f"{rank['overlap']:.0%}"]
     times += _durations(rank, "codec")
     return [rank["rank"], rank["host"], *times, counted(slowest[rank["rank"]], "step"), clock, rank["dropped_events"]]

@@ -26,16 +26,16 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     choice.add_options(parser)
     add("--interval", type=values.duration, default=0.5, metavar="S", help="refresh interval (default: 0.5)")
     add("--once", action="store_true", help="print once and exit")
-    how = parser.add_mutually_exclusive_group().add_argument
-    how("--json", action="store_true", help="print one line of JSON per refresh")
-    how(
+    add_exclusive = parser.add_mutually_exclusive_group().add_argument
+    add_exclusive("--json", action="store_true", help="print one line of JSON per refresh")
+    add_exclusive(
         "--web",
         nargs="?",
         const="0",
         metavar="[HOST:]PORT",
         help="serve a web dashboard (default: 127.0.0.1, a free port)",
     )
-    how("--record", type=Path, metavar="DIR", help="write all ranks' flight records to DIR and exit")
+    add_exclusive("--record", type=Path, metavar="DIR", help="write all ranks' flight records to DIR and exit")
     parser.set_defaults(main=main)
 
 
@@ -43,20 +43,20 @@ def main(args: argparse.Namespace) -> int:
     if not 0.01 <= args.interval <= 3600:
         raise CommandError(f"--interval {args.interval:g}: wanted 0.01 to 3600 seconds")
     with closing(choice.choose(args)) as job, suppress(KeyboardInterrupt):
-        seen = islice(views(job, args.interval), 1 if args.once else None)
+        updates = islice(views(job, args.interval), 1 if args.once else None)
         if args.record:
             _record(job, args.record)
         elif args.json:
-            for view in seen:
+            for view in updates:
                 print(json.dumps(view), flush=True)
         elif args.web is not None:
             from .web import serve
 
-            serve(seen, args.web)
+            serve(updates, args.web)
         else:
             from .terminal import show
 
-            show(seen, live=not args.once)
+            show(updates, live=not args.once)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Which running job a command means: one that has a rank on this machine, or one at an address."""
+"""Selects the running job that a command refers to: one with a rank on this machine, or one at an address."""
 
 import argparse
 import json
@@ -21,7 +21,7 @@ from ...runtime.security.user_key import user_secret
 from ..error import CommandError
 from .job import RunningJob, running_jobs
 
-_REACH = 10.0  # seconds for a member to answer
+_REPLY_TIMEOUT = 10.0  # seconds for a member to answer
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -35,7 +35,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def choose(args: argparse.Namespace, *, certified: bool = False) -> RunningJob:
-    """certified: ranks of this machine, too, are shown the certificate that the environment gives."""
+    """Returns the job that --job or --at selects, or by default the newest on this machine.
+
+    certified: the environment's certificate is also presented to the ranks on this machine.
+    """
     if args.at:
         return _job_at(args.at, args.command)
     wanted, jobs = args.job, running_jobs(_certified(args.command, _own_secret()) if certified else None)
@@ -67,16 +70,16 @@ def _job_at(address: str, command: str) -> RunningJob:
 
 
 def _ask_member(places: Sequence[str], key: Key) -> RunningJob:
-    with closing(dial(places, key, _REACH, once=True)) as member:
-        member.request("job", b"", _REACH)
-        return RunningJob(json.loads(member.receive(_REACH)), key)
+    with closing(dial(places, key, _REPLY_TIMEOUT, once=True)) as member:
+        member.request("job", b"", _REPLY_TIMEOUT)
+        return RunningJob(json.loads(member.receive(_REPLY_TIMEOUT)), key)
 
 
-def _own_secret(of_address: Key | None = None) -> str:
-    """Empty with an identity."""
+def _own_secret(address_key: Key | None = None) -> str:
+    """Returns the job's secret from the address, PYCOLL_SECRET or the user's key, or "" with PYCOLL_IDENTITY."""
     if variables.path("PYCOLL_IDENTITY"):
         return ""
-    return of_address.secret if of_address else os.environ.get("PYCOLL_SECRET") or user_secret()
+    return address_key.secret if address_key else os.environ.get("PYCOLL_SECRET") or user_secret()
 
 
 def _certified(command: str, secret: str) -> Key:

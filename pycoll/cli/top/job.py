@@ -1,4 +1,4 @@
-"""A job that runs, from outside: a rank on this machine says where the others are, and how to be let in."""
+"""Queries a running job from outside. A rank on this machine supplies the others' addresses and the credentials."""
 
 import json
 import time
@@ -13,26 +13,32 @@ from ...runtime.monitor.report import Report
 from ...runtime.monitor.silences import Missed, Silence
 from ...runtime.security.key import Key
 
-_FIRST = 1.0  # seconds for connections and a first answer
-_LATER = 0.15  # seconds for an answer, beyond twice what all of them took last
-_BY_TREE, _LOOKS = 3.0, 100  # seconds for the answers of more than FEW ranks; and ranks for each further second
+_FIRST_TIMEOUT = 1.0  # seconds for connections and a first answer
+_TIMEOUT_MARGIN = 0.15  # seconds for an answer, beyond twice the time that the last poll took
+# More than FEW ranks are polled through a tree. Its timeout in seconds grows by one for every 100 ranks.
+_TREE_TIMEOUT, _RANKS_PER_SECOND = 3.0, 100
 
 
 class RunningJob:
-    """key: of the job, with which all ranks are asked at their ports. Without it, a rank of this machine has told
-    the monitors' key or an observer's credentials."""
+    """A client of the monitors of all ranks in a running job.
 
-    def __init__(self, about: dict[str, Any], key: Key | None = None) -> None:
-        self.id, self.program, self.run_dir = about["id"], about["program"], about["run_dir"]
+    key: the job's key, with which ranks are queried at their ports. Without it, `description` comes from a rank on this
+    machine, and has the monitors' key or an observer's credentials.
+    """
+
+    def __init__(self, description: dict[str, Any], key: Key | None = None) -> None:
+        self.id, self.program, self.run_dir = description["id"], description["program"], description["run_dir"]
         self._by_port = key is not None
         if key:
             self._access = access_key(key)
         else:
-            self._access = Key(about["secret"], "given", _guard_of(about["credentials"]), encrypts=about["encrypts"])
-        self.ranks = self._addresses(about)
-        self._patience, self._generation = _FIRST, 0
-        self.missed: Missed = {}  # as of the last look
-        self._ended: set[str] = set()  # the names of their monitors, likewise
+            self._access = Key(
+                description["secret"], "given", _guard_of(description["credentials"]), encrypts=description["encrypts"]
+            )
+        self.ranks = self._addresses(description)
+        self._timeout, self._generation = _FIRST_TIMEOUT, 0
+        self.missed: Missed = {}  # as of the last poll
+        self._ended: set[str] = set()  # names of the monitors that had ended at the last poll
 
     @cached_property
     def _client(self) -> Client:
@@ -42,33 +48,37 @@ class RunningJob:
     def _local(self) -> set[str]:
         return {address.name for address in on_this_machine()}
 
-    def look(self) -> dict[int, Report]:
-        """Report.recent() of the ranks that answer."""
+    def poll(self) -> dict[int, Report]:
+        """Returns Report.recent() of each rank that answers."""
         begin = time.monotonic()
-        reports = self._look(self._patience)
+        reports = self._fetch_reports(self._timeout)
         if reports:
-            self._patience = min(_LATER + 2 * (self._client.answered - begin), _FIRST)
+            self._timeout = min(_TIMEOUT_MARGIN + 2 * (self._client.answered - begin), _FIRST_TIMEOUT)
         newest = max(reports, key=lambda rank: reports[rank].generation, default=None)
         if newest is None:
-            self._patience = _FIRST
-        elif reports[newest].generation > self._generation and self.update(newest, _FIRST):
+            self._timeout = _FIRST_TIMEOUT
+        elif reports[newest].generation > self._generation and self.update(newest, _FIRST_TIMEOUT):
             self._generation = reports[newest].generation
-            reports = self._look(_FIRST)
+            reports = self._fetch_reports(_FIRST_TIMEOUT)
         return reports
 
     def update(self, rank: int, seconds: float) -> bool:
-        """Takes the ranks that this one knows. False if it does not answer."""
+        """Replaces the ranks' addresses with those that `rank` knows. Returns False if it does not answer."""
         answers = self._client.ask([self.ranks[rank]], b"job", seconds)
         for answer in answers.values():
             self.ranks = self._addresses(json.loads(answer))
         return bool(answers)
 
     def records(self) -> list[Report]:
-        """As flight records have them."""
-        return [Report.unpack(answer) for answer in self.ask(b"report", 3 * _FIRST).values()]
+        """Returns the full report of each rank that answers, in the form of a flight record."""
+        return [Report.unpack(answer) for answer in self.ask(b"report", 3 * _FIRST_TIMEOUT).values()]
 
     def has_ended(self, rank: int) -> bool:
-        """As of the last look. A call to a host that is cut off may fail just as one to a rank that has ended."""
+        """Returns whether the rank had ended at the last poll.
+
+        A rank that its peers report as silent does not count, since a call to an unreachable host may fail the same
+        way.
+        """
         return rank not in self.missed and self.ranks[rank].name in self._ended
 
     def close(self) -> None:
@@ -76,19 +86,20 @@ class RunningJob:
 
     @property
     def denial(self) -> str:
-        """The last that a rank of a secure job has given, or ""."""
+        """The reason that a rank of a secure job last gave for denying a request, or ""."""
         return self._client.denial
 
-    def _addresses(self, about: dict[str, Any]) -> dict[int, Address]:
-        return {rank: Address(*at)._replace(access=self._access) for rank, at in sorted(about["ranks"])}
+    def _addresses(self, description: dict[str, Any]) -> dict[int, Address]:
+        return {rank: Address(*at)._replace(access=self._access) for rank, at in sorted(description["ranks"])}
 
-    def _look(self, seconds: float) -> dict[int, Report]:
+    def _fetch_reports(self, seconds: float) -> dict[int, Report]:
         reports: dict[int, Report] = {}
         missed: dict[int, dict[int, Silence]] = {}
         addresses = list(self.ranks.values())
         if len(addresses) > FEW:
-            seconds = _BY_TREE + len(addresses) / _LOOKS
-            addresses.sort(key=lambda address: address.name not in self._local)  # Others may not be able to call here.
+            seconds = _TREE_TIMEOUT + len(addresses) / _RANKS_PER_SECOND
+            # Local ranks come first, since remote ones may be unable to connect to this machine.
+            addresses.sort(key=lambda address: address.name not in self._local)
         answers, self._ended = survey(self._client, addresses, b"look", seconds)
         for rank, answer in self._by_rank(answers).items():
             silent, _, report = answer.partition(b"\n")
@@ -100,7 +111,7 @@ class RunningJob:
         return reports
 
     def ask(self, request: bytes, seconds: float) -> dict[int, bytes]:
-        """The answers that came in time, by rank. Each rank is called."""
+        """Sends the request directly to every rank, and returns the answers that arrive in time, by rank."""
         return self._by_rank(self._client.ask(self.ranks.values(), request, seconds))
 
     def _by_rank(self, answers: dict[str, bytes]) -> dict[int, bytes]:
@@ -117,15 +128,23 @@ def _guard_of(credentials: list[list[str]] | None) -> Any:
 
 
 def running_jobs(key: Key | None = None) -> list[RunningJob]:
-    """That have a rank of this user on this machine: those of several ranks first, and of these the newest."""
+    """Returns this user's jobs that have a rank on this machine: jobs of several ranks first, then the newest first."""
     answers: list[dict[str, Any]] = []
     unasked, count = on_this_machine(), FEW
     with closing(Client()) as client:
         while unasked:  # An answer names all ranks of its job, which then need not be asked.
-            new = [json.loads(answer) for answer in client.ask(unasked[:count], b"job", _FIRST).values()]
+            new = [json.loads(answer) for answer in client.ask(unasked[:count], b"job", _FIRST_TIMEOUT).values()]
             client.keep(())
-            named = {at[0] for about in new if about["id"] and len(about["ranks"]) > FEW for _, at in about["ranks"]}
+            named = {
+                at[0]
+                for description in new
+                if description["id"] and len(description["ranks"]) > FEW
+                for _, at in description["ranks"]
+            }
             unasked, count = [each for each in unasked[count:] if each.name not in named], 2 * count
             answers += new
-    answers.sort(key=lambda about: (len(about["ranks"]) == 1, about["seconds"]))
-    return [RunningJob(about, key) for about in {about["id"]: about for about in answers if about["id"]}.values()]
+    answers.sort(key=lambda description: (len(description["ranks"]) == 1, description["seconds"]))
+    return [
+        RunningJob(description, key)
+        for description in {description["id"]: description for description in answers if description["id"]}.values()
+    ]

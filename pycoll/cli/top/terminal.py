@@ -1,4 +1,4 @@
-"""`pycoll top` in a terminal."""
+"""Draws `pycoll top` in a terminal."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -14,13 +14,14 @@ from .view import View
 
 _SHARES = ("compute", "waiting", "wire", "codec")
 _COLUMNS = ("rank", "host", "step", "operation", "bandwidth", *_SHARES, "waiting for", "at")
-_NARROW, _WIDE = ("rank", "operation", "bandwidth", "waiting", "waiting for"), 130  # below so many characters
-_LEFT = ("host", "operation", "waiting for", "at")
-_HEAD = 7  # lines above the ranks, at most
+# Terminals with fewer characters in a line than _FULL_WIDTH show only _NARROW_COLUMNS.
+_NARROW_COLUMNS, _FULL_WIDTH = ("rank", "operation", "bandwidth", "waiting", "waiting for"), 130
+_LEFT_ALIGNED = ("host", "operation", "waiting for", "at")
+_HEADER_LINES = 7  # lines above the ranks, at most
 
 
 def show(views: Iterable[View], live: bool) -> None:
-    """live: each view takes the place of the last, if this is a terminal."""
+    """Prints the views. With `live`, each view replaces the previous one on a terminal."""
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = 400
@@ -30,16 +31,17 @@ def show(views: Iterable[View], live: bool) -> None:
         return
     with Live(console=console, auto_refresh=False) as screen:
         for view in views:
-            screen.update(_draw(view, console.width, max(console.height - _HEAD, 1)), refresh=True)
+            screen.update(_draw(view, console.width, max(console.height - _HEADER_LINES, 1)), refresh=True)
     console.print("the job has ended")
 
 
 def _draw(view: View, width: int, most_rows: int) -> Group:
     verdict, rows = view["verdict"], view["ranks"]
     culprits = verdict["ranks"] if verdict else []
-    names = _COLUMNS if width >= _WIDE else _NARROW
+    names = _COLUMNS if width >= _FULL_WIDTH else _NARROW_COLUMNS
     columns = (
-        Column(name, justify="left" if name in _LEFT else "right", no_wrap=name != "operation") for name in names
+        Column(name, justify="left" if name in _LEFT_ALIGNED else "right", no_wrap=name != "operation")
+        for name in names
     )
     table = Table(*columns, box=None, pad_edge=False)
     shown = sorted(rows, key=lambda row: row["rank"] not in culprits)[:most_rows]
@@ -49,9 +51,11 @@ def _draw(view: View, width: int, most_rows: int) -> Group:
         table.add_row(*texts, style="bold red" if row["rank"] in culprits else "")
     head = f"job {view['job']}, {counted(len(rows), 'rank')}, generation {view['generation']}"
     head += "" if view["slowest"] is None else f", slowest: rank {view['slowest']}"
-    said = Text(f"{verdict['kind']}: {verdict['sentence']}", "red") if verdict else Text("no stragglers", "green")
+    verdict_line = (
+        Text(f"{verdict['kind']}: {verdict['sentence']}", "red") if verdict else Text("no stragglers", "green")
+    )
     more = [f"and {len(rows) - len(shown)} more"] if len(rows) > len(shown) else []
-    return Group(Text(f"{head}: {view['program']}", "bold", no_wrap=True), said, table, *more)
+    return Group(Text(f"{head}: {view['program']}", "bold", no_wrap=True), verdict_line, table, *more)
 
 
 def _cells(row: dict[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What `pycoll top` shows, as JSON: the terminal and the page only draw it."""
+"""Builds what `pycoll top` shows, as JSON. The terminal and the web page only draw it."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -15,24 +15,24 @@ from ...runtime.monitor.stalls import Wait, waits_of
 from .job import RunningJob
 
 View = dict[str, Any]
-_NOTICEABLE = 0.05  # of the time, that a rank is waited for
+_MIN_WAIT_SHARE = 0.05  # the smallest share of the time for which waiting for a rank is shown
 
 
 def views(job: RunningJob, interval: float) -> Iterator[View]:
-    """One every `interval` seconds, of the time since the last; until all ranks have ended."""
-    due, before = time.monotonic(), _with_sums(job.look())
+    """Yields a view of the last `interval` seconds after each interval, until all ranks have ended."""
+    due, before = time.monotonic(), _add_pending_waits(job.poll())
     while True:
         due = max(due + interval, time.monotonic())
         time.sleep(max(due - time.monotonic(), 0))
-        reports = _with_sums(job.look())
+        reports = _add_pending_waits(job.poll())
         if not reports and all(map(job.has_ended, job.ranks)):
             return
         yield _view(job, reports, before)
         before |= reports
 
 
-def _with_sums(reports: dict[int, Report]) -> dict[int, Report]:
-    """The totals know of an operation only at its end: until then, what the program waits for counts as waiting."""
+def _add_pending_waits(reports: dict[int, Report]) -> dict[int, Report]:
+    """Adds the time blocked in unfinished operations to the reports' totals, which count only finished ones."""
     for report in reports.values():
         begins = [begin for group in report.groups for begin in group.under_way["blocked"].tolist() if begin]
         for name in ("time", "exposed", "meet") if begins else ():
@@ -44,7 +44,7 @@ def _view(job: RunningJob, reports: Mapping[int, Report], before: Mapping[int, R
     waits, verdict = waits_of(list(reports.values())), diagnose_live(list(reports.values()), job.missed)
     rows = {rank: _row(report, before.get(rank, report), waits.get(rank)) for rank, report in reports.items()}
     compute = {rank: row["shares"]["compute"] for rank, row in rows.items()}
-    even = not compute or max(compute.values()) - min(compute.values()) < _NOTICEABLE
+    even = not compute or max(compute.values()) - min(compute.values()) < _MIN_WAIT_SHARE
     for rank in job.ranks.keys() - rows.keys():
         rows[rank] = {"state": "has ended" if job.has_ended(rank) else "does not answer"}
     for rank, seen in job.missed.items():
@@ -73,7 +73,7 @@ def _row(report: Report, before: Report, wait: Wait | None) -> dict[str, Any]:
         "place": report.place,
         "step": report.steps,
         "operation": describe(max(ends, key=itemgetter("ended"))) if ends else "init",
-        "waiting_for": awaited or ([peer] if waited > _NOTICEABLE * sums["elapsed"] else []),
+        "waiting_for": awaited or ([peer] if waited > _MIN_WAIT_SHARE * sums["elapsed"] else []),
         "bytes_per_second": sums["wire_bytes"] * 10**9 // max(sums["elapsed"], 1),
         # An operation's bytes are counted at its end, so one interval could show more saved than sent.
         "saved": round(min(report.sums["saved_bytes"] / max(report.sums["wire_bytes"], 1), 1), 3),

@@ -1,5 +1,7 @@
-"""`pycoll top --web`: one page, which is sent every view as a server-sent event. Only who has the address's token gets
-either."""
+"""`pycoll top --web`: serves one page, and streams the views to it as server-sent events.
+
+Both require the token in the printed address.
+"""
 
 import json
 import secrets
@@ -15,30 +17,30 @@ from ...base.threads import start_thread
 from ..error import CommandError
 from .view import View
 
-_KEPT = 240  # views, for the plots of a page that is opened later
+_MAX_VIEWS = 240  # views, for the plots of a page that is opened later
 
 
 class _Server(ThreadingHTTPServer):
     def __init__(self, address: tuple[str, int]) -> None:
         super().__init__(address, _Handler)
         self.token = secrets.token_urlsafe(16)
-        self._views, self._count = deque[bytes](maxlen=_KEPT), 0
-        self._news = threading.Condition()
+        self._views, self._count = deque[bytes](maxlen=_MAX_VIEWS), 0
+        self._published = threading.Condition()
 
     def publish(self, view: View | None) -> None:
-        """None: the job has ended."""
-        with self._news:
+        """Sends a view to all open pages. None means that the job has ended."""
+        with self._published:
             self._views.append(f"data: {json.dumps(view)}\n\n".encode())
             self._count += 1
-            self._news.notify_all()
+            self._published.notify_all()
 
     def stream(self) -> Iterator[bytes]:
         sent = 0
         while True:
-            with self._news:
+            with self._published:
                 if self._count == sent:
-                    self._news.wait(_Handler.timeout)
-                new = [self._views[i] for i in range(-min(self._count - sent, _KEPT), 0)]
+                    self._published.wait(_Handler.timeout)
+                new = [self._views[i] for i in range(-min(self._count - sent, _MAX_VIEWS), 0)]
                 sent = self._count
             yield b"".join(new) or b":\n\n"
 
@@ -68,11 +70,11 @@ class _Handler(BaseHTTPRequestHandler):
                 self.wfile.write(part)
 
     def log_message(self, *_: object) -> None:
-        """Says nothing."""
+        """Suppresses the log of requests."""
 
 
 def serve(views: Iterable[View], where: str) -> None:
-    """Until the job has ended. where: "host:port", or a port of 127.0.0.1."""
+    """Serves the dashboard until the job has ended. `where` is "host:port", or a port on 127.0.0.1."""
     host, _, port = where.rpartition(":")
     host = host or "127.0.0.1"
     try:
@@ -84,5 +86,5 @@ def serve(views: Iterable[View], where: str) -> None:
     for view in views:
         server.publish(view)
     server.publish(None)
-    time.sleep(0.2)  # for pages to hear of it
+    time.sleep(0.2)  # This gives open pages time to receive the last event.
     print("the job has ended")

@@ -165,7 +165,7 @@ def test_a_failed_patch_warns_once(word):
 def test_the_doctor_runs_the_probes_and_leaves_no_files(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TORCH_DISTRIBUTED_DEBUG", "DETAIL")
-    (check,) = check_patches.everything()
+    (check,) = check_patches.run_checks()
     assert check.status == "ok" and not list(tmp_path.iterdir()), check
 
 
@@ -175,5 +175,5 @@ def test_the_doctor_runs_the_probes_and_leaves_no_files(monkeypatch, tmp_path):
 )
 def test_the_doctor_reports_a_failure(monkeypatch, program, name):
     monkeypatch.setattr(check_patches, "PROGRAM", program)
-    (check,) = check_patches.everything()
+    (check,) = check_patches.run_checks()
     assert (check.name, check.status) == (name, "warn") and "why" in check.found
